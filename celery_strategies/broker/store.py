@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import math
 import re
 import time
@@ -15,10 +16,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from redis.exceptions import NoScriptError
+from redis.exceptions import NoScriptError, ResponseError
 
 from celery_strategies.broker.keys import Keys, Limit, Queue, lists_of
 from celery_strategies.broker.link import Link
+
+logger = logging.getLogger(__name__)
 
 _LUA = Path(__file__).parent / "lua"
 
@@ -71,6 +74,16 @@ class Store:
             self.link.call("SCRIPT", "LOAD", SCRIPTS[script])
             return self.link.call(*command)
 
+    def why(self, error: ResponseError, queues: Iterable[Queue]) -> str:
+        """Return what is wrong if Redis refuses a call that has to do with *queues*."""
+        if "WRONGTYPE" in str(error):
+            names = lists_of(self.keys.prefix, tuple(queues))
+            kinds = self.link.ask(*(("TYPE", name) for name in names))
+            for name, kind in zip(names, kinds, strict=True):
+                if kind not in (b"list", b"none"):
+                    return f"the key {name} is a {kind.decode()}, not a list: rename or delete it"
+        return str(error).rstrip(".")
+
     # A slot
 
     def fetch(
@@ -115,7 +128,14 @@ class Store:
 
     def move(self, worker: str, slot: int, tag: str, where: Where, detail: object = "") -> bool:
         """End a reservation by putting its message where ``move.lua`` says; False if the slot does not hold it."""
-        return bool(self._run("move", worker, slot, tag, where, detail))
+        moved = self._run("move", worker, slot, tag, where, detail)
+        if isinstance(moved, list):
+            queue, reason = (part.decode(errors="replace") for part in moved)
+            logger.error(
+                "A job of queue %s is a dead letter now: %s. `celery strategies dead-letters %s` shows it",
+                *(queue, reason, queue),
+            )
+        return bool(moved)
 
     def enter(self, worker: str, slot: int, tag: str, limits: Iterable[Limit]) -> bool:
         """Return whether a job has room in all its limits. If not, it waits in Redis, and the slot is free."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from redis.exceptions import ResponseError
 
+from celery_strategies.broker.keys import Queue
 from celery_strategies.broker.link import LostError
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError, one_line
@@ -32,7 +33,7 @@ def reach(app: Any) -> Iterator[Store]:
         problem = f"Redis does not answer: {one_line(str(error)).rstrip('.')}"
         raise StrategiesError(f"{problem}. Does it run, and is broker_url right?") from None
     except ResponseError as error:
-        problem = f"Redis refuses: {one_line(str(error))}"
-        raise StrategiesError(f"{problem}. `celery strategies doctor` may tell why") from None
+        queues = [Queue(name) for name in app.amqp.queues]
+        raise StrategiesError(f"Redis refuses: {store.why(error, queues)}") from None
     finally:
         store.link.close()

@@ -192,7 +192,11 @@ class Life:
             self._asked = math.inf  # Once is enough.
             task, frame = asyncio.current_task(loop), sys._current_frames()[self._thread.ident or 0]
             where = "".join(traceback.format_stack(frame, 1))
-            logger.warning("%s blocks the event loop:\n%s", task and task.get_name(), where)
+            logger.warning(
+                "%s blocks the event loop: use asyncio.to_thread() for this:\n%s",
+                task and task.get_name(),
+                where,
+            )
 
     def end(self) -> None:
         """Close what the tasks have shared, if a task has run."""
@@ -202,7 +206,7 @@ class Life:
             try:
                 self._ended.result(CLOSING)
             except Exception:
-                logger.exception("What async tasks have shared is not closed")
+                logger.exception("A function with @lifespan has failed at the end of the process")
             loop.call_soon_threadsafe(loop.stop)
 
 

@@ -5,8 +5,10 @@ Knows nothing of Celery. All kinds of slots have this loop; they differ in how t
 
 from __future__ import annotations
 
+import logging
 import os
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from redis.exceptions import ResponseError
@@ -18,6 +20,8 @@ from celery_strategies.slots.table import ENDED, FETCHED, IDLE
 if TYPE_CHECKING:
     from celery_strategies.slots.connect import Stores
     from celery_strategies.slots.shared import Shared
+
+logger = logging.getLogger(__name__)
 
 #: No slot sleeps longer than this without a fetch, in seconds. That heals whatever was missed.
 LONGEST_SLEEP = 10
@@ -58,13 +62,22 @@ class Slot:
                 try:
                     if not self.step():
                         self.wait()
-                except (LostError, ResponseError):
-                    # The same call again, soon: the reservation tells what had arrived. The pulse logs what is wrong.
+                except (LostError, ResponseError) as error:
+                    # The same call again, soon: the reservation tells what had arrived.
+                    self.tell(error)
                     self.sleep(RETRY)
         finally:
             self._open = False
             # Whoever has to leave, too, may have slept on.
             self.shared.idle.ring()
+
+    def tell(self, error: Exception) -> None:
+        """Log what Redis refuses. Celery logs it if Redis is gone."""
+        if isinstance(error, ResponseError) and self.table.may_tell():
+            queues = self.shared.orders.queues
+            with suppress(LostError):
+                why = self.stores.use(lambda store: store.why(error, queues))
+                logger.error("Cannot fetch jobs: %s", why)
 
     def is_alive(self) -> bool:
         """Whether it may still fetch."""

@@ -6,7 +6,6 @@ Knows nothing of Celery.
 from __future__ import annotations
 
 import json
-import logging
 from base64 import b64decode
 from typing import Any
 
@@ -17,8 +16,6 @@ from celery_strategies.broker.store import Reservation, Where
 from celery_strategies.slots.connect import Stores
 from celery_strategies.slots.loop import Slot
 from celery_strategies.slots.shared import Shared
-
-logger = logging.getLogger(__name__)
 
 
 class Channel:
@@ -67,7 +64,6 @@ class MessageSlot(Slot):
                 payload["headers"] = {}
             message = Message(payload, channel=self.channel)
         except Exception as error:  # Whatever it is, the next slot would fail as well.
-            logger.error("Message of queue %s is no Kombu message: %r", reservation.queue, error)
             self.move("dead", f"no Kombu message: {error!r}")
             return
         if not has_headers:

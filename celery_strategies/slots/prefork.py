@@ -197,7 +197,8 @@ class ProcessPool(SlotPool):
             self.rest = min(2 * self.rest or REST, LONGEST_REST)
             self.rests_until = time.monotonic() + self.rest
             logger.error(
-                "A child process has ended before it could fetch a task: %s. The next one starts in %s s",
+                "A child process has ended before it could run a job: %s. The next one starts in %s s. "
+                "Look for an error above",
                 human_status(slot.exitcode),
                 self.rest,
             )

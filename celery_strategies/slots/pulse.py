@@ -8,6 +8,7 @@ standard input.
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import random
@@ -83,20 +84,16 @@ class Pulse:
 
     def run(self) -> None:
         """Work until the worker's main process has ended; if it died, return what its slots held."""
-        lost = False
         while self.is_wanted():
             try:
                 self.connect()
-                if lost:
-                    say("Redis is back")
-                lost = False
                 while self.is_wanted():
                     self.turn()
             except (LostError, ResponseError) as error:
                 # Redis is away, still loads its data, or is full.
-                if not lost:
-                    say(f"Redis: {error}. Trying again until it answers")
-                lost = True
+                if isinstance(error, ResponseError) and self.table.may_tell():
+                    with suppress(LostError):
+                        say(f"Cannot fetch jobs: {self.store.why(error, self.orders.queues)}")
                 self.table.watched[0] = 0
                 self.link.close()
                 self.bell.wait(0.2)
@@ -223,10 +220,13 @@ class Pulse:
             locked=single if table.is_idle() else (),
         )
         for worker, last_beat in silent.items() if age > STEADY else ():
+            about = json.loads(
+                self.store.link.call("HGET", self.store.keys.worker(worker), "about") or "{}"
+            )
             returned, dead = self.store.leave(worker, last_beat, self.max_deliveries)
             if returned >= 0:
-                back = f"Back in their queues: {returned}; dead letters: {dead}"
-                say(f"Worker {worker} is gone. {back}")
+                jobs = f"Jobs that went back to their queues: {returned}; new dead letters: {dead}"
+                say(f"Worker {about.get('name', worker)} has died. {jobs}")
         self.store.recount()
         self.backlog = [queue for queue in queues if options[queue.name].get("tenant")]
         if now >= self.next_restore:
@@ -239,7 +239,9 @@ class Pulse:
             with open_channel(self.connection, self.timeout) as channel:
                 channel.qos.restore_visible(num=100)
         except Exception as error:  # Kombu raises whatever one bad record makes of it.
-            say(f"Kombu cannot take back what dead stock workers held: {error!r}")
+            say(
+                f"Cannot return jobs of dead stock workers, since the key unacked is broken: {error!r}"
+            )
 
     def end_worker(self) -> None:
         """Return what the slots of a dead main process held. The system has killed its children with it."""

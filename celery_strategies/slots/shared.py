@@ -147,12 +147,13 @@ class Shared:
         # Not at once: it may be of no use now, as when the machine is full.
         if pulse.poll() is not None and time.monotonic() > self._started + RESTART:
             logger.warning(
-                "The worker's pulse has ended with %s: starting it again", pulse.returncode
+                "The worker's helper process has ended with %s: starting a new one",
+                pulse.returncode,
             )
             try:
                 self.start_pulse()
             except OSError as error:
-                logger.error("It cannot start: %s", error)
+                logger.error("The worker's helper process cannot start: %s. Trying again", error)
             else:
                 pulse.stdout.close()
 
@@ -183,5 +184,6 @@ class Shared:
             self.store.leave(self.worker, jobs=self.table.jobs(self.worker))
         except (LostError, ResponseError) as error:
             logger.warning(
-                "Redis does not answer (%s): other workers will take over from this one", error
+                "Cannot tell Redis that this worker has ended: %s. Others will return its jobs",
+                error,
             )

@@ -46,7 +46,8 @@ class SoloPool(SlotPool):
                 if time.monotonic() > end or stops:
                     return self.shared.idle.ring()
             self.slot.rest()
-        except (LostError, ResponseError):
+        except (LostError, ResponseError) as error:
+            self.slot.tell(error)
             self.hub.call_later(RETRY, self.shared.idle.ring)
 
     def on_stop(self) -> None:

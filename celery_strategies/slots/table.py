@@ -7,6 +7,7 @@ import mmap
 import os
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal
 
@@ -47,6 +48,7 @@ class Table:
         self.found = self._column("Q", 1)  # 1: a slot that was woken has found something
         self.stopping = self._column("Q", 1)  # 1: the worker was told to end
         self.closed = self._column("Q", 1)  # 1: the worker has ended, and the pulse may go
+        self.told = self._column("d", 1)  # when it was logged that Redis refuses something
 
         # Of each slot.
         self.phase = self._column("B", slots)
@@ -64,6 +66,13 @@ class Table:
         self._used += size
         column = self._memory[self._used - size : self._used].cast(code)
         return column[:cells]
+
+    def may_tell(self) -> bool:
+        """Whether to log that Redis refuses something. All processes try again and again; one says so each minute."""
+        is_due = time.time() > self.told[0] + 60
+        if is_due:
+            self.told[0] = time.time()
+        return is_due
 
     def is_idle(self) -> bool:
         """Whether a slot has nothing to do."""

@@ -64,6 +64,8 @@ def prepare(worker: Any) -> None:
     conf = worker.app.conf
     # A task survives the loss of a connection here: Celery must not cancel it.
     conf.worker_cancel_long_running_tasks_on_connection_loss = False
+    # Nothing is prefetched: Celery need not log that it will prefetch less.
+    conf.worker_enable_prefetch_count_reduction = False
     conf.broker_transport_options = {**SILENCE, **(conf.broker_transport_options or {})}
     conf.add_defaults({"task_publish_retry_policy": PATIENCE})
     wait = worker.wait_for_soft_shutdown

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+import warnings
 from typing import Any
 
 from celery import bootsteps
@@ -11,6 +12,7 @@ from celery.utils.log import get_logger
 from celery.worker import autoscale
 from celery.worker.consumer import Control, Tasks
 from kombu import Consumer
+from redis.exceptions import ResponseError
 
 from celery_strategies.slots.queues import describe
 from celery_strategies.worker.control import Commands
@@ -42,6 +44,15 @@ class QueueList(Consumer):
     def __init__(self, pool: Any, *arguments: Any, **options: Any) -> None:
         self.pool = pool
         super().__init__(*arguments, **options)
+
+    def declare(self) -> None:
+        """Declare the queues. A key in the place of one must not end the worker: the slots say what is wrong."""
+        for queue in self.queues:
+            try:
+                queue.declare()
+            except ResponseError as error:
+                if "WRONGTYPE" not in str(error):
+                    raise
 
     def consume(self, no_ack: bool | None = None) -> None:
         """Have the slots read the queues, by rank, and in the order in which they were named."""
@@ -82,6 +93,8 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         consumer.app.amqp.Consumer = lambda *a, **kw: QueueList(consumer.pool, *a, **kw)
+        # It warns that it may cancel tasks when the connection is lost. Not here: see boot.py.
+        warnings.filterwarnings("ignore", r"\s*In Celery 5.1 we introduced")
         super().__init__(consumer, **options)
 
     def create(self, consumer: Any) -> None:

@@ -149,8 +149,8 @@ def metrics() -> str:
 def log() -> str:
     """Return the page of log lines."""
     files = [path for path in CODE.rglob("*.py") if path.parent.name != "cli"]
-    lines = {line for file in files for line in lines_of(ast.parse(file.read_text()))}
-    return LOG + "".join(f"| {level} | {text} |\n" for text, level in sorted(lines))
+    lines = dict(line for file in files for line in lines_of(ast.parse(file.read_text())))
+    return LOG + "".join(f"| {level} | {text} |\n" for text, level in sorted(lines.items()))
 
 
 def lines_of(tree: ast.Module) -> Iterator[tuple[str, str]]:

@@ -171,6 +171,18 @@ def test_a_full_redis_is_drained(broker, start_worker, jobs, log):
     wait_until_done(broker)
 
 
+def test_a_key_in_the_place_of_a_queue_is_named_once(redis, start_worker, send, log, command):
+    problem = "the key jobs is a string, not a list: rename or delete it"
+    redis.client.set("jobs", "somebody's")
+    worker = start_worker(slots=3)
+    wait_until(lambda: f"Cannot fetch jobs: {problem}" in worker.log(), "it says what is wrong")
+    assert command("status", exit_code=1) == f"Error: Redis refuses: {problem}\n"
+    redis.client.delete("jobs")
+    send("a b c")
+    assert len(log.wait(3)) == 3
+    assert worker.log().count("Cannot fetch jobs") == 1
+
+
 def test_scripts_that_redis_has_forgotten_are_loaded_again(broker, start_worker, jobs):
     start_worker(slots=2)
     for _ in range(5):

@@ -57,9 +57,10 @@ def test_somebody_finds_out_why_a_job_waits(app, terminal, start_worker, log):
 
 
 def test_jobs_that_killed_their_processes_are_tried_again(terminal, send, start_worker, log):
-    start_worker("jobs", strategies_max_deliveries=1)
+    worker = start_worker("jobs", strategies_max_deliveries=1)
     send("a", task="die")
     wait_until(lambda: "1 processes died" in terminal("dead-letters jobs"), "a dead letter")
+    assert "A job of queue jobs is a dead letter now: 1 processes died" in worker.log()
     assert terminal("dead-letters jobs --retry") == "1 jobs wait again\n"
     assert log.wait(2) == ["a", "a"]
 

@@ -54,15 +54,20 @@ def test_jobs_of_a_request_have_its_tenant_also_those_that_wait_for_the_commit(
 
 def test_celery_closes_pooled_database_connections_before_our_worker_forks() -> None:
     # Else all child processes share them, and get the answers of each other's queries.
-    pooled = """
+    start = """
 from types import SimpleNamespace
 from celery import concurrency, current_app
 from celery.fixups.django import DjangoWorkerFixup
+from django.db import connection, connections
+
+connection.close_pool = lambda: print("closed")
+connections["default"] = connection
 support = DjangoWorkerFixup(current_app)
 support.worker = SimpleNamespace(pool_cls=concurrency.get_implementation("strategies"))
-print(support._is_prefork())
+support.close_database()
 """
-    assert run_django(pooled).stdout == "True\n"
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "", "OPTIONS": {"pool": True}}
+    assert run_django(start, DATABASES={"default": database}).stdout == "closed\n"
 
 
 def test_async_tasks_get_a_new_database_connection_if_theirs_is_broken() -> None:

@@ -8,7 +8,7 @@
 --   'delayed'  until it is due; detail = in how many milliseconds, since the clocks of machines differ
 --   'dead'     to the dead letters; detail = the reason
 -- Where order counts, 'last' and 'lost' put it back in front, and the later jobs of its group wait for its retry.
--- Returns 1, or 0 if the slot does not hold it (any more).
+-- Returns 1, {queue, reason} if it is a dead letter now, or 0 if the slot does not hold it (any more).
 -- Safe to repeat: the second call finds no reservation.
 -- include: common
 -- include: tenants
@@ -60,4 +60,4 @@ if raw and where == 'back' then
   put_back(reservation, raw)
 end
 finish()
-return 1
+return raw and where == 'dead' and {queue, detail} or 1
