@@ -6,7 +6,6 @@ The same jobs run on a stock worker of Celery, then on one with ``-P strategies`
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -57,13 +56,10 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    server = shutil.which("redis-server")
-    if server is None:
-        sys.exit("There is no redis-server here. Install one: apt-get install redis-server")
     environment.enter()
     with TemporaryDirectory() as folder:
         os.environ["EXAMPLE_REDIS"] = f"{folder}/redis"
         options = ("--port", "0", "--unixsocket", f"{folder}/redis", "--save", "", "--dir", folder)
-        with running(server, *options) as log:
+        with running("redis-server", *options) as log:
             next(line for line in log if "eady to accept connections" in line)
             main()
