@@ -7,8 +7,12 @@ FROM python:3.13-slim
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /app
-# In your project: COPY requirements.txt, pip install -r requirements.txt, then COPY . .
-COPY . /celery-strategies
+# In your project, write this instead of the next four lines, and celery-strategies[metrics,web] into requirements.txt:
+#   COPY requirements.txt .
+#   RUN pip install --no-cache-dir -r requirements.txt
+#   COPY . .
+COPY pyproject.toml README.md LICENSE /celery-strategies/
+COPY celery_strategies /celery-strategies/celery_strategies
 RUN pip install --no-cache-dir "/celery-strategies[metrics,web]"
 COPY deploy/proj.py .
 

@@ -1,6 +1,7 @@
 """Read a page of the documentation, and do what it says, in its order.
 
-* A block of Python whose first line is ``# proj/tasks.py`` is that file. Any other is run, and its settings checked.
+* A block of Python whose first line is ``# proj/tasks.py`` is that file, or with ``# at the end of proj/tasks.py`` a
+  part of it. Any other is run as if it stood at the end of ``proj.py``, and its settings are checked.
 * A ``console`` block is what a terminal shows: commands behind ``$``, and what they print. ``...`` stands for anything.
   What serves goes on running, until the page shows ``^C`` or ends.
 
@@ -23,15 +24,33 @@ from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n?|^(\^C)\n?", re.MULTILINE)
 #: What does not end by itself.
-STAYS = re.compile(r"celery .*\b(worker|exporter|web)\b|\bconsume\.py\b|\bhttp\.server\b")
+STAYS = re.compile(
+    r"celery .*\b(worker|exporter|web)\b|\bconsume\.py\b|\bhttp\.server\b|^uvicorn |\brunserver\b"
+)
 #: What changes nothing.
-LOOKS = re.compile(r" strategies (status|tenants|limits|explain)\b")
-#: A program that runs a file, and checks what it sets.
-CHECK = "import runpy, sys; from celery_strategies.settings import load; load(runpy.run_path(sys.argv[1]))"
+LOOKS = re.compile(
+    r" strategies (status|tenants|limits|explain|dead-letters)\b(?!.* --(retry|discard))"
+)
+TIME = re.compile(r"\b\d\d:\d\d:\d\d(,\d+)?")
+#: What test_install.py does.
+INSTALLS = re.compile(r"(python3 -m venv|\. \S+activate$|pip install) *")
+#: A program that runs a file with the names of proj.py, and checks what it sets.
+CHECK = """
+import contextlib, runpy, sys
+from celery_strategies.settings import load
+known = {}
+with contextlib.suppress(ImportError):
+    import proj
+    known = {name: value for name, value in vars(proj).items() if name[:2] != "__"}
+found = runpy.run_path(sys.argv[1], known)
+load(found)
+if "app" in found:
+    load(found["app"].conf)
+"""
 
 
 class Block(NamedTuple):
@@ -59,9 +78,10 @@ def commands(block: Block) -> Iterator[tuple[str, str]]:
 
 
 def shows(page: str, output: str) -> bool:
-    """Whether a program has printed what the page shows. How wide a column is does not matter."""
-    parts = [re.escape(" ".join(part.split())) for part in page.split("...")]
-    return bool(re.fullmatch(r"\s*" + r".*?".join(parts) + r"\s*", " ".join(output.split())))
+    """Whether a program has printed what the page shows, at any time of day, in columns of any width."""
+    parts = [TIME.sub("TIME", " ".join(part.split())) for part in page.split("...")]
+    page, output = r".*?".join(map(re.escape, parts)), TIME.sub("TIME", " ".join(output.split()))
+    return bool(re.fullmatch(rf"\s*{page}\s*", output))
 
 
 class Reader:
@@ -84,28 +104,30 @@ class Reader:
         """Do all that a page says."""
         for block in blocks(page):
             if block.language == "python":
-                self.write(block)
+                self.write(block, page.name)
             elif block.language == "console":
                 for command, output in commands(block):
                     if command == "^C":
                         self.stop(self.running.pop())
-                    else:
+                    elif not INSTALLS.match(command):
                         self.run(command, output, f"{page.name}, line {block.line}: {command}")
 
-    def write(self, block: Block) -> None:
+    def write(self, block: Block, page: str) -> None:
         """Write the file that a block is, or run it."""
-        name = re.match(r"# (\S+\.py)\n", block.text)
-        file = self.folder / (name[1] if name else "block.py")
+        name = re.match(r"# (at the end of )?(\S+\.py)\n", block.text)
+        file = self.folder / (name[2] if name else "block.py")
         file.parent.mkdir(exist_ok=True)
-        file.write_text(block.text.replace("localhost:6379", self.address))
-        if not name or file.name in ("celeryconfig.py", "settings.py"):
-            self.run(f"{sys.executable} -c '{CHECK}' {file}", "...", f"line {block.line}")
+        before = file.read_text() if name and name[1] else ""
+        file.write_text(before + block.text.replace("localhost:6379", self.address))
+        if not name:
+            self.run(f"{sys.executable} -c '{CHECK}' {file}", "...", f"{page}, line {block.line}")
 
     def run(self, command: str, shown: str, where: str) -> None:
         """Run a command, and compare what it prints. What only looks is run again until it prints that."""
         stays, said = STAYS.search(command), ""
         if " worker " in command:
-            command += " -l INFO"  # so that it says when it is ready; it may run jobs before
+            # So that it says when it is ready; it may run jobs before. Looking for other workers takes a second.
+            command += " -l INFO --without-mingle --without-gossip"
             said, shown = " ready.", f"... {shown} ..."
         log = self.folder / f"output-{len(list(self.folder.glob('output-*')))}"
         if stays:

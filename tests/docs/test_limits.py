@@ -1,4 +1,4 @@
-"""Each row of the table of limits does what it says."""
+"""Each row of the tables of limits does what it says."""
 
 from __future__ import annotations
 
@@ -16,21 +16,29 @@ from celery_strategies.operate.system import look
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, project_environment
 
-PAGE = (ROOT / "docs" / "limits.md").read_text()
-TABLE = PAGE.partition("| I want | I write |\n|---|---|\n")[2].partition("\n\n")[0]
-ROWS = dict(re.findall(r"^\| (.+?) \| `(.+?)`", TABLE, re.MULTILINE))
+PAGES = [ROOT / "docs" / "how-to" / name for name in ("concurrency-limit.md", "rate-limit.md")]
+ROWS = {
+    want: code
+    for page in PAGES
+    for want, code in re.findall(
+        r"^\| ((?:at most|so many|\d+ a|other|the same).+?) \| `(.+?)`",
+        page.read_text(),
+        re.MULTILINE,
+    )
+}
 #: How many jobs start, of 6 for acme and 6 for bolt.
 STARTED = {
     "at most 3 jobs of a task at once": 3,
     "at most 1 job at once for each account": {"acme": 1, "bolt": 1},
-    "at most 10 jobs a second": 1,
-    "at most 100 a minute, of which 5 may start together": 5,
     "at most 4 jobs of several tasks together": 4,
     "other numbers than the code has": 2,
     "at most 5 jobs at once of each customer": {"acme": 5, "bolt": 5},
-    "at most 10 jobs a minute of one customer": {"acme": 2, "bolt": 6},
     "at most 2 jobs of a queue at once": 2,
     "the same, now, without a restart": 2,
+    "at most 10 jobs a second": 1,
+    "at most 100 a minute, of which 5 may start together": 5,
+    "10 a second for each account": {"acme": 1, "bolt": 1},
+    "at most 10 jobs a minute of one customer": {"acme": 2, "bolt": 6},
     "so many a second for each worker, as stock Celery has it": 1,
 }
 PROJECT = """

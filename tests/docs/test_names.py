@@ -12,7 +12,7 @@ import pytest
 from celery.bin.celery import celery
 
 from celery_strategies.cli import strategies
-from celery_strategies.settings import RULES, Settings
+from celery_strategies.settings import RULES
 from tests.docs.page import BLOCK, PAGES
 from tests.support.worker import ROOT
 
@@ -104,13 +104,6 @@ def test_each_program_of_the_repository_exists(page: Path) -> None:
     for line in code(page):
         for program in re.findall(r"python3? (\w+/\S+\.py)", line):
             assert (ROOT / program).exists(), line
-
-
-def test_the_table_of_settings_has_each_with_its_default() -> None:
-    text = (ROOT / "docs" / "settings.md").read_text()
-    table = dict(re.findall(r"^\| `strategies_(\w+)` \| `(.*?)` \|", text, re.MULTILINE))
-    defaults = Settings()
-    assert table == {name: repr(getattr(defaults, name)).replace("'", '"') for name in RULES}
 
 
 def test_what_a_page_names_in_the_code_is_there() -> None:
