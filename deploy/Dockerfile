@@ -7,16 +7,16 @@ FROM python:3.13-slim
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /app
-# In your project, write this instead of the next four lines, and celery-strategies[metrics,web] into requirements.txt:
-#   COPY requirements.txt .
-#   RUN pip install --no-cache-dir -r requirements.txt
+# For your project, put the clone of celery-strategies into its folder, and write this instead of the next four lines:
 #   COPY . .
+#   RUN pip install --no-cache-dir -r requirements.txt "./celery-strategies[metrics,web]"
 COPY pyproject.toml README.md LICENSE /celery-strategies/
 COPY celery_strategies /celery-strategies/celery_strategies
 RUN pip install --no-cache-dir "/celery-strategies[metrics,web]"
 COPY deploy/proj.py .
 
 # Whoever runs jobs need not be root. A number, so that Kubernetes can check it.
+RUN useradd --uid 1000 --user-group --create-home proj
 USER 1000
 ENTRYPOINT ["tini", "--"]
 CMD ["celery", "-A", "proj", "worker", "-P", "strategies", "-c", "4", "-l", "INFO"]

@@ -1,6 +1,5 @@
 # docker compose up
 x-proj: &proj
-  image: proj
   build: { context: .., dockerfile: deploy/Dockerfile } # in your project: `build: .`
   environment: &environment
     CELERY_BROKER_URL: redis://redis:6379/0
@@ -21,6 +20,10 @@ services:
     command: celery -A proj worker -P strategies -c 4 -l INFO
     # Longer than your longest job. Docker kills what has not ended by then, and waits for 10 s only by default.
     stop_grace_period: 10m
+    # A busy worker is healthy. A frozen one is not, nor one without Redis. Compose shows this, and restarts nothing.
+    healthcheck:
+      test: [CMD, celery, -A, proj, strategies, alive]
+      start_period: 1m
 
   # One beat only: two would queue everything twice.
   beat:

@@ -19,7 +19,7 @@ COMMANDS = {
     **dict.fromkeys(("status", "tenants", "limits", "explain"), "look"),
     **dict.fromkeys(("pause", "resume", "weight", "limit", "purge"), "steer"),
     **dict.fromkeys(("dead-letters", "rollback"), "steer"),
-    **dict.fromkeys(("doctor", "repair", "exporter", "simulate"), "check"),
+    **dict.fromkeys(("doctor", "alive", "repair", "exporter", "simulate"), "check"),
     "web": "web",
 }
 

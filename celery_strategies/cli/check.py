@@ -6,6 +6,7 @@ import signal
 from typing import Any
 
 import click
+from celery.utils.nodenames import default_nodename, host_format
 
 from celery_strategies.cli.output import AS_JSON, HOST, example, print_json, print_table, say
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
@@ -31,6 +32,28 @@ def doctor(obj: Any, as_json: bool) -> None:
             click.echo("Nothing is wrong.")
     if any(finding.is_error for finding in findings):
         raise SystemExit(1)
+
+
+@click.command(epilog=example("alive reports@%h"))
+@click.argument("worker", default="celery@%h")
+@click.pass_obj
+def alive(obj: Any, worker: str) -> None:
+    """Say whether a worker lives, however busy it is. For probes and health checks.
+
+    WORKER is its name, if it was started with -n. Ends with 3 if it is dead or frozen, and with 1 if Redis cannot tell.
+    """
+    from celery_strategies.operate.system import _read_workers
+
+    name = host_format(default_nodename(worker))
+    with reach(obj.app) as store:
+        # This changes nothing. It fails if Redis refuses writes: then living workers are silent, too.
+        store.link.call("ZREM", store.keys.workers, "")
+        seconds, microseconds = store.link.call("TIME")
+        workers = _read_workers(store, int(seconds) * 1000 + int(microseconds) // 1000)
+    if not any(one.name == name and one.is_alive for one in workers):
+        say(f"{name} is dead or frozen, or does not run with -P strategies")
+        raise SystemExit(3)
+    say(f"{name} lives")
 
 
 @click.command()

@@ -1,8 +1,9 @@
 # kubectl apply -k deploy/kubernetes
 resources:
+  - redis.yaml # If you have a Redis, remove this line, and write its address below.
   - worker.yaml
   - once.yaml
-  - scale.yaml # needs KEDA. Without it, remove this line, and set `replicas` in worker.yaml
+  # - scale.yaml # needs KEDA and Prometheus
 
 images:
   - name: proj

@@ -3,6 +3,9 @@ kind: Deployment
 metadata:
   name: worker
 spec:
+  replicas: 2 # Remove this line if you use scale.yaml.
+  strategy:
+    rollingUpdate: { maxUnavailable: 0 } # By default, a quarter of the old workers ends at once.
   selector:
     matchLabels: { app: worker }
   template:
@@ -22,11 +25,19 @@ spec:
           # Old workers end only after the new ones have reached Redis. While Redis is away, this waits for an hour.
           startupProbe:
             exec:
-              command: [sh, -c, 'celery -A proj strategies status | grep "celery@$HOSTNAME "']
+              command: [celery, -A, proj, strategies, alive]
+            initialDelaySeconds: 5 # A worker that has just died in this pod had the same name.
             periodSeconds: 5
-            timeoutSeconds: 20 # Python has to start first.
+            timeoutSeconds: 30 # Python has to start first.
             failureThreshold: 720
-          # No livenessProbe: a worker that dies ends its container, and one that is busy for hours is well.
+          # Only exit code 3 says that the worker is dead or frozen. If Redis is away or slow, a restart does not help.
+          livenessProbe:
+            exec:
+              command: [sh, -c, "timeout 25 celery -A proj strategies alive; test $? != 3"]
+            periodSeconds: 30
+            timeoutSeconds: 30
+            failureThreshold: 3
+            terminationGracePeriodSeconds: 30 # A frozen worker finishes no job: do not wait for an hour.
           resources:
-            requests: { cpu: "1", memory: 1Gi }
+            requests: { cpu: 500m, memory: 1Gi }
             limits: { memory: 1Gi }

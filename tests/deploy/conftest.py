@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,7 +15,9 @@ from typing import Any
 import pytest
 import yaml
 
+from tests.docs.page import blocks
 from tests.support.redis_server import free_port
+from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
 
 DEPLOY = ROOT / "deploy"
@@ -28,9 +30,15 @@ def read(name: str) -> list[Any]:
 
 def containers() -> dict[str, Any]:
     """Return those of Kubernetes, by their names."""
-    found = [file["spec"]["template"]["spec"] for file in read("kubernetes/worker.yaml")]
-    found += [file["spec"]["template"]["spec"] for file in read("kubernetes/once.yaml")]
+    files = [read(f"kubernetes/{name}.yaml")[0] for name in ("worker", "once", "redis")]
+    found = [file["spec"]["template"]["spec"] for file in files]
     return {container["name"]: container for pod in found for container in pod["containers"]}
+
+
+def steps(page: str) -> list[list[str]]:
+    """Return the lines of each block of a page that has no language. ``tests/docs`` runs the other blocks."""
+    found = blocks(ROOT / "docs" / "how-to" / page)
+    return [block.text.splitlines() for block in found if not block.language]
 
 
 class Program:
@@ -47,6 +55,15 @@ class Program:
         """Whether it has printed that."""
         return text in self.log.read_text()
 
+    def wait_for(self, text: str) -> None:
+        """Wait until it has printed that."""
+        wait_until(lambda: self.said(text), f"{self.process.args} says {text!r}")
+
+    def output(self) -> str:
+        """Wait until it has ended without an error, and return what it has printed."""
+        assert self.process.wait(100) == 0, self.log.read_text()
+        return self.log.read_text()
+
     def end(self) -> int:
         """End it as Docker, Kubernetes and systemd do."""
         self.process.send_signal(signal.SIGTERM)
@@ -55,7 +72,10 @@ class Program:
 
 @pytest.fixture
 def start(redis, tmp_path) -> Iterator[Callable[..., Program]]:
-    """Start a command in a folder that has the project of ``deploy``. It listens on *port* of this machine only."""
+    """Start a command in a folder that has the project of ``deploy``. It listens on *port* of this machine only.
+
+    That folder is also the ``/tmp`` of a container. *more* is added to the environment.
+    """
     (tmp_path / "proj.py").write_text((DEPLOY / "proj.py").read_text())
     programs: list[Program] = []
     env = {
@@ -63,16 +83,18 @@ def start(redis, tmp_path) -> Iterator[Callable[..., Program]]:
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
         "PYTHONPATH": str(ROOT),
         "PYTHONUNBUFFERED": "1",
-        "HOSTNAME": socket.gethostname(),  # Containers have it.
         "CELERY_WEB_PASSWORD": "change me",
     }
 
-    def start(command: str | list[str], url: str = redis.url, port: int | None = None) -> Program:
+    def start(
+        command: str | list[str], url: str = redis.url, port: int | None = None, **more: str
+    ) -> Program:
         words = shlex.split(command) if isinstance(command, str) else command
         words = ["127.0.0.1" if word == "0.0.0.0" else word for word in words]
-        if "exporter" in words or "web" in words:
+        words = [re.sub(r"^/tmp/(?=[^/]+$)", f"{tmp_path}/", word) for word in words]
+        if words[0] == "celery" and {"exporter", "web"} & {*words}:
             words += ["--port", str(port or free_port())]
-        programs.append(Program(words, tmp_path, {**env, "CELERY_BROKER_URL": url}))
+        programs.append(Program(words, tmp_path, {**env, "CELERY_BROKER_URL": url, **more}))
         return programs[-1]
 
     yield start

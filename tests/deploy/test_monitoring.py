@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Callable
 from typing import Any
@@ -96,6 +97,18 @@ def test_the_dashboard_has_something_to_show(prometheus, query, start_worker, se
             wait_until(lambda text=text: query(text), text)
     rules = prometheus("rules")["groups"][0]["rules"]
     assert {rule["health"] for rule in rules} == {"ok"}
+
+
+def test_a_job_that_hangs_is_ended_as_the_page_says(start, start_worker, app, send, log):
+    page = (ROOT / "docs/how-to/monitoring.md").read_text()
+    find, end = re.findall(r"`(celery -A proj (?:inspect|control) .*?)`", page)
+    start_worker()
+    job = app.send_task("work", ("hangs", 600), queue="jobs")
+    send("next")
+    log.wait(1)
+    wait_until(lambda: job.id in start(find).output(), "the command names the job")
+    start(end.replace("TASK_ID", job.id)).output()
+    assert log.wait(2) == ["hangs", "next"]
 
 
 def test_alerts_fire_when_they_should():

@@ -1,0 +1,77 @@
+"""The probes of Kubernetes and the health check of Compose tell a busy worker from a dead one."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.deploy.conftest import containers, read
+from tests.support.waiting import wait_until
+
+WORKER = containers()["worker"]
+STARTUP, LIVENESS = (WORKER[name]["exec"]["command"] for name in ("startupProbe", "livenessProbe"))
+HEALTH = read("compose.yaml")[0]["services"]["worker"]["healthcheck"]["test"][1:]
+
+pytestmark = pytest.mark.slow
+
+
+def test_busy_workers_live_and_a_frozen_one_does_not(start, start_worker, send, log, command):
+    busy = [start_worker(pool=pool) for pool in ("prefork", "threads", "solo")]
+    frozen = start_worker("jobs", "-n", "celery@%h")
+    send("a b c d", "jobs", "work", 600)
+    log.wait(4)
+    for probe in (STARTUP, LIVENESS, HEALTH):
+        assert "lives" in start(probe).output()
+
+    for process in sorted(frozen.processes()):
+        os.kill(process, signal.SIGSTOP)
+    wait_until(lambda: start(LIVENESS).process.wait(30), "the probe fails", interval=2)
+    assert start(HEALTH).process.wait(30) == 3
+    # The others have been busy for longer than that one has been silent.
+    for worker in busy:
+        assert command(f"alive {worker.name}") == f"{worker.name} lives\n"
+
+
+def test_a_dead_worker_of_the_same_name_does_not_count(start, start_worker, command):
+    dead = start_worker("jobs", "-n", "celery@%h")
+    # All at once, as in a container: no process is left to tell Redis.
+    processes = sorted(dead.processes())
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in reversed(processes):
+            os.kill(process, number)
+    delay = WORKER["startupProbe"]["initialDelaySeconds"]
+    wait_until(lambda: start(STARTUP).process.wait(30) == 3, "the probe fails", timeout=delay)
+    assert "celery@" in command("status")
+    assert start(LIVENESS).process.wait(30) == 1
+    start_worker("jobs", "-n", "celery@%h")
+    assert "lives" in start(STARTUP).output()
+
+
+def test_no_worker_is_killed_while_redis_is_away(start, start_redis):
+    redis = start_redis()
+    redis.stop()
+    worker = start(WORKER["args"], redis.url)
+    worker.wait_for("Cannot connect to redis")
+    assert start(STARTUP, redis.url).process.wait(30) == 1
+    assert "Redis does not answer" in start(LIVENESS, redis.url).output()
+    redis.start()
+    worker.wait_for(" ready.")
+    assert "lives" in start(STARTUP, redis.url).output()
+
+    redis.process.send_signal(signal.SIGSTOP)
+    assert "Redis does not answer" in start(LIVENESS, redis.url).output()
+    redis.process.send_signal(signal.SIGCONT)
+    wait_until(lambda: start(STARTUP, redis.url).process.wait(30) == 0, "the worker is back")
+
+    # A full Redis still hears of workers.
+    redis.client.config_set("maxmemory", 1)
+    before = redis.client.dump("strategies:workers")
+    wait_until(lambda: redis.client.dump("strategies:workers") != before, "the worker beats")
+    assert "lives" in start(LIVENESS, redis.url).output()
+
+
+def test_no_worker_is_killed_while_redis_refuses_writes(start, start_redis):
+    redis = start_redis("--min-replicas-to-write", "1")
+    assert "Error: Redis" in start(LIVENESS, redis.url).output()
