@@ -66,6 +66,7 @@ nav:
           - Programs without Celery: how-to/programs.md
       - In production:
           - Switch from stock workers, and back: how-to/migrate.md
+          - Which Redis can I use?: how-to/redis.md
           - See my queues in a browser: how-to/dashboard.md
           - Monitor it, and get alerts: how-to/monitoring.md
           - Run it in Docker: how-to/docker.md

@@ -58,7 +58,7 @@ class NotOurTransport(ImproperlyConfigured):
         self.transport = transport
         super().__init__(
             f"celery-strategies reads from Redis only, and the broker transport is {transport!r}; "
-            "supported broker URLs start with redis://, rediss://, redis+socket:// or sentinel://"
+            "supported broker URLs start with redis://, rediss://, redis+socket://, valkey:// or sentinel://"
         )
 
     def __reduce__(self) -> tuple[type[NotOurTransport], tuple[str]]:

@@ -4,6 +4,7 @@ Owns every change to what belongs to Celery, in one place:
 
 * ``celery.concurrency.ALIASES`` and the ``--pool`` choices of ``celery worker``, which are frozen
   before any plugin loads: ``-P strategies``;
+* Kombu's names of transports and Celery's names of result backends: ``valkey://``;
 * the ``worker_init`` signal, through which a worker with that pool becomes one of ours;
 * ``AMQP._create_task_sender``, the one patch. ``before_task_publish`` swallows exceptions and
   ``Celery.amqp_cls`` is copied when an app is made, so nothing else can change a publish, or fail
@@ -20,6 +21,8 @@ from typing import Any
 
 from celery import concurrency, signals
 from celery.app.amqp import AMQP
+from celery.app.backends import BACKEND_ALIASES
+from kombu.transport import TRANSPORT_ALIASES
 
 from celery_strategies.publishing.sender import wrap
 from celery_strategies.settings import STRATEGIES
@@ -34,6 +37,9 @@ def install() -> None:
     if POOL in concurrency.ALIASES:
         return
     concurrency.ALIASES[POOL] = "celery_strategies.slots.prefork:ProcessPool"
+    for names in (TRANSPORT_ALIASES, BACKEND_ALIASES):
+        # Not "valkeys": both turn TLS on for the name "rediss" alone, so passwords would go out as plain text.
+        names.setdefault("valkey", names["redis"])
     if "celery.bin.worker" in sys.modules:
         offer_options()
     signals.worker_init.connect(_prepare_worker, weak=False, dispatch_uid="celery_strategies")

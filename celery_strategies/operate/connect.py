@@ -12,7 +12,7 @@ from celery_strategies.broker.keys import Queue
 from celery_strategies.broker.link import LostError
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError, one_line
-from celery_strategies.slots.connect import check_broker, open_store
+from celery_strategies.slots.connect import check_broker, check_server, open_store
 
 #: Seconds that a command waits for an answer.
 PATIENCE = 3
@@ -28,6 +28,7 @@ def reach(app: Any) -> Iterator[Store]:
     check_broker(connection)
     store = open_store(connection, timeout=PATIENCE)
     try:
+        check_server(store)
         yield store
     except LostError as error:
         problem = f"Redis does not answer: {one_line(str(error)).rstrip('.')}"

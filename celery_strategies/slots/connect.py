@@ -8,6 +8,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from kombu import Connection
+from redis.exceptions import ClusterCrossSlotError, MovedError
 
 from celery_strategies.broker.link import Link
 from celery_strategies.broker.store import Store
@@ -28,6 +29,16 @@ def check_broker(connection: Connection) -> None:
         if option in options:
             setting = f"broker_transport_options[{option!r}]"
             raise invalid(setting, options[option], "is not supported by celery-strategies")
+
+
+def check_server(store: Store) -> None:
+    """Refuse a cluster that keeps our keys apart. Raises LostError if Redis does not answer."""
+    [reply] = store.link.ask(("EXISTS", store.keys.unacked, store.keys.workers))
+    if isinstance(reply, (ClusterCrossSlotError, MovedError)):
+        rule = (
+            "a Redis Cluster must have one shard, and this must be a hash tag such as '{celery}:'"
+        )
+        raise invalid("broker_transport_options['global_keyprefix']", store.keys.prefix, rule)
 
 
 @contextmanager

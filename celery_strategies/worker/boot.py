@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -10,10 +11,11 @@ from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
 
+from celery_strategies.broker.link import LostError
 from celery_strategies.errors import ImproperlyConfigured, invalid
 from celery_strategies.events.bus import ranks_of
 from celery_strategies.settings import POOLS, Settings, load
-from celery_strategies.slots.connect import check_broker
+from celery_strategies.slots.connect import check_broker, check_server, open_store
 from celery_strategies.slots.prefork import ProcessPool
 
 logger = get_logger(__name__)
@@ -44,6 +46,10 @@ def prepare(worker: Any) -> None:
         settings = replace(settings, ranks={**ranks_of(worker.app), **settings.ranks})
         with worker.app.connection_for_read() as connection:
             check_broker(connection)
+            store = open_store(connection)
+            # A worker may start before its Redis does.
+            with closing(store.link), suppress(LostError):
+                check_server(store)
         try:
             pool = symbol_by_name(POOLS[settings.pool])
         except ImportError as error:
@@ -64,8 +70,6 @@ def prepare(worker: Any) -> None:
     conf = worker.app.conf
     # A task survives the loss of a connection here: Celery must not cancel it.
     conf.worker_cancel_long_running_tasks_on_connection_loss = False
-    # Nothing is prefetched: Celery need not log that it will prefetch less.
-    conf.worker_enable_prefetch_count_reduction = False
     conf.broker_transport_options = {**SILENCE, **(conf.broker_transport_options or {})}
     conf.add_defaults({"task_publish_retry_policy": PATIENCE})
     wait = worker.wait_for_soft_shutdown

@@ -17,7 +17,9 @@ def free_port() -> int:
     """Return a port that nobody listens on."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
-        return int(free.getsockname()[1])
+        port = int(free.getsockname()[1])
+    # A node of a cluster also needs the port that is 10,000 higher.
+    return port if port < 55_000 else free_port()
 
 
 class RedisServer:
@@ -34,9 +36,9 @@ class RedisServer:
         self.client = redis.Redis(port=self.port, decode_responses=True)
         self.command = [
             os.environ.get("REDIS_SERVER", "redis-server"),
+            *options,  # First, since the file of a Sentinel has to be.
             *("--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(folder)),
             *("--save", "", "--appendonly", "yes" if keep else "no", "--appendfsync", "always"),
-            *options,
         ]
         self.start()
 
