@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kombu.utils.json import dumps
 
-if TYPE_CHECKING:
-    from celery_strategies.slots.tasks import TaskRunner
+from celery_strategies.slots.connect import Stores
 
 
-def make_dispatcher(runner: TaskRunner) -> Any:
+def make_dispatcher(app: Any, hostname: str, stores: Stores) -> Any:
     """Return Celery's event dispatcher for the slots of a process. It does not wait for Redis."""
-    channel: Any = runner.app.connection_for_write().default_channel
+    channel: Any = app.connection_for_write().default_channel
 
     def publish(exchange: str, message: Any, routing_key: str, **_: Any) -> None:
         topic = channel._get_publish_topic(exchange, routing_key)
-        runner.stores.use(lambda store: store.link.tell(("PUBLISH", topic, dumps(message))))
+        stores.use(lambda store: store.link.tell(("PUBLISH", topic, dumps(message))))
 
     channel._put_fanout = publish
-    return runner.app.events.Dispatcher(
-        channel=channel, hostname=runner.hostname, enabled=True, buffer_group=["task"]
+    return app.events.Dispatcher(
+        channel=channel, hostname=hostname, enabled=True, buffer_group=["task"]
     )

@@ -6,7 +6,7 @@ The main process makes one when somebody wants it: remote control, a time limit,
 from __future__ import annotations
 
 from base64 import b64decode
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.utils.imports import symbol_by_name
 from celery.worker import state
@@ -16,10 +16,8 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.link import LostError
 from celery_strategies.broker.store import Where
+from celery_strategies.slots.pool import SlotPool
 from celery_strategies.slots.table import RUNNING
-
-if TYPE_CHECKING:
-    from celery_strategies.slots.prefork import ProcessPool
 
 
 class Outcome:
@@ -69,7 +67,7 @@ def make_request(app: Any, hostname: str, payload: dict[str, Any], eventer: Any 
 class ChildRequests:
     """The requests of a worker's children, by slot."""
 
-    def __init__(self, pool: ProcessPool) -> None:
+    def __init__(self, pool: SlotPool) -> None:
         self.pool = pool
         self._known: dict[int, Any] = {}
 

@@ -233,7 +233,7 @@ class TaskRunner(Consumer):
     @cached_property
     def dispatcher(self) -> Any:
         """One for good: tasks that run keep it while events are turned off and on."""
-        return make_dispatcher(self)
+        return make_dispatcher(self.app, self.hostname, self.stores)
 
     def flush(self) -> None:
         """Send events that wait in a buffer: before a task starts, and before a slot sleeps."""

@@ -105,6 +105,9 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         consumer.pool.eventer = consumer.event_dispatcher
+        if consumer.event_dispatcher is not None:
+            # It reports dead children. Buffered, that could come after the events of the job's next run.
+            consumer.event_dispatcher.buffer_group = frozenset()
         commands = Commands(consumer)
         commands.pass_on_all()
         for step in consumer.steps:
