@@ -42,17 +42,13 @@ def alive(obj: Any, worker: str) -> None:
 
     WORKER is its name, if it was started with -n. Ends with 3 if it is dead or frozen, and with 1 if Redis cannot tell.
     """
-    from celery_strategies.operate.system import _read_workers
+    from celery_strategies.operate.system import lives
 
     name = host_format(default_nodename(worker))
     with reach(obj.app) as store:
-        # This changes nothing. It fails if Redis refuses writes: then living workers are silent, too.
-        store.link.call("ZREM", store.keys.workers, "")
-        seconds, microseconds = store.link.call("TIME")
-        workers = _read_workers(store, int(seconds) * 1000 + int(microseconds) // 1000)
-    if not any(one.name == name and one.is_alive for one in workers):
-        say(f"{name} is dead or frozen, or does not run with -P strategies")
-        raise SystemExit(3)
+        if not lives(store, name):
+            say(f"{name} is dead or frozen, or does not run with -P strategies")
+            raise SystemExit(3)
     say(f"{name} lives")
 
 
@@ -88,7 +84,7 @@ def exporter(obj: Any, port: int, host: str, tenants: int) -> None:
 
         from celery_strategies.operate.exporter import Exporter
     except ImportError:
-        raise StrategiesError("pip install 'celery-strategies[metrics]'") from None
+        raise StrategiesError("the exporter needs `pip install prometheus-client`") from None
 
     registry = CollectorRegistry()
     registry.register(Exporter(obj.app, tenants))

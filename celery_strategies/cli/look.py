@@ -104,7 +104,7 @@ def tenants(obj: Any, queue: str | None, most: int, as_json: bool) -> None:
         click.echo("No tenants: set strategies_fair_share, and restart the workers.")
     for one in shared:
         new = f", and {sum(one.new):,} new jobs of anybody" if any(one.new) else ""
-        say(f"{one.name}: {len(one.tenants):,} tenants{new}")
+        say(f"{one.name}: {words.count(len(one.tenants), 'tenant')}{new}")
         rows = [
             (
                 tenant.name or "(none)",
@@ -148,7 +148,7 @@ def limits(obj: Any, most: int, as_json: bool) -> None:
         print_table(("limit", "at once", "rate", "running", "waiting"), rows, most)
 
 
-@click.command(epilog=example("explain 6f1c6b1e-2f8d-4f0e-9d6b-0d4c3a1b2e5f"))
+@click.command(epilog=example("explain TASK_ID --json"))
 @click.argument("task_id")
 @AS_JSON
 @click.pass_obj

@@ -166,10 +166,10 @@ def purge(obj: Any, queue: str, tenant: str, force: bool) -> None:
     """Delete the waiting jobs of QUEUE, or of one TENANT in it. Jobs that run go on. Dead letters stay."""
     with at(obj.app, queue, tenant) as (store, _, found):
         if not force:
-            jobs = f"{found.waiting + found.over_limit + found.delayed:,} jobs"
+            jobs = words.count(found.waiting + found.over_limit + found.delayed)
             what = f"the jobs of {tenant}" if tenant else jobs
             click.confirm(f"Delete {what} in {queue}? There is no way back.", abort=True)
-        say(f"{steering.purge(store, found, tenant):,} jobs deleted")
+        say(f"{words.count(steering.purge(store, found, tenant))} deleted")
 
 
 @click.command(epilog=example("rollback reports"))
@@ -179,7 +179,7 @@ def rollback(obj: Any, queue: str) -> None:
     """Let stock workers see all jobs of QUEUE. First end the workers with -P strategies that read it."""
     with at(obj.app, queue) as (store, system, found):
         moved = steering.roll_back(store, system, found)
-    say(f"{moved:,} jobs moved. Stock workers see all jobs of {queue} now")
+    say(f"{words.count(moved)} moved. Stock workers see all jobs of {queue} now")
 
 
 @click.command(name="dead-letters", epilog=example("dead-letters reports --retry"))
@@ -209,11 +209,13 @@ def dead_letters(
         queues = [system.queue(queue).name] if queue else list(system.queues)
         letters = [letter for name in queues for letter in dead.choose(store, name, ids)]
         if action == "retry":
-            say(f"{dead.retry(store, letters):,} jobs wait again")
+            say(f"{words.count(dead.retry(store, letters))} queued again")
         elif action == "discard":
             if not force:
-                click.confirm(f"Delete {len(letters):,} jobs? There is no way back.", abort=True)
-            say(f"{dead.discard(store, letters):,} jobs deleted")
+                click.confirm(
+                    f"Delete {words.count(len(letters))}? There is no way back.", abort=True
+                )
+            say(f"{words.count(dead.discard(store, letters))} deleted")
         elif as_json:
             print_json(letters)
         elif not letters:

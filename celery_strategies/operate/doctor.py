@@ -14,6 +14,7 @@ from redis.exceptions import ResponseError
 from celery_strategies.broker.keys import Queue
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
+from celery_strategies.operate import words
 from celery_strategies.operate.connect import reach
 from celery_strategies.operate.repair import repair
 from celery_strategies.operate.system import System, look
@@ -116,7 +117,7 @@ def _check_priorities(app: Any, settings: Settings, system: System) -> Iterator[
         read = settings.steps(app.amqp.queues.get(queue.name, queue.name), steps)
         for priority, count in enumerate(queue.new):
             if count and priority not in read:
-                text = f"{queue.name}: {count:,} jobs have priority {priority}, which is not read"
+                text = f"{queue.name} has {words.count(count)} with priority {priority}, which no worker reads"
                 remedy = "strategies_priority_levels must be the same for producers and workers"
                 yield Finding("priorities", True, text, remedy)
 
@@ -135,7 +136,7 @@ def _check_queues(settings: Settings, system: System) -> Iterator[Finding]:
             yield Finding("limits", False, text, remedy)
         nobody = queue.tenants.get("")
         if queue.has_tenants and nobody and nobody.waiting:
-            text = f"{nobody.waiting:,} jobs of {queue.name} have no tenant"
+            text = f"{queue.name} has {words.count(nobody.waiting)} with no tenant"
             remedy = "look at what strategies_fair_share returns"
             yield Finding("fair share", False, text, remedy)
         if queue.dead_letters:

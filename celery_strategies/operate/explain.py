@@ -87,7 +87,7 @@ class _Case:
         priority = self.found.priority
         places = [one.waiting for one in self._open_places(self.queue) if one.priority < priority]
         if count := sum(self.queue.new[:priority]) + sum(places):
-            yield f"{count:,} jobs of {self.queue.name} are more urgent"
+            yield f"{self.queue.name} has {words.count(count, 'more urgent job')}"
 
     def other_tenants(self) -> Iterator[str]:
         own, places = self.place, self._open_places(self.queue)
@@ -114,7 +114,7 @@ class _Case:
     def older(self) -> Iterator[str]:
         if self.found.before:
             of = f" of {self.place.tenant}" if self.place and self.place.tenant else ""
-            yield f"{self.found.before:,} jobs{of} are before it"
+            yield f"it is behind {words.count(self.found.before)}{of}"
 
     def busy(self) -> Iterator[str]:
         readers = self.queue.readers

@@ -8,6 +8,7 @@ from collections import defaultdict
 from celery.utils.functional import chunks
 
 from celery_strategies.broker.store import Store
+from celery_strategies.operate import words
 from celery_strategies.operate.system import read_places, scan
 
 #: How many lists one call looks at.
@@ -27,7 +28,7 @@ def repair(store: Store, write: bool = True) -> list[str]:
             places.pop(place.key, None)
         lost = chunks(iter(places.values()), AT_ONCE)
         if count := sum(store.repair(queue, some, write) for some in lost):
-            found.append(f"{queue}: no worker finds the jobs of {count:,} tenants")
+            found.append(f"{queue}: no worker finds the jobs of {words.count(count, 'tenant')}")
         if write and (wrong := store.count(queue)):
             found.append(f"{queue}: {wrong:,} jobs were not counted")
 

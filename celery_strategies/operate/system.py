@@ -224,8 +224,7 @@ class System:
 
 def look(app: Any, store: Store) -> System:
     """Read everything."""
-    seconds, microseconds = store.link.call("TIME")
-    now = int(seconds) * 1000 + int(microseconds) // 1000
+    now = _read_time(store)
     workers = _read_workers(store, now)
     options = {
         name.decode(): json.loads(text)
@@ -283,6 +282,18 @@ def members(
 
 
 # Parts
+
+
+def lives(store: Store, name: str) -> bool:
+    """Whether a worker of this name lives. Reads no queue."""
+    # This changes nothing. It fails if Redis refuses writes: then living workers are silent, too.
+    store.link.call("ZREM", store.keys.workers, "")
+    return any(one.name == name and one.is_alive for one in _read_workers(store, _read_time(store)))
+
+
+def _read_time(store: Store) -> int:
+    seconds, microseconds = store.link.call("TIME")
+    return int(seconds) * 1000 + int(microseconds) // 1000
 
 
 def _read_workers(store: Store, now: int) -> list[Worker]:

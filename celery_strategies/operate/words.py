@@ -1,10 +1,15 @@
-"""Words for times, as all commands have them."""
+"""Words for numbers and times, as all commands have them."""
 
 from __future__ import annotations
 
 from datetime import datetime
 
 from celery_strategies.operate.system import FOREVER
+
+
+def count(number: int, thing: str = "job") -> str:
+    """Return a number of things, such as ``1 job`` or ``1,200 jobs``."""
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"
 
 
 def span(seconds: float) -> str:

@@ -21,7 +21,7 @@ async def publish(*signatures: Signature[Any]) -> list[AsyncResult[Any]]:
     """Publish tasks, and return their results in the same order.
 
     ``await publish(sync.s("acme"))`` does what ``sync.delay("acme")`` does. Many signatures take one round trip.
-    Chains, groups and chords are published one by one, as ever. Raises what ``delay`` raises. After
+    Chains, groups and chords are published one by one, as usual. Raises what ``delay`` raises. After
     ``kombu.exceptions.OperationalError`` some may have been published.
     """
     return await asyncio.to_thread(publish_now, signatures)

@@ -35,7 +35,7 @@ SETTINGS = """\
 Put them where your app has its other settings, such as `celeryconfig.py`, or write `app.conf.strategies_ranks = ...`.
 Django projects with `namespace="CELERY"` write `CELERY_STRATEGIES_RANKS`.
 
-Workers need them, and so do programs that queue jobs. Both check them when they start.
+Workers need them, and so do programs that queue jobs. A wrong one stops a worker when it starts.
 `celery -A proj strategies doctor` checks them before you deploy.
 """
 
@@ -47,7 +47,7 @@ Most mean what they always mean. These are different with `-P strategies`:
 | setting | |
 |---|---|
 | `worker_prefetch_multiplier`, `worker_disable_prefetch`, `-O fair` | have no effect: no worker fetches ahead |
-| `rate_limit` of a task | is a rate for each worker, as ever, but jobs over it wait in Redis |
+| `rate_limit` of a task | is a rate for each worker, as usual, but jobs over it wait in Redis |
 | `task_queue_max_priority`, `Queue(max_priority=N)` | give a queue the priorities 0 to N, at most ten |
 | `task_default_priority` | wins over `strategies_default_priority` |
 | `worker_cancel_long_running_tasks_on_connection_loss` | has no effect: jobs go on, and are acknowledged later |
@@ -87,7 +87,7 @@ a name or a number.
 PYTHON = """\
 # Python
 
-All names are in `celery_strategies`, but for `celery_strategies.events.EventBus`.
+All names are in `celery_strategies`, except `celery_strategies.events.EventBus`.
 """
 
 
@@ -114,7 +114,7 @@ def commands() -> str:
         usage = " ".join(command.collect_usage_pieces(click.Context(command)))
         example = (command.epilog or "").partition("Example: ")[2]
         lines = "\n".join(filter(None, (f"celery -A proj strategies {name} {usage}", example)))
-        page += f"\n## {name}\n\n{command.help}\n\n```\n{lines}\n```\n"
+        page += f"\n## {name}\n\n{inspect.cleandoc(command.help or '')}\n\n```\n{lines}\n```\n"
         page += table_of_options(command.params)
     own = [one for one in worker.params if "-P strategies" in str(getattr(one, "help_group", ""))]
     page += "\n## celery worker\n\nThese options hold for one worker.\n"

@@ -61,7 +61,7 @@ def test_jobs_that_killed_their_processes_are_tried_again(terminal, send, start_
     send("a", task="die")
     wait_until(lambda: "1 processes died" in terminal("dead-letters jobs"), "a dead letter")
     assert "A job of queue jobs is a dead letter now: 1 processes died" in worker.log()
-    assert terminal("dead-letters jobs --retry") == "1 jobs wait again\n"
+    assert terminal("dead-letters jobs --retry") == "1 job queued again\n"
     assert log.wait(2) == ["a", "a"]
 
 

@@ -40,7 +40,7 @@ def test_priorities_that_workers_do_not_read_are_found(doctor, send, reader, red
     send("a", priority=2)
     redis.client.rename("jobs", "jobs\x06\x162")  # by a producer with more levels
     reader()
-    assert doctor() == {"priorities": "jobs: 1 jobs have priority 2, which is not read"}
+    assert doctor() == {"priorities": "jobs has 1 job with priority 2, which no worker reads"}
 
 
 def test_workers_with_other_settings_and_dead_letters_are_found(doctor, send, reader, store, app):
@@ -68,7 +68,7 @@ def test_jobs_without_a_tenant_are_found(doctor, send, reader, store):
     store.set_queue("jobs", tenant="fair_key")
     send("a b c")
     reader().fetch()
-    assert doctor(exit_code=0) == {"fair share": "2 jobs of jobs have no tenant"}
+    assert doctor(exit_code=0) == {"fair share": "jobs has 2 jobs with no tenant"}
 
 
 def test_jobs_are_found_again_after_keys_were_deleted(doctor, command, send, reader, store, redis):
@@ -79,7 +79,7 @@ def test_jobs_are_found_again_after_keys_were_deleted(doctor, command, send, rea
     for key in ("strategies:queues", "strategies:{jobs}:keys:0", "strategies:{jobs}:state"):
         redis.client.delete(key)
     assert web1.fetch(done=done) is None
-    broken = "jobs: no worker finds the jobs of 1 tenants"
+    broken = "jobs: no worker finds the jobs of 1 tenant"
     assert doctor()["keys"] == broken
     assert command("repair").splitlines() == [
         f"mended: {broken}",

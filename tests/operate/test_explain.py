@@ -65,7 +65,7 @@ def test_a_job_in_a_long_list_is_found_with_its_place(reasons, publish, redis):
     for before in (0, 700, 2_499):
         redis.client.delete("jobs")
         redis.client.lpush("jobs", *["{}"] * before, message, *["{}"] * (2_499 - before))
-        expected = f"{before:,} jobs are before it" if before else None
+        expected = f"it is behind {before:,} job{'s' * (before > 1)}" if before else None
         assert reasons(job).get("oldest") == expected
 
 
@@ -90,7 +90,7 @@ def test_each_decision_names_what_blocks_the_job(reasons, publish, store, reader
         ("pause", "jobs is paused until somebody resumes it"),
         ("consumer priority", "web2 (1) stands by while web1 (10) reads"),
         ("strategy", "web1 (priority) takes from alerts (1 waiting) first"),
-        ("priority", "1 jobs of jobs are more urgent"),
+        ("priority", "jobs has 1 more urgent job"),
         ("slots", "all slots of web1 are busy"),
     ]
 
@@ -133,7 +133,7 @@ def test_other_tenants_before_it_are_named(reasons, publish, store, reader, comm
     web1.fetch()
     assert reasons(last) == {
         "fair share": "minnow before whale",
-        "oldest": "1 jobs of whale are before it",
+        "oldest": "it is behind 1 job of whale",
     }
     assert reasons(minnow) == {"slots": "it is next: the first free slot runs it"}
     command("pause jobs minnow")

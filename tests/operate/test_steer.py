@@ -147,10 +147,10 @@ def test_dead_letters_can_be_retried_and_discarded(command, send, store, reader,
     listed = json.loads(command("dead-letters --json"))
     assert [(job["task"], job["reason"]) for job in listed] == [("work", "nobody knows it")] * 3
 
-    assert command(f"dead-letters jobs {listed[1]['task_id']} --retry") == "1 jobs wait again\n"
+    assert command(f"dead-letters jobs {listed[1]['task_id']} --retry") == "1 job queued again\n"
     assert names(redis) == ["b"]
     assert "Delete 2 jobs?" in command("dead-letters jobs --discard", exit_code=1)
-    assert command(f"dead-letters jobs {listed[0]['entry']} --discard -f") == "1 jobs deleted\n"
+    assert command(f"dead-letters jobs {listed[0]['entry']} --discard -f") == "1 job deleted\n"
     assert [job["task_id"] for job in json.loads(command("dead-letters jobs --json"))] == [
         listed[2]["task_id"]
     ]
