@@ -26,7 +26,7 @@ sys.path[0] = str(HERE.parent)
 from example_project import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter()
+    environment.enter(environment.TOOLS)
 
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402

@@ -20,7 +20,7 @@ sys.path[0] = str(Path(__file__).resolve().parent.parent)
 from example_project import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter()
+    environment.enter(environment.TOOLS)
 
 from tests.faults.storm import KINDS, Storm  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402

@@ -26,7 +26,7 @@ sys.path[0] = str(HERE.parent)
 from example_project import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter()
+    environment.enter(environment.TOOLS)
 
 from celery import Celery  # noqa: E402
 

@@ -21,7 +21,7 @@ sys.path[0] = str(HERE.parent)
 from example_project import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter()
+    environment.enter(environment.TOOLS)
 
 from celery_strategies.broker.keys import Queue  # noqa: E402
 from celery_strategies.operate.connect import reach  # noqa: E402

@@ -27,7 +27,7 @@ sys.path[0] = str(HERE.parent)
 from example_project import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter()
+    environment.enter(environment.TOOLS)
 
 import redis  # noqa: E402
 
@@ -159,7 +159,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument(
-        "names", nargs="*", help="such as 'celery threads'; default: prefork and threads"
+        "names", nargs="*", help="such as 'tenants solo', or 'huey thread' if that is installed"
     )
     parser.add_argument("--slots", type=int, default=4)
     parser.add_argument("--ms", type=float, default=0, help="how long a job sleeps")
@@ -168,7 +168,7 @@ def main() -> None:
     parser.add_argument("--loglevel", default="WARNING")
     chosen = parser.parse_args()
     known = tools(chosen.slots, chosen.loglevel)
-    default = [name for name in known if name.endswith(("prefork", "threads", "process", "thread"))]
+    default = [f"{tool} {pool}" for pool in POOLS[:2] for tool in ("celery", "strategies")]
     names = chosen.names or default
     seconds = chosen.ms / 1000
     count = chosen.jobs or (int(min(20_000, 5 * chosen.slots / seconds)) if seconds else 20_000)

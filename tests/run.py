@@ -17,10 +17,18 @@ sys.path[0] = str(ROOT / "example_project")
 
 import environment  # noqa: E402
 
-#: What some tests need beside: a program, and Debian's packages.
+APT, CONDA = "apt-get install", "conda install -c conda-forge"
+#: What some tests need beside: programs, and the command that installs them.
 NEEDS = {
-    "tests/web": ("chromedriver", "chromium chromium-driver"),
-    "tests/deploy": ("promtool", "prometheus systemd"),
+    "tests/web": ("chromedriver", f"{APT} chromium chromium-driver"),
+    "tests/deploy/test_compose.py": ("docker-compose", f"{CONDA} docker-compose"),
+    "tests/deploy/test_image.py": ("tini", f"{APT} tini"),
+    "tests/deploy/test_kubernetes.py": (
+        "kubectl kube-apiserver kube-controller-manager etcd openssl",
+        f"{CONDA} kubernetes-client kubernetes-server etcd openssl",
+    ),
+    "tests/deploy/test_monitoring.py": ("prometheus promtool", f"{APT} prometheus"),
+    "tests/deploy/test_systemd.py": ("systemd-analyze", f"{APT} systemd"),
 }
 
 
@@ -43,13 +51,13 @@ def main() -> int:
         arguments += ["-m", "not slow"]
     if not any((ROOT / argument.partition("::")[0]).exists() for argument in arguments):
         arguments += ["-n", str(os.cpu_count()), "--dist", "loadfile"]
-        for folder, (program, packages) in NEEDS.items():
-            if not shutil.which(program):
-                print(f"=== Without {folder}: `apt-get install {packages}` has what they need")
-                arguments += ["--ignore", folder]
+        for tests, (programs, install) in NEEDS.items():
+            if not all(map(shutil.which, programs.split())):
+                print(f"=== Left out: {tests}. `{install}` installs what it needs")
+                arguments += ["--ignore", tests]
     return run(sys.executable, "-m", "pytest", *arguments)
 
 
 if __name__ == "__main__":
-    environment.enter()
+    environment.enter(environment.TOOLS)
     sys.exit(main())

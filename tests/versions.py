@@ -1,61 +1,70 @@
 """Run the tests that depend on versions with each Python, each Celery, and old and new servers of Redis and Valkey.
 
-Arguments choose some of the Pythons, as in ``3.10 3.14``. Others go to pytest, in place of the tests below. Pythons and
-servers come from conda-forge, so this needs micromamba, mamba or conda.
+Pythons and servers come from conda-forge, so this needs micromamba, mamba or conda. Other arguments go to pytest, in
+place of the usual tests: ``python3 tests/versions.py --python 3.14 tests/faults``.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
-import subprocess
 import sys
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path[0] = str(ROOT / "example_project")
+from run import environment, run
 
-import environment  # noqa: E402
-
-#: What goes with each Python: a server, and what pip installs. The first has the oldest of all that is supported.
-VERSIONS = {
-    "3.10": ("redis-server=6.2", "celery==5.6.0 kombu==5.6.0 redis==6.4.0 hiredis==3.2.0"),
-    "3.11": ("redis-server=7.0", "celery==5.7.*"),
-    "3.12": ("redis-server=7.4", "celery==5.6.*"),
-    "3.13": ("redis-server=8", "celery==5.7.*"),
-    "3.14": ("valkey-server=9", "celery==5.7.*"),
-}
-#: The scripts in Redis, what becomes of a job in every kind of slot, and how idle slots hear of one.
-TESTS = ["tests/core", "tests/worker/test_jobs.py", "tests/faults/test_waking.py"]
-
-
-def run(python: str, tests: list[str]) -> int:
-    """Run tests with a version of Python and what goes with it, and return pytest's exit code."""
-    server, packages = VERSIONS[python]
-    folder = environment.VENV / "versions" / python
-    done = folder / "made-for.txt"
-    wanted = f"{server} {packages} {(ROOT / 'pyproject.toml').read_text()}"
-    program = folder / "bin" / "python"
-    if not done.exists() or done.read_text() != wanted:
-        environment.install(folder, f"python={python}", server)
-        pip = (program, "-m", "pip", "install", "--quiet")
-        environment.run(*pip, "--editable", f"{ROOT}[test]", *packages.split())
-        done.write_text(wanted)
-    print(f"=== Python {python}, {server}, {packages}", flush=True)
-    env = {**os.environ, "REDIS_SERVER": str(folder / "bin" / "redis-server")}
-    command = [program, "-m", "pytest", "-n", str(os.cpu_count()), *tests]
-    return subprocess.run(command, cwd=ROOT, env=env, check=False).returncode
+#: Python, Celery and server. Each Celery meets each Python and each server. The "t" is for a free-threaded Python.
+MATRIX = [
+    ("3.10", "5.6", "redis-server=6.2"),
+    ("3.11", "5.6", "valkey-server=9"),
+    ("3.12", "5.6", "redis-server=7.0"),
+    ("3.13", "5.6", "redis-server=8"),
+    ("3.14", "5.6", "redis-server=7.4"),
+    ("3.10", "5.7", "redis-server=8"),
+    ("3.11", "5.7", "redis-server=7.0"),
+    ("3.12", "5.7", "redis-server=7.4"),
+    ("3.13", "5.7", "redis-server=6.2"),
+    ("3.14", "5.7", "valkey-server=9"),
+    ("3.14t", "5.7", "redis-server=8"),
+]
+#: The first row has the oldest of all that pyproject.toml allows.
+OLDEST = ["celery==5.6.0", "kombu==5.6.0", "redis==6.4.0", "hiredis==3.2.0"]
+#: The scripts in Redis, the ways to reach it, and what becomes of a job in every kind of slot.
+TESTS = [
+    "tests/core",
+    "tests/worker/test_servers.py",
+    "tests/worker/test_jobs.py",
+    "tests/coroutines",
+]
 
 
-def main(arguments: list[str]) -> int:
-    """Run what the command line says, and return the first exit code that is not 0."""
-    if environment.CONDA is None:
-        print("=== Not run: other versions come from conda-forge, and there is no micromamba here")
-        return 0
-    pythons = [argument for argument in arguments if argument in VERSIONS] or list(VERSIONS)
-    tests = [argument for argument in arguments if argument not in VERSIONS] or TESTS
-    codes = [run(python, tests) for python in pythons]
-    return next(filter(None, codes), 0)
+def passes(python: str, celery: str, server: str, tests: list[str]) -> bool:
+    """Install a row of the matrix, and run tests there."""
+    print(f"=== Python {python}, Celery {celery}, {server}", flush=True)
+    folder = environment.ROOT / ".venv-versions" / f"{python}-{celery}"
+    kind = "python-freethreading" if python.endswith("t") else "python-gil"
+    programs = environment.install(folder, f"{kind}={python.removesuffix('t')}", "pip")
+    packages = OLDEST if (python, celery, server) == MATRIX[0] else [f"celery=={celery}.*"]
+    environment.install_package(folder, "[test]", *packages)
+    servers = environment.install(folder.with_name(server.replace("=", "-")), server)
+    os.environ["REDIS_SERVER"] = str(servers / server.partition("=")[0])
+    side_by_side = ("-n", str(os.cpu_count()), "--dist", "loadfile")
+    return run(str(programs / "python"), "-m", "pytest", "-q", *side_by_side, *tests) == 0
+
+
+def main() -> int:
+    """Run what the command line says, and return 1 if a test has failed."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--python", choices=sorted({row[0] for row in MATRIX}))
+    parser.add_argument("--celery", choices=sorted({row[1] for row in MATRIX}))
+    only, tests = parser.parse_known_args()
+    rows = [row for row in MATRIX if row[:2] == (only.python or row[0], only.celery or row[1])]
+    if not rows:
+        parser.error("no row of the matrix has this Python and this Celery")
+    failed = [row for row in rows if not passes(*row, tests or TESTS)]
+    for python, celery, server in failed:
+        print(f"=== Failed: Python {python}, Celery {celery}, {server}")
+    return int(bool(failed))
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

@@ -58,10 +58,9 @@ def test_celery_closes_pooled_database_connections_before_our_worker_forks() -> 
 from types import SimpleNamespace
 from celery import concurrency, current_app
 from celery.fixups.django import DjangoWorkerFixup
-from django.db import connection, connections
+from django.db import connection
 
 connection.close_pool = lambda: print("closed")
-connections["default"] = connection
 support = DjangoWorkerFixup(current_app)
 support.worker = SimpleNamespace(pool_cls=concurrency.get_implementation("strategies"))
 support.close_database()
