@@ -1,4 +1,4 @@
-"""Build a release, and try it in an empty environment: `python3 .ci/release.py https://github.com/OWNER/celery-strategies`.
+"""Build a release, and try it with each Python: `python3 .ci/release.py https://github.com/OWNER/celery-strategies`.
 
 The address is where readers of the package index find the repository: links of the README lead there. Nothing is
 uploaded; the last lines say how to publish what has been built. It takes some minutes.
@@ -6,6 +6,7 @@ uploaded; the last lines say how to publish what has been built. It takes some m
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -15,14 +16,13 @@ from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
-#: What is tried with the package that was built: a newcomer's first steps, and jobs of every kind.
-TESTS = ["tests/docs/test_pages.py", "-k", "README or tutorial"], ["tests/worker/test_jobs.py"]
+TUTORIAL = "tests/docs/test_pages.py::test_a_page_works_as_it_stands[tutorial.md]"
 
 
-def run(*command: str | Path, folder: Path = ROOT) -> str:
+def run(*command: str | Path) -> str:
     """Run a program, and return what it prints. Ends this one if it fails."""
     print("+", *command, flush=True)
-    done = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, text=True, check=False)
+    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
         sys.exit(f"{done.stdout}\nThat failed. Nothing has been released.")
     return done.stdout
@@ -39,8 +39,9 @@ def notes(version: str) -> str:
     return found[1].strip()
 
 
-def with_whole_links(text: str, address: str, version: str) -> str:
+def for_the_index(text: str, address: str, version: str) -> str:
     """Return a page whose links work outside of the repository, too."""
+    text = text.replace("git+ADDRESS", f"git+{address}")
     text = re.sub(r"(!\[[^]]*\]\()(?!\w+:|#)", rf"\g<1>{address}/raw/v{version}/", text)
     return re.sub(r"((?<!!)\[[^]]*\]\()(?!\w+:|#)", rf"\g<1>{address}/blob/v{version}/", text)
 
@@ -53,14 +54,10 @@ def main(address: str) -> None:
         sys.exit("Commit first: a release is what is committed")
 
     with TemporaryDirectory() as folder:
-        tree, tools, empty = (
-            Path(folder, "tree"),
-            Path(folder, "tools"),
-            Path(folder, "tree", ".venv"),
-        )
+        tree, tools = Path(folder, "tree"), Path(folder, "tools")
         run("git", "clone", "--quiet", ROOT, tree)
         readme = tree / "README.md"
-        readme.write_text(with_whole_links(readme.read_text(), address, version))
+        readme.write_text(for_the_index(readme.read_text(), address, version))
         with (tree / "pyproject.toml").open("a") as file:
             file.write(f'\n[project.urls]\nRepository = "{address}"\n')
 
@@ -71,21 +68,16 @@ def main(address: str) -> None:
         built = sorted(DIST.iterdir())
         print(run(tools / "bin" / "twine", "check", "--strict", *built))
 
-        # What is tested is what was built, not what lies in the tree.
-        shutil.rmtree(tree / "celery_strategies")
-        run(sys.executable, "-m", "venv", empty)
-        wheel = next(DIST.glob("*.whl"))
-        run(empty / "bin" / "pip", "install", "--quiet", f"{wheel}[test]")
-        # So that the example takes this environment, and makes none.
-        shutil.copy(tree / "pyproject.toml", empty / "made-for.txt")
-        for tests in TESTS:
-            print(run(empty / "bin" / "python", "-m", "pytest", "-q", *tests, folder=tree))
+    # The test of the tutorial installs this file into an empty environment.
+    os.environ["WHEEL"] = str(next(DIST.glob("*.whl")))
+    print(run(sys.executable, "tests/versions.py", "--celery", "5.7", TUTORIAL))
 
     message = DIST / "notes.md"
     message.write_text(f"celery-strategies {version}\n\n{text}\n")
     print(f"""To publish it:
   git tag -a v{version} --cleanup=verbatim -F {message.relative_to(ROOT)} && git push origin v{version}
-  twine upload {" ".join(str(file.relative_to(ROOT)) for file in built)}""")
+  twine upload {" ".join(str(file.relative_to(ROOT)) for file in built)}
+  .venv/bin/mkdocs gh-deploy""")
 
 
 if __name__ == "__main__":

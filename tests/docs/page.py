@@ -4,18 +4,23 @@
   part of it. Any other is run as if it stood at the end of ``proj.py``, and its settings are checked.
 * A ``console`` block is what a terminal shows: commands behind ``$``, and what they print. ``...`` stands for anything.
   What serves goes on running, until the page shows ``^C`` or ends.
+* ``pip install`` installs into an empty environment, and the rest of the page runs there. If the variable ``WHEEL``
+  names a file, that is installed in place of the repository's address.
 
 Pages name the Redis server ``localhost:6379``. They get one of their own.
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from pathlib import Path
 from textwrap import dedent
 from typing import NamedTuple
@@ -36,8 +41,6 @@ LOOKS = re.compile(
     r" strategies (status|tenants|limits|explain|dead-letters)\b(?!.* --(retry|discard))"
 )
 TIME = re.compile(r"\b\d\d:\d\d:\d\d(,\d+)?")
-#: What test_install.py does.
-INSTALLS = re.compile(r"(python3 -m venv|\. \S+activate$|pip install) *")
 #: A program that runs a file with the names of proj.py, and checks what it sets.
 CHECK = """
 import contextlib, runpy, sys
@@ -68,6 +71,15 @@ def blocks(page: Path) -> Iterator[Block]:
         yield Block(match[2], dedent(match[3]), text.count("\n", 0, match.start()) + 1)
 
 
+def code(page: Path) -> Iterator[str]:
+    """Yield each line of a page's blocks that is not output, and each piece of code in its text."""
+    text = page.read_text()
+    for block in blocks(page):
+        lines = block.text.replace("\\\n", " ").splitlines()
+        yield from (line for line in lines if block.language != "console" or line.startswith("$"))
+    yield from re.findall(r"`([^`\n]+)`", BLOCK.sub("", text))
+
+
 def commands(block: Block) -> Iterator[tuple[str, str]]:
     """Yield the commands of a ``console`` block, each with what it prints. ``^C`` is one, too."""
     found = list(COMMAND.finditer(block.text))
@@ -79,9 +91,10 @@ def commands(block: Block) -> Iterator[tuple[str, str]]:
 
 def shows(page: str, output: str) -> bool:
     """Whether a program has printed what the page shows, at any time of day, in columns of any width."""
-    parts = [TIME.sub("TIME", " ".join(part.split())) for part in page.split("...")]
-    page, output = r".*?".join(map(re.escape, parts)), TIME.sub("TIME", " ".join(output.split()))
-    return bool(re.fullmatch(rf"\s*{page}\s*", output))
+    *parts, output = (
+        TIME.sub("TIME", " ".join(one.split())) for one in (*page.split("..."), output)
+    )
+    return fnmatchcase(output, "*".join(map(glob.escape, parts)))
 
 
 class Reader:
@@ -107,10 +120,36 @@ class Reader:
                 self.write(block, page.name)
             elif block.language == "console":
                 for command, output in commands(block):
+                    where = f"{page.name}, line {block.line}: {command}"
                     if command == "^C":
                         self.stop(self.running.pop())
-                    elif not INSTALLS.match(command):
-                        self.run(command, output, f"{page.name}, line {block.line}: {command}")
+                    elif command == ". .venv/bin/activate":
+                        self.activate()
+                    elif command.startswith("pip install"):
+                        self.install(command, where)
+                    else:
+                        self.run(command, output, where)
+
+    def activate(self) -> None:
+        """Have later commands see only what is installed in ``.venv``."""
+        self.env["PATH"] = os.pathsep.join([str(self.folder / ".venv" / "bin"), os.defpath])
+        del self.env["PYTHONPATH"]
+
+    def install(self, command: str, where: str) -> None:
+        """Run pip next to a clone that has the package as it is now."""
+        if not (self.folder / ".venv").exists():
+            self.run("python3 -m venv .venv", "", where)
+            self.activate()
+        clone = self.folder / "celery-strategies"
+        if not clone.exists():
+            shutil.copytree(ROOT / "celery_strategies", clone / "celery_strategies")
+            for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
+                shutil.copy(ROOT / name, clone)
+            git = f"git -C {clone} -c user.name=Reader -c user.email=reader@example.com"
+            for step in ("init", "add .", "commit --no-gpg-sign -m Copy"):
+                self.run(f"{git} {step}", "", where)
+        source = os.environ.get("WHEEL", f"git+{clone.as_uri()}")
+        self.run(command.replace("git+ADDRESS", source), "", where)
 
     def write(self, block: Block, page: str) -> None:
         """Write the file that a block is, or run it."""
@@ -120,7 +159,7 @@ class Reader:
         before = file.read_text() if name and name[1] else ""
         file.write_text(before + block.text.replace("localhost:6379", self.address))
         if not name:
-            self.run(f"{sys.executable} -c '{CHECK}' {file}", "...", f"{page}, line {block.line}")
+            self.run(f"python -c '{CHECK}' {file}", "...", f"{page}, line {block.line}")
 
     def run(self, command: str, shown: str, where: str) -> None:
         """Run a command, and compare what it prints. What only looks is run again until it prints that."""
@@ -134,14 +173,18 @@ class Reader:
             self.running.append(self.start(command, log))
 
         def prints() -> bool:
-            code = 0 if stays else self.start(command, log).wait(60)
+            failed = 0 if stays else self.start(command, log).wait(180)
             text = log.read_text()
-            return (not code or "Error:" in shown) and said in text and shows(shown or "...", text)
+            return (
+                (not failed or "Error:" in shown) and said in text and shows(shown or "...", text)
+            )
 
         try:
             wait_until(prints, timeout=20 if stays or LOOKS.search(command) else 0)
         except AssertionError:
-            raise AssertionError(f"{where}\nprints\n{log.read_text()}\nand not\n{shown}") from None
+            raise AssertionError(
+                f"{where}\nprints\n{log.read_text()[-3000:]}\nand not\n{shown}"
+            ) from None
 
     def start(self, command: str, log: Path) -> subprocess.Popen[bytes]:
         """Start a program that prints into a file."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -13,24 +12,18 @@ from celery.bin.celery import celery
 
 from celery_strategies.cli import strategies
 from celery_strategies.settings import RULES
-from tests.docs.page import BLOCK, PAGES
+from tests.docs.page import BLOCK, PAGES, code
 from tests.support.worker import ROOT
 
-every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+every_page = pytest.mark.parametrize(
+    "page", [*PAGES, ROOT / "CONTRIBUTING.md"], ids=lambda page: page.name
+)
 
 
 def anchors(page: Path) -> set[str]:
     """Return the anchors of a page's headings, as GitHub makes them."""
     headings = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text()), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def code(page: Path) -> Iterator[str]:
-    """Yield each line of a page's blocks, and each piece of code in its text."""
-    text = page.read_text()
-    for _, _, block in BLOCK.findall(text):
-        yield from block.replace("\\\n", " ").splitlines()
-    yield from re.findall(r"`([^`\n]+)`", BLOCK.sub("", text))
 
 
 def follow(words: list[str]) -> tuple[click.Command, list[str]]:
@@ -107,7 +100,7 @@ def test_each_program_of_the_repository_exists(page: Path) -> None:
 
 
 def test_what_a_page_names_in_the_code_is_there() -> None:
-    text = (ROOT / "docs" / "how-it-works.md").read_text()
+    text = (ROOT / "CONTRIBUTING.md").read_text()
     places = re.findall(r"`(\w+)` in `([\w/]+\.(?:py|lua))`", text)
     assert len(places) > 10
     for name, path in places:
