@@ -27,10 +27,11 @@ MATRIX = [
     ("3.14t", "5.7", "redis-server=8"),
 ]
 #: The first row has the oldest of all that pyproject.toml allows.
-OLDEST = ["celery==5.6.0", "kombu==5.6.0", "redis==6.4.0", "hiredis==3.2.0"]
-#: The scripts in Redis, the ways to reach it, and what becomes of a job in every kind of slot.
+OLDEST = ["celery==5.6.0", "kombu==5.7.0", "billiard==4.3.1", "redis==6.4.0", "hiredis==3.2.0"]
+#: The scripts in Redis, the ways to reach it, what producers send, and what becomes of a job in every kind of slot.
 TESTS = [
     "tests/core",
+    "tests/publishing",
     "tests/worker/test_servers.py",
     "tests/worker/test_jobs.py",
     "tests/coroutines",
@@ -47,6 +48,8 @@ def passes(python: str, celery: str, server: str, tests: list[str]) -> bool:
     environment.install_package(folder, "[test]", *packages)
     servers = environment.install(folder.with_name(server.replace("=", "-")), server)
     os.environ["REDIS_SERVER"] = str(servers / server.partition("=")[0])
+    # hiredis would turn the GIL on again.
+    os.environ["PYTHON_GIL"] = "0" if python.endswith("t") else "1"
     side_by_side = ("-n", str(os.cpu_count()), "--dist", "loadfile")
     return run(str(programs / "python"), "-m", "pytest", "-q", *side_by_side, *tests) == 0
 

@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 import pytest
-from celery import Celery, chord, group
+from celery import VERSION, Celery, chord, group
 from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from celery.result import AsyncResult
 
@@ -63,8 +63,10 @@ def test_they_run_like_any_other_task(start_project, log, pool):
         project.call("fails", "wrong")
     with pytest.raises(Exception, match="cancelled"):
         project.call("fails", "cancel")
-    with pytest.raises(Exception, match="exit"):
-        project.call("fails", "exit")
+    exited = project.send("fails", "exit")
+    if VERSION >= (5, 7):  # Celery 5.6 cannot store this result, in stock workers either.
+        with pytest.raises(Exception, match="exit"):
+            exited.get(timeout=10)
     project.send("fails", "ignore")
     project.send("fails", "reject")
     signature = project.app.signature

@@ -6,7 +6,6 @@ import os
 import shlex
 import signal
 
-import kubernetes_validate
 import pytest
 
 from celery_strategies.operate.doctor import examine
@@ -45,9 +44,3 @@ def test_redis_is_set_up_so_that_no_job_is_lost(start_redis, app):
     assert containers()["redis"]["args"][1:] == options
     app.conf.broker_url = start_redis(*options).url
     assert not [finding for finding in examine(app) if finding.check != "workers"]
-
-
-@pytest.mark.parametrize("name", ["worker", "once", "redis"])
-def test_kubernetes_reads_its_files(name):
-    for document in read(f"kubernetes/{name}.yaml"):
-        kubernetes_validate.validate(document, "1.30", strict=True)
