@@ -77,11 +77,12 @@ class Store:
     def why(self, error: ResponseError, queues: Iterable[Queue]) -> str:
         """Return what is wrong if Redis refuses a call that has to do with *queues*."""
         if "WRONGTYPE" in str(error):
-            names = lists_of(self.keys.prefix, tuple(queues))
-            kinds = self.link.ask(*(("TYPE", name) for name in names))
-            for name, kind in zip(names, kinds, strict=True):
-                if kind not in (b"list", b"none"):
-                    return f"the key {name} is a {kind.decode()}, not a list: rename or delete it"
+            wanted = dict.fromkeys(lists_of(self.keys.prefix, tuple(queues)), "list")
+            wanted |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
+            for name, kind in wanted.items():
+                found = self.link.call("TYPE", name).decode()
+                if found not in (kind, "none"):
+                    return f"the key {name} is a {found}, not a {kind}: rename or delete it"
         return str(error).rstrip(".")
 
     # A slot

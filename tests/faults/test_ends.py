@@ -18,8 +18,9 @@ def busy(start_worker, send, log):
 
     def start(pool, task, seconds, **settings):
         slots = 1 if pool == "solo" else 3
-        worker = start_worker(slots=slots, pool=pool, **settings)
+        # First: until its pulse has started, nobody wakes the slots of a new worker.
         send("a b c d e f", "jobs", task, seconds)
+        worker = start_worker(slots=slots, pool=pool, **settings)
         log.wait(slots)
         return worker, slots
 

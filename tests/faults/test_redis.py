@@ -183,6 +183,15 @@ def test_a_key_in_the_place_of_a_queue_is_named_once(redis, start_worker, send, 
     assert worker.log().count("Cannot fetch jobs") == 1
 
 
+def test_a_key_in_the_place_of_kombus_loses_no_job(redis, start_worker, send, log):
+    redis.client.set("unacked", "somebody's")
+    send("a b c")
+    worker = start_worker()
+    wait_until(lambda: "the key unacked is a string" in worker.log(), "it says what is wrong")
+    redis.client.delete("unacked")
+    assert log.wait(3) == ["a", "b", "c"]
+
+
 def test_scripts_that_redis_has_forgotten_are_loaded_again(broker, start_worker, jobs):
     start_worker(slots=2)
     for _ in range(5):

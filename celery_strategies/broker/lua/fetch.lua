@@ -41,10 +41,9 @@ local function need_special()
   return special
 end
 
-if done ~= '' then
-  call('HDEL', UNACKED, done)
-  call('ZREM', UNACKED_INDEX, done)
-end
+-- Even if nothing is done: if these keys cannot be written, the call must fail before a message leaves its queue.
+call('HDEL', UNACKED, done)
+call('ZREM', UNACKED_INDEX, done)
 if reservation and (reservation.limits or reservation.term or reservation.timed) then
   call('HDEL', me, slot)
   need_special().free(reservation)
