@@ -13,13 +13,12 @@ from celery_strategies.errors import (
     FairShareError,
     ImproperlyConfigured,
     LimitError,
-    NotOurTransport,
     StrategiesError,
 )
 from celery_strategies.install import install
 from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.limits import limit, limits_concurrency
-from celery_strategies.publishing.tenant import UNKEYED, Publication
+from celery_strategies.publishing.tenant import NO_TENANT, Publication
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
@@ -28,11 +27,10 @@ if TYPE_CHECKING:
     from celery_strategies.slots.running import fencing_term
 
 __all__ = (
-    "UNKEYED",
+    "NO_TENANT",
     "FairShareError",
     "ImproperlyConfigured",
     "LimitError",
-    "NotOurTransport",
     "Publication",
     "StrategiesError",
     "StrategyConsumerMixin",

@@ -11,18 +11,22 @@ from typing import Any
 from asgiref.sync import SyncToAsync
 from celery import current_app
 from celery.signals import task_prerun
-from django.core.checks import Error, register  # type: ignore[import-untyped]
+from django.core import checks  # type: ignore[import-untyped]
 from django.db import connections  # type: ignore[import-untyped]
 
 from celery_strategies.settings import read
 
 
-@register
-def check_settings(**_: Any) -> list[Error]:
+@checks.register
+def check_settings(**_: Any) -> list[checks.CheckMessage]:
     """Return an error for each setting that is wrong."""
+    if current_app.main == "default":  # Celery makes this one if nobody has made an app.
+        hint = "Import it in the __init__.py of your project."
+        text = "Your Celery app is not loaded, so its settings are not checked."
+        return [checks.Warning(text, hint=hint, id="celery_strategies.W001")]
     wrong = read(current_app.conf)[1]
     hint = "Workers do not start until it is correct. Meanwhile, jobs are queued without it."
-    return [Error(str(error), hint=hint, id="celery_strategies.E001") for error in wrong]
+    return [checks.Error(str(error), hint=hint, id="celery_strategies.E001") for error in wrong]
 
 
 @task_prerun.connect

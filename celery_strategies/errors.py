@@ -15,10 +15,10 @@ __all__ = (
     "FairShareError",
     "ImproperlyConfigured",
     "LimitError",
-    "NotOurTransport",
     "StrategiesError",
     "instead",
     "invalid",
+    "not_redis",
     "one_line",
 )
 
@@ -27,7 +27,7 @@ LONGEST_QUOTE = 200
 
 
 class StrategiesError(Exception):
-    """The base of all that can go wrong while a worker runs, a command looks, or a program queues a job."""
+    """The base class of this package's errors at run time."""
 
 
 class FairShareError(StrategiesError, ValueError):
@@ -51,18 +51,13 @@ class ImproperlyConfigured(celery.exceptions.ImproperlyConfigured, click.ClickEx
         click.ClickException.__init__(self, message)
 
 
-class NotOurTransport(ImproperlyConfigured):
-    """The broker is not Redis. ``transport`` is its name or scheme, such as ``amqp``."""
-
-    def __init__(self, transport: str) -> None:
-        self.transport = transport
-        super().__init__(
-            f"celery-strategies reads from Redis only, and the broker transport is {transport!r}; "
-            "supported broker URLs start with redis://, rediss://, redis+socket://, valkey:// or sentinel://"
-        )
-
-    def __reduce__(self) -> tuple[type[NotOurTransport], tuple[str]]:
-        return type(self), (self.transport,)
+def not_redis(transport: str) -> ImproperlyConfigured:
+    """Return (not raise) the error for a broker of another kind, such as ``amqp``."""
+    return ImproperlyConfigured(
+        f"celery-strategies reads from Redis only, and the broker transport is {transport!r}; "
+        "name your app with -A, and start its broker_url with redis://, rediss:// (for TLS), "
+        "redis+socket://, valkey:// or sentinel://"
+    )
 
 
 def invalid(setting: str, value: object, rule: str) -> ImproperlyConfigured:

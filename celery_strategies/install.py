@@ -24,6 +24,7 @@ from celery.app.amqp import AMQP
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES
 
+from celery_strategies.errors import not_redis
 from celery_strategies.publishing.sender import wrap
 from celery_strategies.settings import STRATEGIES
 
@@ -38,8 +39,8 @@ def install() -> None:
         return
     concurrency.ALIASES[POOL] = "celery_strategies.slots.prefork:ProcessPool"
     for names in (TRANSPORT_ALIASES, BACKEND_ALIASES):
-        # Not "valkeys": both turn TLS on for the name "rediss" alone, so passwords would go out as plain text.
         names.setdefault("valkey", names["redis"])
+    TRANSPORT_ALIASES.setdefault("valkeys", _refuse_valkeys)  # type: ignore[arg-type]
     if "celery.bin.worker" in sys.modules:
         offer_options()
     signals.worker_init.connect(_prepare_worker, weak=False, dispatch_uid="celery_strategies")
@@ -60,23 +61,28 @@ def offer_options() -> None:
         "--strategy": {
             "metavar": "NAME",
             "help": f"How this worker picks the next queue: {', '.join(STRATEGIES)}. "
-            "It wins over the setting strategies_strategy.",
+            "It overrides the setting strategies_strategy.",
         },
         "--rank": {
             "metavar": "QUEUE=N",
             "multiple": True,
             "help": "Rank of a queue for this worker, lower first; may be repeated. "
-            "It wins over the setting strategies_ranks.",
+            "It overrides the setting strategies_ranks.",
         },
         "--consumer-priority": {
             "metavar": "N",
             "type": int,
             "help": "While a worker with a higher number reads a queue, this one stands by. "
-            "It wins over the setting strategies_consumer_priority.",
+            "It overrides the setting strategies_consumer_priority.",
         },
     }
     for name, details in options.items():
         worker.params.append(CeleryOption([name], help_group="Options of -P strategies", **details))
+
+
+def _refuse_valkeys() -> None:
+    # Kombu turns TLS on for "rediss" alone. It would suggest "valkey", which sends the password as plain text.
+    raise not_redis("valkeys")
 
 
 def _prepare_worker(sender: Any, **_: Any) -> None:

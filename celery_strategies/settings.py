@@ -87,9 +87,9 @@ class Settings:
     max_deliveries: int = 5
     """How many processes may die while they run a job. Then the job becomes a dead letter. `0`: any number."""
     stale_after: float = 10.0
-    """A worker that has said nothing for so many seconds counts as dead, and others run its jobs."""
+    """A worker that has been silent for this many seconds counts as dead, and others run its jobs."""
     fair_share: Function | Literal[True] | None = None
-    """Whose a job is: a function that gets a `Publication`, and returns a tenant, such as a customer. Tenants then take
+    """A function that gets a `Publication`, and returns a tenant, such as a customer. Tenants then take
     turns. It may be a path, as in `strategies_fair_share = "proj.tenancy:tenant_of"`. `.delay()` waits for it, so keep
     it fast. `True`: there is no function, and programs that queue jobs name the tenant in a header."""
     fair_share_by: str = "jobs"
@@ -99,7 +99,7 @@ class Settings:
     fair_weight_header: str = "fair_weight"
     """The message header with the tenant's weight. A tenant with weight 3 gets three times as much as one with 1."""
     event_fair_share: Callable[[str, Any], object] | None = None
-    """Whose an event is: a function that gets topic and payload, and returns what `strategies_fair_share` does."""
+    """A function that gets an event's topic and payload, and returns what `strategies_fair_share` does."""
     #: Rules as :func:`read_limit` returns them, by name.
     limits: Mapping[str, Mapping[str, Mapping[str, float]]] = field(
         default_factory=lambda: {kind: {} for kind in LIMITED}
@@ -115,7 +115,7 @@ class Settings:
     """The message header that names the group."""
     strict: bool = False
     """`True`: a mistake in a setting, in a function such as `strategies_fair_share`, or in a header makes `.delay()`
-    fail. That is for tests and staging. Otherwise the mistake is logged, and the job is queued without what is wrong.
+    fail. That is for tests and staging. Otherwise the mistake is logged, and the job is queued without that value.
     Workers never start with a wrong setting."""
 
     def levels(self, queue: Queue | str) -> int | None:

@@ -2,7 +2,7 @@
 #   docker build -t proj -f deploy/Dockerfile .
 FROM python:3.13-slim
 
-# The first process of a container ignores SIGTERM until Celery has started, and keeps what dead jobs leave behind.
+# The first process of a container ignores SIGTERM until Celery has started, and leaves zombie processes behind.
 # tini does neither.
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 

@@ -2,7 +2,7 @@
 groups:
   - name: celery-strategies
     rules:
-      - alert: CeleryNoFigures
+      - alert: CeleryNoMetrics
         expr: absent(celery_strategies_up == 1)
         for: 2m
         annotations:

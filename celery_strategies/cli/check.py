@@ -18,7 +18,7 @@ from celery_strategies.settings import load
 @AS_JSON
 @click.pass_obj
 def doctor(obj: Any, as_json: bool) -> None:
-    """Find what is wrong with settings, Redis and queues. Ends with 1 if jobs may be lost, or do not run."""
+    """Find what is wrong with settings, Redis and queues. Exits with 1 if jobs may be lost, or do not run."""
     from celery_strategies.operate.doctor import examine
 
     findings = list(examine(obj.app))
@@ -38,18 +38,22 @@ def doctor(obj: Any, as_json: bool) -> None:
 @click.argument("worker", default="celery@%h")
 @click.pass_obj
 def alive(obj: Any, worker: str) -> None:
-    """Say whether a worker lives, however busy it is. For probes and health checks.
+    """Say whether a worker is alive, however busy it is. For probes and health checks.
 
-    WORKER is its name, if it was started with -n. Ends with 3 if it is dead or frozen, and with 1 if Redis cannot tell.
+    WORKER is its name, if it was started with -n. The exit code is 3 if it is dead or frozen. It is 1 if Redis
+    cannot tell, or if no slot of the worker has started yet.
     """
-    from celery_strategies.operate.system import lives
+    from celery_strategies.operate.system import living
 
     name = host_format(default_nodename(worker))
     with reach(obj.app) as store:
-        if not lives(store, name):
-            say(f"{name} is dead or frozen, or does not run with -P strategies")
-            raise SystemExit(3)
-    say(f"{name} lives")
+        workers = living(store, name)
+    if not workers:
+        say(f"{name} is dead or frozen, or does not run with -P strategies")
+        raise SystemExit(3)
+    if not any(one.works for one in workers):
+        raise StrategiesError(f"no slot of {name} has started yet. If this lasts, look at its log")
+    say(f"{name} is alive")
 
 
 @click.command()
@@ -74,7 +78,7 @@ def repair(obj: Any) -> None:
     metavar="N",
     default=20,
     show_default=True,
-    help="How many tenants of each queue have figures of their own.",
+    help="How many tenants of each queue have metrics of their own.",
 )
 @click.pass_obj
 def exporter(obj: Any, port: int, host: str, tenants: int) -> None:
@@ -98,7 +102,7 @@ def exporter(obj: Any, port: int, host: str, tenants: int) -> None:
 
 @click.command(epilog=example("simulate alerts=2 reports=1 --strategy max_len"))
 @click.argument("backlog", nargs=-1, required=True, metavar="QUEUE=JOBS...")
-@click.option("--strategy", metavar="NAME", help="Another one than that of the settings.")
+@click.option("--strategy", metavar="NAME", help="Use this strategy, not that of the settings.")
 @click.option(
     "--rank",
     "ranks",

@@ -103,7 +103,7 @@ def tenants(obj: Any, queue: str | None, most: int, as_json: bool) -> None:
     if not shared:
         click.echo("No tenants: set strategies_fair_share, and restart the workers.")
     for one in shared:
-        new = f", and {sum(one.new):,} new jobs of anybody" if any(one.new) else ""
+        new = f", and {words.count(sum(one.new))} not yet sorted by tenant" if any(one.new) else ""
         say(f"{one.name}: {words.count(len(one.tenants), 'tenant')}{new}")
         rows = [
             (

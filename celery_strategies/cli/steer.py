@@ -79,7 +79,7 @@ def at(app: Any, queue: str, tenant: str = "") -> Iterator[tuple[Store, System, 
 @click.option("--for", "seconds", type=Span(), metavar="TIME", help="Such as 30s, 10m, 2h or 1d.")
 @click.pass_obj
 def pause(obj: Any, queue: str, tenant: str, seconds: float | None) -> None:
-    """Start no more jobs of QUEUE, or of one TENANT in it. Jobs that run go on."""
+    """Start no more jobs of QUEUE, or of one TENANT in it. Running jobs continue."""
     with at(obj.app, queue, tenant) as (store, system, found):
         until = FOREVER if seconds is None else system.now + round(1000 * seconds)
         store.pause(found.name, tenant, until)
@@ -163,7 +163,7 @@ def check_limit(app: Any, system: System, name: str) -> None:
 @FORCE
 @click.pass_obj
 def purge(obj: Any, queue: str, tenant: str, force: bool) -> None:
-    """Delete the waiting jobs of QUEUE, or of one TENANT in it. Jobs that run go on. Dead letters stay."""
+    """Delete the waiting jobs of QUEUE, or of one TENANT in it. Running jobs continue. Dead letters stay."""
     with at(obj.app, queue, tenant) as (store, _, found):
         if not force:
             jobs = words.count(found.waiting + found.over_limit + found.delayed)
@@ -176,7 +176,7 @@ def purge(obj: Any, queue: str, tenant: str, force: bool) -> None:
 @QUEUE
 @click.pass_obj
 def rollback(obj: Any, queue: str) -> None:
-    """Let stock workers see all jobs of QUEUE. First end the workers with -P strategies that read it."""
+    """Let stock workers see all jobs of QUEUE. First stop the workers with -P strategies that read it."""
     with at(obj.app, queue) as (store, system, found):
         moved = steering.roll_back(store, system, found)
     say(f"{words.count(moved)} moved. Stock workers see all jobs of {queue} now")

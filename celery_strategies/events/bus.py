@@ -17,7 +17,7 @@ from celery.result import AsyncResult
 from redis import Redis
 
 from celery_strategies.broker.keys import Keys
-from celery_strategies.errors import NotOurTransport
+from celery_strategies.errors import not_redis
 from celery_strategies.events.topics import check, matches
 from celery_strategies.publishing.mistakes import settings_of, tolerant
 from celery_strategies.publishing.tenant import ask
@@ -96,7 +96,7 @@ class EventBus:
     def declare(self) -> None:
         """Say in Redis what the handlers of this process want.
 
-        Workers do, whenever they connect. A publish does for handlers that Redis does not know.
+        Workers call this when they connect. ``publish`` does it for handlers that Redis does not know.
         """
         self._declare(self._known())
 
@@ -130,7 +130,7 @@ class EventBus:
         """Ask Redis for something about the hash of handlers, as often as a publish would."""
         with self.app.producer_or_acquire() as producer:
             if producer.connection.transport.driver_type != "redis":
-                raise NotOurTransport(producer.connection.transport_cls)
+                raise not_redis(producer.connection.transport_cls)
 
             def ask() -> Any:
                 channel = producer.channel

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import kombu
-from redis.exceptions import ResponseError
+from redis.exceptions import OutOfMemoryError, ResponseError
 
 from celery_strategies.broker.keys import Queue
 from celery_strategies.broker.store import Store
@@ -85,6 +85,9 @@ def _check_rights(store: Store) -> Iterator[Finding]:
         link.call("PUBLISH", keys.alive(worker), "")
         link.call("HDEL", keys.queues, queue)
         link.call("DEL", *(keys.of_queue(queue, name) for name in ("state", "signal")))
+    except OutOfMemoryError:
+        text = "Redis is full, and refuses new jobs"
+        yield Finding("memory", True, text, "raise its maxmemory, or start more workers")
     except ResponseError as error:
         remedy = "allow the user of broker_url all commands; Redis's ACL LOG names what it refused"
         yield Finding("rights", True, f"a worker could not work: {error}", remedy)
@@ -137,7 +140,7 @@ def _check_queues(settings: Settings, system: System) -> Iterator[Finding]:
         nobody = queue.tenants.get("")
         if queue.has_tenants and nobody and nobody.waiting:
             text = f"{queue.name} has {words.count(nobody.waiting)} with no tenant"
-            remedy = "look at what strategies_fair_share returns"
+            remedy = "import celery_strategies where jobs are queued, and check what strategies_fair_share returns"
             yield Finding("fair share", False, text, remedy)
         if queue.dead_letters:
             remedy = f"celery strategies dead-letters {queue.name}"

@@ -112,9 +112,14 @@ class _Case:
             yield "others have waited longer for the same limit"
 
     def older(self) -> Iterator[str]:
-        if self.found.before:
+        before = self.found.before
+        if not self.place and not self.queue.has_tenants:
+            # Jobs that have waited for a limit, and have room now, go before new ones.
+            places = self._open_places(self.queue)
+            before += sum(one.waiting for one in places if one.priority == self.found.priority)
+        if before:
             of = f" of {self.place.tenant}" if self.place and self.place.tenant else ""
-            yield f"it is behind {words.count(self.found.before)}{of}"
+            yield f"it is behind {words.count(before)}{of}"
 
     def busy(self) -> Iterator[str]:
         readers = self.queue.readers

@@ -7,7 +7,7 @@ from typing import Any
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from celery_strategies.errors import StrategiesError
+from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.operate.connect import reach
 from celery_strategies.operate.system import STATES, look
 
@@ -23,11 +23,11 @@ class Exporter(Collector):
 
     def collect(self) -> list[GaugeMetricFamily]:
         """Return all figures; without Redis only that it is away, rather than wrong ones."""
-        up = "1 if Redis has answered; else nothing is known."
+        up = "1 if Redis has answered. If it is 0, there are no other metrics."
         try:
             with reach(self.app) as store:
                 system = look(self.app, store)
-        except StrategiesError:
+        except (StrategiesError, ImproperlyConfigured):
             return [_gauge("up", up, value=0)]
 
         alive = [worker for worker in system.workers if worker.is_alive]
@@ -35,9 +35,7 @@ class Exporter(Collector):
         wanted = _gauge(
             "slots_wanted", "Jobs that run, and jobs that more slots could start now.", "queue"
         )
-        longest = _gauge(
-            "longest_run_seconds", "For how long the oldest job runs already.", "queue"
-        )
+        longest = _gauge("longest_run_seconds", "How long the oldest running job has run.", "queue")
         readers = _gauge("readers", "Workers that read a queue and do not stand by.", "queue")
         waiting = _gauge("tenant_jobs_waiting", "Jobs that wait, by tenant.", "queue", "tenant")
         for queue in system.queues.values():
@@ -53,7 +51,9 @@ class Exporter(Collector):
                 waiting.add_metric((queue.name, tenant.name), tenant.waiting)
             if others := tenants[self.most :]:
                 waiting.add_metric((queue.name, OTHERS), sum(one.waiting for one in others))
-        limits = _gauge("limit_jobs", "Jobs that a limit counts, or lets wait.", "limit", "state")
+        limits = _gauge(
+            "limit_jobs", "Jobs that run under a limit, or wait for it.", "limit", "state"
+        )
         for limit in system.rules()[: self.most]:
             limits.add_metric((limit.name, "running"), len(limit.jobs))
             limits.add_metric((limit.name, "waiting"), limit.waiting)

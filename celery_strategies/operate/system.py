@@ -10,7 +10,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from celery.utils.functional import chunks
@@ -29,7 +29,7 @@ PIECE = 1000
 #: The end of a pause that somebody has to end.
 FOREVER = 9_999_999_999_999
 #: What a worker says of itself, until it has said so.
-ABOUT = dict(name="", pool="", strategy="", slots=0, consumer_priority=0, queues=())  # noqa: C408
+ABOUT = dict(name="", pool="", strategy="", slots=0, works=False, consumer_priority=0, queues=())  # noqa: C408
 #: Seconds in which a look goes through all keys, to find queues that only producers know.
 LOOK = 0.25
 
@@ -60,6 +60,8 @@ class Worker:
     pool: str
     strategy: str
     slots: int
+    #: False until its first slot has started.
+    works: bool
     consumer_priority: int
     #: In the order in which it reads them.
     queues: list[str]
@@ -104,6 +106,13 @@ class Limit:
             return 0
         room = math.inf if self.most is None else max(0, self.most - len(self.jobs))
         return min(room, self.burst) if self.every else room
+
+    def unused(self, now: int) -> float:
+        """Return how many more slots it could keep busy. A new worker frees the places of dead ones."""
+        # What a rate has not used, in the last ten seconds at most, shows how far workers are behind it.
+        missed = int(min(now - self.free_at, 10_000) / self.every) if self.every else 0
+        living = [job for job in self.jobs if job.is_alive]
+        return replace(self, jobs=living, burst=max(self.burst, missed)).room(now)
 
 
 @dataclass(frozen=True)
@@ -214,12 +223,12 @@ class System:
         rooms: dict[int, float] = {}
         for place in queue.places:
             limits = self.limits_of(queue, place)
-            found = [rooms.setdefault(id(limit), limit.room(self.now)) for limit in limits]
-            starting = min(place.waiting, *found)
+            rooms |= {id(one): one.unused(self.now) for one in limits if id(one) not in rooms}
+            starting = min(place.waiting, *(rooms[id(limit)] for limit in limits))
             ready += int(starting)
             for limit in limits:  # Others wait for the same room.
                 rooms[id(limit)] -= starting
-        return int(min(1 if queue.is_single else ready, ready, queue.limit.room(self.now)))
+        return int(min(1 if queue.is_single else ready, ready, queue.limit.unused(self.now)))
 
 
 def look(app: Any, store: Store) -> System:
@@ -284,11 +293,13 @@ def members(
 # Parts
 
 
-def lives(store: Store, name: str) -> bool:
-    """Whether a worker of this name lives. Reads no queue."""
+def living(store: Store, name: str) -> list[Worker]:
+    """Return the workers of this name that are alive. Reads no queue."""
     # This changes nothing. It fails if Redis refuses writes: then living workers are silent, too.
     store.link.call("ZREM", store.keys.workers, "")
-    return any(one.name == name and one.is_alive for one in _read_workers(store, _read_time(store)))
+    return [
+        one for one in _read_workers(store, _read_time(store)) if one.name == name and one.is_alive
+    ]
 
 
 def _read_time(store: Store) -> int:
@@ -311,7 +322,7 @@ def _read_workers(store: Store, now: int) -> list[Worker]:
         about = {**ABOUT, "name": worker, **json.loads(fields.get(b"about", b"{}"))}
         reservations = [json.loads(text) for slot, text in fields.items() if slot.isdigit()]
         # The rule of beat.lua.
-        is_alive = now - beat < (10_000 if listeners else 1500)
+        is_alive = now - beat < (1000 * about.get("stale_after", 10) if listeners else 1500)
         workers.append(
             Worker(
                 id=worker,

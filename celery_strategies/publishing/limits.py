@@ -73,7 +73,7 @@ def limit(
 def limits_concurrency(
     to: int, key: Key | None = None, duration: float | None = None, group: str | None = None
 ) -> Callable[[Target], Target]:
-    """Do what :func:`limit` does, for who knows this name. *group* is its ``name``."""
+    """Do what :func:`limit` does, under another name. *group* is its ``name``."""
     return _limit("limits_concurrency", {"to": to}, key, group, duration)
 
 

@@ -12,6 +12,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from celery.exceptions import SoftTimeLimitExceeded
+
 from celery_strategies.settings import Settings, read
 
 #: Shortest time between two lines about the same thing, in seconds: a million jobs can have it.
@@ -44,6 +46,8 @@ def tolerant(settings: Settings, loss: str) -> Iterator[None]:
     """Log what the block raises, unless ``strategies_strict`` is set; *loss* is what a job is then queued without."""
     try:
         yield
+    except SoftTimeLimitExceeded:
+        raise  # It is for the task that queues this job.
     except Exception as error:
         if settings.strict:
             raise

@@ -24,7 +24,7 @@ Sender = Callable[..., Any]
 def wrap(amqp: Any, send_task_message: Sender) -> Sender:
     """Return a task sender that gives each message its priority and its tags, if the settings ask for any."""
     settings = settings_of(amqp.app.conf)  # If this raises, Celery asks again for the next job.
-    if settings == Settings():
+    if settings == Settings(strict=settings.strict):
         return send_task_message
     tags = tags_of(settings)
 
@@ -58,7 +58,9 @@ def wrap(amqp: Any, send_task_message: Sender) -> Sender:
         for tag in tags:
             found = headers_of(tag, publication, fields, settings)
             tag_errbacks(embed, found)
-            headers.pop(tag.name_header, None)
+            is_named = headers.pop(tag.name_header, None) is not None
+            if is_named and not isinstance(headers.get(tag.weight_header, 1), (int, float)):
+                del headers[tag.weight_header]  # It is in `found` as a number, or it was logged.
             headers = {**found, **headers}
         # For those who look how long it waits.
         options["headers"] = {**headers, "fair_sent": round(time.time(), 3)}

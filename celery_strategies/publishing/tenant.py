@@ -10,10 +10,12 @@ import enum
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
 from celery import Celery
 from celery._state import _task_stack  # type: ignore[attr-defined]
+from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.errors import FairShareError, one_line
 from celery_strategies.publishing.mistakes import tolerant
@@ -23,17 +25,17 @@ from celery_strategies.settings import Settings, check_name
 LIGHTEST, HEAVIEST = 1e-6, 1e6
 
 
-class Unkeyed(enum.Enum):
-    """Hold the one value :data:`UNKEYED`."""
+class NoTenant(enum.Enum):
+    """Hold the one value :data:`NO_TENANT`."""
 
-    UNKEYED = "unkeyed"
+    NO_TENANT = "no tenant"
 
     def __repr__(self) -> str:
-        return "celery_strategies.UNKEYED"
+        return "celery_strategies.NO_TENANT"
 
 
-UNKEYED: Literal[Unkeyed.UNKEYED] = Unkeyed.UNKEYED
-"""What a function of `strategies_fair_share` returns for "nobody's job". None leaves it to the task that publishes."""
+NO_TENANT: Literal[NoTenant.NO_TENANT] = NoTenant.NO_TENANT
+"""What a function of `strategies_fair_share` returns for a job without a tenant. With None, it gets its parent's."""
 
 
 @dataclass(frozen=True)
@@ -54,9 +56,9 @@ class Publication:
     app: Celery
 
     def argument(self, name: str) -> Any:
-        """Return an argument of the task by its name, also if it was given by position.
+        """Return an argument of the task by its name, even if it was given by position.
 
-        None if there is none, or if this process does not know the task.
+        None if it was not given (defaults do not count), or if this process does not know the task.
         """
         task = self.app.tasks.get(self.task)
         if name in self.kwargs or task is None:
@@ -116,7 +118,7 @@ def _said(tag: Tag, publication: Publication) -> dict[str, Any] | None:
     answer: Any
     if tag.name_header in given:
         who = f"header {tag.name_header} is"
-        answer = UNKEYED if given[tag.name_header] is None else given[tag.name_header]
+        answer = NO_TENANT if given[tag.name_header] is None else given[tag.name_header]
         if tag.weight_header in given:
             answer = answer, given[tag.weight_header]
     elif tag.function is None:
@@ -135,6 +137,8 @@ def ask(setting: str, function: Callable[..., object], *arguments: Any, about: s
     """Return what a function of the settings says. Raises FairShareError if it fails."""
     try:
         return function(*arguments)
+    except SoftTimeLimitExceeded:
+        raise
     except Exception as error:
         # Kombu, around us, would take a bare KeyError for a lost connection.
         problem = f"{setting} raised {one_line(repr(error))} for {about}"
@@ -150,11 +154,12 @@ def _read(tag: Tag, answer: Any) -> dict[str, Any] | None:
         name, weight = answer
     if name is None:
         return None
-    if name is UNKEYED:
+    if name is NO_TENANT:
         return {}
 
     headers: dict[str, Any] = {tag.name_header: check_name(name)}
     if tag.weight_header and weight is not None and weight != 1:
+        weight = float(weight) if isinstance(weight, Decimal) else weight
         if not isinstance(weight, (int, float)) or not LIGHTEST <= weight <= HEAVIEST:
             raise ValueError(f"must have a weight from {LIGHTEST:g} to {HEAVIEST:g}")
         headers[tag.weight_header] = weight

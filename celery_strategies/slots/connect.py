@@ -12,7 +12,7 @@ from redis.exceptions import ClusterCrossSlotError, MovedError
 
 from celery_strategies.broker.link import Link
 from celery_strategies.broker.store import Store
-from celery_strategies.errors import NotOurTransport, invalid
+from celery_strategies.errors import invalid, not_redis
 
 Result = TypeVar("Result")
 
@@ -23,7 +23,7 @@ REPLY_TIMEOUT = 5
 def check_broker(connection: Connection) -> None:
     """Refuse a broker that is not Redis, and options that give Kombu's keys other names."""
     if connection.transport.driver_type != "redis" or "cluster" in connection.transport_cls:
-        raise NotOurTransport(connection.transport_cls)
+        raise not_redis(connection.transport_cls)
     options = connection.transport_options or {}
     for option in ("sep", "unacked_key", "unacked_index_key"):
         if option in options:

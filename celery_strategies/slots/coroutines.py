@@ -131,8 +131,8 @@ def _current() -> object:
 def lifespan(function: Lifespan) -> Lifespan:
     """Open what all ``async def`` tasks of a process share, such as an HTTP client, and close it at the end.
 
-    Decorates an asynchronous generator function: what is before its ``yield`` runs on the event loop before the first
-    such task, what is behind it runs when the process ends. If it fails, so does the task; the next one tries again.
+    Decorates an asynchronous generator function: the code before its ``yield`` runs on the event loop before the first
+    such task, the code after it runs when the process ends. If it fails, so does the task; the next one tries again.
     """
     life.parts.append(asynccontextmanager(function))
     return function

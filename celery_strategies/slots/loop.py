@@ -75,9 +75,9 @@ class Slot:
         """Log what Redis refuses. Celery logs it if Redis is gone."""
         if isinstance(error, ResponseError) and self.table.may_tell():
             queues = self.shared.orders.queues
-            with suppress(LostError):
+            with suppress(LostError, ResponseError):
                 why = self.stores.use(lambda store: store.why(error, queues))
-                logger.error("Cannot fetch jobs: %s", why)
+                logger.warning("Cannot fetch jobs: %s", why)
 
     def is_alive(self) -> bool:
         """Whether it may still fetch."""

@@ -59,7 +59,7 @@ class ProgramSlot(MessageSlot):
 class StrategyConsumerMixin(ConsumerMixin):
     """Kombu's :class:`~kombu.mixins.ConsumerMixin`, by strategy, rank, priority and tenant.
 
-    Set ``connection``, define ``get_consumers``, call ``run``, set ``should_stop``: all as there.
+    Set ``connection``, define ``get_consumers``, call ``run``, set ``should_stop``: just as in Kombu.
     The setting ``strategies_ranks`` is the attribute ``ranks``, and so are the others.
 
     It handles one message at a time. One that its callbacks neither acknowledge nor reject is

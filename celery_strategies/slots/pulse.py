@@ -92,7 +92,7 @@ class Pulse:
             except (LostError, ResponseError) as error:
                 # Redis is away, still loads its data, or is full.
                 if isinstance(error, ResponseError) and self.table.may_tell():
-                    with suppress(LostError):
+                    with suppress(LostError, ResponseError):
                         say(f"Cannot fetch jobs: {self.store.why(error, self.orders.queues)}")
                 self.table.watched[0] = 0
                 self.link.close()
@@ -211,7 +211,7 @@ class Pulse:
         silent = self.store.beat(
             self.worker,
             silent=self.stale_after * 1000 if age > self.stale_after else 1e12,
-            about={**self.about, "queues": names, "slots": table.present()},
+            about={**self.about, "queues": names, "slots": table.present(), "works": table.works()},
             stopping=self.was_stopping,
             priority=self.priority,
             polling=self.polling_interval * 1000,
@@ -239,9 +239,7 @@ class Pulse:
             with open_channel(self.connection, self.timeout) as channel:
                 channel.qos.restore_visible(num=100)
         except Exception as error:  # Kombu raises whatever one bad record makes of it.
-            say(
-                f"Cannot return jobs of dead stock workers, since the key unacked is broken: {error!r}"
-            )
+            say(f"Cannot return jobs of dead stock workers: {error!r}")
 
     def end_worker(self) -> None:
         """Return what the slots of a dead main process held. The system has killed its children with it."""

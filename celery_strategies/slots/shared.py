@@ -55,6 +55,7 @@ class Shared:
             "pid": os.getpid(),
             "strategy": settings.strategy,
             "consumer_priority": settings.consumer_priority,
+            "stale_after": settings.stale_after,
             **(about or {}),
         }
         #: New at every start: what an earlier worker of the same name held is not ours.

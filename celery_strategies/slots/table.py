@@ -82,6 +82,10 @@ class Table:
         """Return how many slots there are."""
         return self.slots - self.phase.tobytes().count(ABSENT)
 
+    def works(self) -> bool:
+        """Whether a slot has begun to fetch, or none was wanted yet. False if they die as they start."""
+        return max(self.phase) > NEW or not (self.present() or self.calls[0])
+
     def busy(self) -> int:
         """Return how many slots have a message."""
         phases = self.phase.tobytes()

@@ -23,7 +23,7 @@ from celery.exceptions import InvalidTaskError, Retry, TaskRevokedError
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
-from celery.worker.consumer import Consumer, consumer
+from celery.worker.consumer import Consumer
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
@@ -40,12 +40,6 @@ from celery_strategies.slots.shared import Shared
 from celery_strategies.slots.table import RUNNING
 
 logger = get_logger(__name__)
-
-# Celery logs that it has discarded what nobody can run. Here that is a dead letter, and our own line says so.
-for text in ("UNKNOWN_TASK_ERROR", "INVALID_TASK_ERROR"):
-    kept = getattr(consumer, text).replace("The message has been ignored and discarded.\n", "")
-    setattr(consumer, text, kept)
-consumer.UNKNOWN_FORMAT = consumer.UNKNOWN_FORMAT.replace("Received and deleted", "Received")
 
 #: A time limit that nobody reaches, in seconds since 1970.
 NEVER = 1e12

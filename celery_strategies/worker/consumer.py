@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-import warnings
 from typing import Any
 
 from celery import bootsteps
@@ -93,8 +92,6 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         consumer.app.amqp.Consumer = lambda *a, **kw: QueueList(consumer.pool, *a, **kw)
-        # It warns that it may cancel tasks when the connection is lost. Not here: see boot.py.
-        warnings.filterwarnings("ignore", r"\s*In Celery 5.1 we introduced")
         super().__init__(consumer, **options)
 
     def create(self, consumer: Any) -> None:

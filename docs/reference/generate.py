@@ -16,6 +16,7 @@ from typing import Any
 from unittest.mock import patch
 
 import click
+from celery import Celery
 from celery.bin.worker import worker
 
 import celery_strategies
@@ -35,7 +36,7 @@ SETTINGS = """\
 Put them where your app has its other settings, such as `celeryconfig.py`, or write `app.conf.strategies_ranks = ...`.
 Django projects with `namespace="CELERY"` write `CELERY_STRATEGIES_RANKS`.
 
-Workers need them, and so do programs that queue jobs. A wrong one stops a worker when it starts.
+Workers need them, and so do programs that queue jobs. An invalid one stops a worker when it starts.
 `celery -A proj strategies doctor` checks them before you deploy.
 """
 
@@ -48,11 +49,11 @@ Most mean what they always mean. These are different with `-P strategies`:
 |---|---|
 | `worker_prefetch_multiplier`, `worker_disable_prefetch`, `-O fair` | have no effect: no worker fetches ahead |
 | `rate_limit` of a task | is a rate for each worker, as usual, but jobs over it wait in Redis |
-| `task_queue_max_priority`, `Queue(max_priority=N)` | give a queue the priorities 0 to N, at most ten |
-| `task_default_priority` | wins over `strategies_default_priority` |
+| `task_queue_max_priority`, `Queue(max_priority=N)` | give priorities 0 to N (9 at most) if you use a setting above |
+| `task_default_priority` | overrides `strategies_default_priority` |
 | `worker_cancel_long_running_tasks_on_connection_loss` | has no effect: jobs go on, and are acknowledged later |
 | `broker_transport_options`: `visibility_timeout` | is only for jobs of stock workers |
-| ... `global_keyprefix` | stands in front of our keys, too |
+| ... `global_keyprefix` | goes in front of our keys, too |
 | ... `priority_steps` | says which priorities stock producers and stock workers use |
 | ... `queue_order_strategy` | has no effect: `strategies_strategy` decides |
 | ... `sep`, `unacked_key`, `unacked_index_key` | are refused |
@@ -61,7 +62,7 @@ Most mean what they always mean. These are different with `-P strategies`:
 COMMANDS_OF = """\
 # Commands
 
-Names come in one order: first the queue, then the tenant, then a value. What a command changes holds for all workers
+Names come in one order: first the queue, then the tenant, then a value. What a command changes applies to all workers
 at once. `--json` prints what programs can read.
 """
 
@@ -88,6 +89,7 @@ PYTHON = """\
 # Python
 
 All names are in `celery_strategies`, except `celery_strategies.events.EventBus`.
+[The dashboard](../how-to/dashboard.md#how-do-i-put-it-into-my-own-site) has its own, in `celery_strategies.web`.
 """
 
 
@@ -117,7 +119,7 @@ def commands() -> str:
         page += f"\n## {name}\n\n{inspect.cleandoc(command.help or '')}\n\n```\n{lines}\n```\n"
         page += table_of_options(command.params)
     own = [one for one in worker.params if "-P strategies" in str(getattr(one, "help_group", ""))]
-    page += "\n## celery worker\n\nThese options hold for one worker.\n"
+    page += "\n## celery worker\n\nThese options apply to one worker.\n"
     return page + table_of_options(own)
 
 
@@ -138,7 +140,7 @@ def metrics() -> str:
         patch.object(exporter, "reach", nullcontext),
         patch.object(exporter, "look", lambda *_: System(0, [], {}, {})),
     ):
-        families: list[Any] = exporter.Exporter(None, 0).collect()
+        families: list[Any] = exporter.Exporter(Celery(set_as_current=False), 0).collect()
     page = METRICS
     for family in families:
         labels = ", ".join(f"`{label}`" for label in family._labelnames)
@@ -148,7 +150,7 @@ def metrics() -> str:
 
 def log() -> str:
     """Return the page of log lines."""
-    files = [path for path in CODE.rglob("*.py") if path.parent.name != "cli"]
+    files = [path for path in sorted(CODE.rglob("*.py")) if path.parent.name != "cli"]
     lines = dict(line for file in files for line in lines_of(ast.parse(file.read_text())))
     return LOG + "".join(f"| {level} | {text} |\n" for text, level in sorted(lines.items()))
 

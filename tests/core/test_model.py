@@ -25,6 +25,7 @@ from hypothesis.stateful import (
 from redis.exceptions import ResponseError
 
 from celery_strategies.broker.keys import Limit, Queue
+from celery_strategies.settings import STRATEGIES
 from tests.core.fleet import FAIR, Fleet, list_of, message, name_of
 from tests.core.model import Job, Model
 from tests.support.waiting import wait_until
@@ -37,7 +38,6 @@ LIMITS = {"one": Limit("one", 1), "two": Limit("two", 2), "rate": Limit("rate", 
 TASKS = ((), (), ("one",), ("two",), ("two", "one"), ("one", "two"), ("rate",))
 #: Queues, and tenants in one, that may have a limit or a pause.
 CAPPED = (*((queue, "") for queue in QUEUES), *(("fair", tenant) for tenant in TENANTS[1:]))
-STRATEGIES = ("priority", "round_robin", "max_len", "min_len")
 #: Keys that stay when there is nothing to do and nobody there, each for itself: what is special about queues, and a
 #: small hash and a number for each. All others end by themselves.
 STAYING = {

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.broker.keys import Queue
+from celery_strategies.settings import STRATEGIES
 from tests.core.fleet import FAIR, Fleet
-
-STRATEGIES = ["priority", "round_robin", "max_len", "min_len"]
 
 
 @pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])

@@ -20,7 +20,7 @@ tests:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: "3 jobs of mail could run, and no worker reads it." }
       - { eval_time: 50m, alertname: CeleryTooFewSlots }
-      - { eval_time: 50m, alertname: CeleryNoFigures }
+      - { eval_time: 50m, alertname: CeleryNoMetrics }
 
   - name: More jobs could run than there are slots, one hangs, and two cannot run
     interval: 1m
@@ -51,9 +51,9 @@ tests:
     input_series:
       - { series: 'celery_strategies_up', values: 1x3 0x60 }
     alert_rule_test:
-      - { eval_time: 3m, alertname: CeleryNoFigures }
+      - { eval_time: 3m, alertname: CeleryNoMetrics }
       - eval_time: 7m
-        alertname: CeleryNoFigures
+        alertname: CeleryNoMetrics
         exp_alerts:
           - exp_annotations:
               summary: The exporter does not run, or does not reach Redis. No other alert can fire.

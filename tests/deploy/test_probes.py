@@ -22,8 +22,9 @@ def test_busy_workers_live_and_a_frozen_one_does_not(start, start_worker, send, 
     frozen = start_worker("jobs", "-n", "celery@%h")
     send("a b c d", "jobs", "work", 600)
     log.wait(4)
-    for probe in (STARTUP, LIVENESS, HEALTH):
-        assert "lives" in start(probe).output()
+    wait_until(lambda: start(STARTUP).process.wait(30) == 0, "the worker has started")
+    for probe in (LIVENESS, HEALTH):
+        assert "is alive" in start(probe).output()
 
     for process in sorted(frozen.processes()):
         os.kill(process, signal.SIGSTOP)
@@ -31,7 +32,7 @@ def test_busy_workers_live_and_a_frozen_one_does_not(start, start_worker, send, 
     assert start(HEALTH).process.wait(30) == 3
     # The others have been busy for longer than that one has been silent.
     for worker in busy:
-        assert command(f"alive {worker.name}") == f"{worker.name} lives\n"
+        assert command(f"alive {worker.name}") == f"{worker.name} is alive\n"
 
 
 def test_a_dead_worker_of_the_same_name_does_not_count(start, start_worker, command):
@@ -46,7 +47,7 @@ def test_a_dead_worker_of_the_same_name_does_not_count(start, start_worker, comm
     assert "celery@" in command("status")
     assert start(LIVENESS).process.wait(30) == 1
     start_worker("jobs", "-n", "celery@%h")
-    assert "lives" in start(STARTUP).output()
+    wait_until(lambda: start(STARTUP).process.wait(30) == 0, "the new worker counts")
 
 
 def test_no_worker_is_killed_while_redis_is_away(start, start_redis):
@@ -58,7 +59,7 @@ def test_no_worker_is_killed_while_redis_is_away(start, start_redis):
     assert "Redis does not answer" in start(LIVENESS, redis.url).output()
     redis.start()
     worker.wait_for(" ready.")
-    assert "lives" in start(STARTUP, redis.url).output()
+    wait_until(lambda: start(STARTUP, redis.url).process.wait(30) == 0, "the worker has started")
 
     redis.process.send_signal(signal.SIGSTOP)
     assert "Redis does not answer" in start(LIVENESS, redis.url).output()
@@ -69,9 +70,20 @@ def test_no_worker_is_killed_while_redis_is_away(start, start_redis):
     redis.client.config_set("maxmemory", 1)
     before = redis.client.dump("strategies:workers")
     wait_until(lambda: redis.client.dump("strategies:workers") != before, "the worker beats")
-    assert "lives" in start(LIVENESS, redis.url).output()
+    assert "is alive" in start(LIVENESS, redis.url).output()
 
 
 def test_no_worker_is_killed_while_redis_refuses_writes(start, start_redis):
     redis = start_redis("--min-replicas-to-write", "1")
     assert "Error: Redis" in start(LIVENESS, redis.url).output()
+
+
+def test_a_worker_whose_processes_crash_does_not_replace_the_old_ones(start, tmp_path):
+    with (tmp_path / "proj.py").open("a") as project:
+        project.write(
+            "import os, celery.signals\n"
+            "celery.signals.worker_process_init.connect(lambda **_: os._exit(1), weak=False)\n"
+        )
+    start(WORKER["args"]).wait_for("before it could run a job")
+    assert "no slot" in start(LIVENESS).output()
+    assert start(STARTUP).process.wait(30) == 1

@@ -10,7 +10,7 @@ import sys
 import pytest
 from kombu import Connection
 
-from celery_strategies import ImproperlyConfigured, NotOurTransport
+from celery_strategies import ImproperlyConfigured
 from tests.events.program import Program
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
@@ -149,5 +149,5 @@ def test_a_wrong_program_does_not_start():
     with pytest.raises(ImproperlyConfigured, match="strategies_strategy = 'fastest': must be one"):
         program.run()
     program.connection = Connection("memory://")
-    with pytest.raises(NotOurTransport):
+    with pytest.raises(ImproperlyConfigured, match="Redis only"):
         program.run()

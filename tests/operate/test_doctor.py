@@ -116,3 +116,8 @@ def test_missing_rights_are_found_by_a_trial(doctor, redis, app):
     app.conf.broker_url = redis.url.replace("//", "//weak:pw@")
     assert doctor()["rights"].startswith("a worker could not work")
     redis.client.acl_deluser("weak")
+
+
+def test_a_full_redis_is_named(doctor, app, start_redis):
+    app.conf.broker_url = start_redis("--maxmemory", "1").url
+    assert doctor() == {"memory": "Redis is full, and refuses new jobs"}

@@ -156,10 +156,13 @@ def test_who_has_the_places_of_a_limit_is_named(reasons, publish, store, reader)
     )
 
 
+@pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("seed", range(24))
-def test_a_fetch_takes_the_job_that_is_explained_to_be_next(app, publish, store, reader, seed):
+def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
+    app, publish, store, reader, seed, strategy
+):
     """Whatever the strategy, with random queues, tenants, weights, caps, pauses, limits and priorities."""
-    chance, strategy = random.Random(seed), STRATEGIES[seed % 4]
+    chance = random.Random(seed)
     limits = [Limit("crm", most=1), Limit("mail", most=2)]
     kinds = [
         {"tenant": "fair_key", "limits": {"*": {"most": 1}}},

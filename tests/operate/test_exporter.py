@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -51,8 +52,21 @@ def test_jobs_over_a_limit_want_no_more_slots_than_it_has_room_for(app, send, st
     assert scrape(app)["slots_wanted", "jobs"] == 2
     store.set_limit(Limit("api", most=3))
     assert scrape(app)["slots_wanted", "jobs"] == 3
-    store.set_limit(Limit("api", every=50, burst=2))
-    assert scrape(app)["slots_wanted", "jobs"] <= 2 + 2
+
+
+@pytest.mark.parametrize(("every", "wanted"), [(3_600_000, 2), (10, 9)], ids=["1/h", "100/s"])
+def test_a_rate_wants_as_many_slots_as_it_can_keep_busy(app, send, store, every, wanted):
+    store.set_queue("jobs", limits={"": {"every": every, "burst": 2}})
+    send("a " * 9)
+    assert scrape(app)["slots_wanted", "jobs"] == wanted
+
+
+def test_a_limit_that_a_dead_worker_fills_wants_a_new_worker(app, send, store, reader):
+    store.set_queue("jobs", limits={"": {"most": 1}})
+    send("a b c")
+    reader(stale_after=0).fetch()
+    figures = scrape(app)
+    assert (figures["workers",], figures["slots_wanted", "jobs"]) == (0, 1)
 
 
 def test_without_redis_there_is_no_figure_but_that(app):

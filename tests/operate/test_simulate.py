@@ -5,18 +5,19 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.broker.keys import Queue
+from celery_strategies.settings import STRATEGIES
+
+ORDERS = {
+    "priority": "alerts alerts reports emails emails emails",
+    "round_robin": "alerts reports emails alerts emails emails",
+    "max_len": "emails alerts emails alerts reports emails",
+    "min_len": "reports alerts alerts emails emails emails",
+}
 
 
-@pytest.mark.parametrize(
-    ("strategy", "order"),
-    [
-        ("priority", "alerts alerts reports emails emails emails"),
-        ("round_robin", "alerts reports emails alerts emails emails"),
-        ("max_len", "emails alerts emails alerts reports emails"),
-        ("min_len", "reports alerts alerts emails emails emails"),
-    ],
-)
-def test_simulation_takes_what_a_worker_takes(command, send, reader, store, strategy, order):
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_simulation_takes_what_a_worker_takes(command, send, reader, store, strategy):
+    order = ORDERS[strategy]
     printed = command(f"simulate --strategy {strategy} alerts=2 reports=1 emails=3")
     assert [line.split()[4] for line in printed.splitlines()[1:]] == order.split()
 

@@ -35,7 +35,10 @@ def test_of_many_tenants_the_first_are_printed(command, send, store, reader):
     store.set_queue("jobs", tenant="fair_key")
     for number in range(5):
         send("a", tenant=f"t{number}")
-    assert command("tenants -n 2").splitlines()[0] == "jobs: 0 tenants, and 5 new jobs of anybody"
+    assert (
+        command("tenants -n 2").splitlines()[0]
+        == "jobs: 0 tenants, and 5 jobs not yet sorted by tenant"
+    )
     reader().fetch()
     assert command("tenants -n 2").splitlines()[-1] == "and 3 more: -n 5 prints all"
 

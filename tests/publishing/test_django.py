@@ -93,3 +93,9 @@ async def run():
 asyncio.run(run())
 """
     assert run_django(restart).stdout == "closed\nnext query\n"
+
+
+def test_manage_py_check_says_if_it_finds_no_app() -> None:
+    forget = "import celery._state as state; state._tls.current_app = state.default_app = None"
+    check = "from django.core.management import call_command; call_command('check')"
+    assert "Your Celery app is not loaded" in run_django(f"{forget}; {check}").stderr

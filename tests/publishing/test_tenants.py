@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
 import pytest
 from celery import Celery, group
+from celery.exceptions import SoftTimeLimitExceeded
 from kombu import Queue
 
-from celery_strategies import UNKEYED, FairShareError, ImproperlyConfigured, Publication
+from celery_strategies import NO_TENANT, FairShareError, ImproperlyConfigured, Publication
 from celery_strategies.publishing import mistakes
 from tests.publishing.conftest import Broker
 
@@ -45,7 +47,7 @@ def run_job(app: Celery, publish: Callable[[], object], **headers: Any) -> None:
         (("t", None), ("t", None)),
         (None, (None, None)),
         ((None, 3), (None, None)),
-        (UNKEYED, (None, None)),
+        (NO_TENANT, (None, None)),
     ],
     ids=repr,
 )
@@ -155,7 +157,7 @@ def test_each_message_of_a_bulk_has_its_own_tenant(broker: Broker, make_app: Mak
         ("asked", {"fair_key": None}, (None, None)),
         ("asked", {"fair_weight": 2}, ("asked", 2)),
         ("asked", {}, ("asked", None)),
-        (UNKEYED, {}, (None, None)),
+        (NO_TENANT, {}, (None, None)),
         (None, {}, ("parent", 5)),
     ],
 )
@@ -251,3 +253,24 @@ def test_where_it_is_strict_a_wrong_setting_makes_each_delay_fail(
         with pytest.raises(ImproperlyConfigured, match=r"^strategies_fair_shar is not .* mean str"):
             app.tasks["add"].delay()
     assert broker.lists() == {}
+
+
+def test_a_weight_of_any_type_lets_the_job_be_queued(broker: Broker, make_app: MakeApp) -> None:
+    app = make_app(strategies_fair_share=lambda _: ("acme", Decimal("2.5")))
+    app.tasks["add"].delay(1)
+    app.send_task("add", headers={"fair_key": "acme", "fair_weight": object()})
+    assert broker.tenants() == [("acme", 2.5), (None, None)]
+
+
+def test_a_soft_time_limit_reaches_the_task_that_queues_a_job(make_app: MakeApp) -> None:
+    def interrupted(_: Publication) -> None:
+        raise SoftTimeLimitExceeded
+
+    with pytest.raises(SoftTimeLimitExceeded):
+        make_app(strategies_fair_share=interrupted).tasks["add"].delay()
+
+
+def test_being_strict_changes_no_priority(broker: Broker, make_app: MakeApp) -> None:
+    for strict in (False, True):
+        make_app(task_queue_max_priority=3, strategies_strict=strict).tasks["add"].delay()
+    assert broker.lists() == {"celery": 2}

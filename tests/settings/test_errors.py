@@ -9,7 +9,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from celery_strategies.errors import ImproperlyConfigured, NotOurTransport, invalid
+from celery_strategies.errors import ImproperlyConfigured, invalid, not_redis
 
 
 def test_a_command_prints_one_line_and_exits_with_1() -> None:
@@ -28,7 +28,7 @@ def test_a_long_value_is_cut() -> None:
     assert len(str(invalid("strategies_ranks", "x" * 10_000, "must be short"))) < 300
 
 
-@pytest.mark.parametrize("error", [ImproperlyConfigured("wrong"), NotOurTransport("amqp")])
+@pytest.mark.parametrize("error", [ImproperlyConfigured("wrong"), not_redis("amqp")])
 def test_errors_are_celerys_own_and_can_be_pickled(error: ImproperlyConfigured) -> None:
     copy = pickle.loads(pickle.dumps(error))
     assert isinstance(copy, celery.exceptions.ImproperlyConfigured)

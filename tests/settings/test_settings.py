@@ -248,3 +248,7 @@ def test_a_worker_reads_its_own_levels_and_those_of_stock_producers() -> None:
     assert Settings().steps("a", priority_steps=[0, 5]) == (0, 5)
     assert Settings(priority_levels=3).steps("a") == (0, 1, 2, 3, 6, 9)
     assert Settings(priority_levels=10).steps("a") == tuple(range(10))
+
+
+def test_each_setting_has_a_rule() -> None:
+    assert set(vars(Settings())) == set(RULES)

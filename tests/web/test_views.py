@@ -6,6 +6,7 @@ import random
 
 from celery_strategies.broker.keys import Queue
 from celery_strategies.operate.simulate import simulate
+from celery_strategies.settings import STRATEGIES
 from tests.support.waiting import wait_until
 
 
@@ -99,8 +100,9 @@ def test_the_simulator_has_the_rules_of_the_workers(page):
     page.open("simulator")
     page.click("Take a job")
     page.see("alerts: first in the list")
+    assert page.browser.execute_script("return Object.keys(STRATEGIES)") == list(STRATEGIES)
     chance = random.Random(1)
-    for strategy in ("priority", "round_robin", "max_len", "min_len"):
+    for strategy in STRATEGIES:
         for _ in range(20):
             backlog = {name: chance.randrange(5) for name in "abc"}
             shown = page.browser.execute_script("return simulate(...arguments)", strategy, backlog)

@@ -102,3 +102,10 @@ def test_a_worker_follows_its_sentinel_to_the_new_primary(sentinel, send, start_
     wait_until(lambda: "+switch-master" in watcher.log(), "the replica has taken over")
     send("after")
     assert log.wait(2) == ["before", "after"]
+
+
+def test_valkey_with_tls_is_told_what_to_write(start_worker):
+    worker = start_worker(broker_url="valkeys://127.0.0.1:1/0", wait=False)
+    assert worker.wait() == 1
+    assert "rediss:// (for TLS)" in worker.log()
+    assert "Traceback" not in worker.log()
