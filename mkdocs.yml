@@ -1,6 +1,7 @@
 # The documentation as a site: `.venv/bin/mkdocs serve` shows it at http://127.0.0.1:8000/.
 site_name: celery-strategies
 site_description: Celery workers for Redis that fetch their own next job
+repo_url: !ENV REPOSITORY  # Its address, which .ci/release.py asks for.
 docs_dir: docs
 exclude_docs: |
   *.py
@@ -25,7 +26,7 @@ hooks: [docs/hooks.py]
 plugins:
   - search:
       separator: '[\s\-_.,:;?!()=/`"]+'  # "prefetch" also finds worker_prefetch_multiplier.
-      pipeline: [stemmer, stopWordFilter]  # "tasks executed" also finds "task execution".
+      pipeline: [stopWordFilter]  # With "stemmer", the search does not find "priority".
 markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences

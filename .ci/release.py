@@ -74,10 +74,12 @@ def main(address: str) -> None:
 
     message = DIST / "notes.md"
     message.write_text(f"celery-strategies {version}\n\n{text}\n")
+    if "not on PyPI yet" in (ROOT / "README.md").read_text():
+        print("The README says 'not on PyPI yet'. To upload, change that, and build again.")
     print(f"""To publish it:
   git tag -a v{version} --cleanup=verbatim -F {message.relative_to(ROOT)} && git push origin v{version}
   twine upload {" ".join(str(file.relative_to(ROOT)) for file in built)}
-  .venv/bin/mkdocs gh-deploy""")
+  REPOSITORY={address} .venv/bin/mkdocs gh-deploy""")
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ APT, CONDA = "apt-get install", "conda install -c conda-forge"
 #: What some tests need beside: programs, and the command that installs them.
 NEEDS = {
     "tests/web": ("chromedriver", f"{APT} chromium chromium-driver"),
+    "tests/docs/test_site.py": ("chromedriver", f"{APT} chromium chromium-driver"),
     "tests/deploy/test_compose.py": ("docker-compose", f"{CONDA} docker-compose"),
     "tests/deploy/test_image.py": ("tini", f"{APT} tini"),
     "tests/deploy/test_kubernetes.py": (

@@ -21,7 +21,7 @@ ROWS = {
     want: code
     for page in PAGES
     for want, code in re.findall(
-        r"^\| ((?:at most|so many|\d+ a|other|the same).+?) \| `(.+?)`",
+        r"^\| ((?:at most|\d+ a|other|the same).+?) \| `(.+?)`",
         page.read_text(),
         re.MULTILINE,
     )
@@ -31,7 +31,7 @@ STARTED = {
     "at most 3 jobs of a task at once": 3,
     "at most 1 job at once for each account": {"acme": 1, "bolt": 1},
     "at most 4 jobs of several tasks together": 4,
-    "other numbers than the code has": 2,
+    "other numbers than in the code": 2,
     "at most 5 jobs at once of each customer": {"acme": 5, "bolt": 5},
     "at most 2 jobs of a queue at once": 2,
     "the same, now, without a restart": 2,
@@ -39,7 +39,7 @@ STARTED = {
     "at most 100 a minute, of which 5 may start together": 5,
     "10 a second for each account": {"acme": 1, "bolt": 1},
     "at most 10 jobs a minute of one customer": {"acme": 2, "bolt": 6},
-    "so many a second for each worker, as stock Celery has it": 1,
+    "10 a second for each worker, as in stock Celery": 1,
 }
 PROJECT = """
 import time

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 import shlex
 from pathlib import Path
 
@@ -105,3 +106,22 @@ def test_what_a_page_names_in_the_code_is_there() -> None:
     assert len(places) > 10
     for name, path in places:
         assert re.search(rf"\b{name}\b", (ROOT / "celery_strategies" / path).read_text()), name
+
+
+def test_the_first_page_leads_to_each_answer_once():
+    questions = (ROOT / "docs" / "index.md").read_text().partition("## How do I")[2]
+    for page in (ROOT / "docs" / "how-to").iterdir():
+        assert questions.count(f"(how-to/{page.name})") == 1, page.name
+
+
+def test_the_readme_is_short():
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 120
+
+
+def test_the_links_of_the_readme_work_on_the_package_index():
+    for_the_index = runpy.run_path(str(ROOT / ".ci" / "release.py"))["for_the_index"]
+    address = "https://example.com/repo"
+    text = for_the_index((ROOT / "README.md").read_text(), address, "1.2")
+    assert text.count("](") == text.count("](https://") > 10
+    assert f"]({address}/raw/v1.2/docs/pictures/order.svg)" in text
+    assert f"]({address}/blob/v1.2/docs/tutorial.md)" in text

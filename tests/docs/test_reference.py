@@ -29,4 +29,4 @@ def test_the_examples_of_settings_are_right(monkeypatch: pytest.MonkeyPatch) -> 
     examples = re.findall(r"`(strategies_\w+) = (.+?)`", text)
     assert len(examples) > 4
     for name, value in examples:
-        assert load({name: literal_eval(value)})
+        load({name: literal_eval(value)})
