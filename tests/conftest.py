@@ -54,6 +54,10 @@ def app(redis: RedisServer) -> Iterator[Celery]:
     app = make_app(redis.url, {"broker_url": redis.url, "result_backend": redis.url})
     app.finalize()  # From then on its configuration tells what was set.
     yield app
+    if results := getattr(app._backend, "result_consumer", None):
+        # With Celery 5.6, a result that is collected during a later test would connect again to unsubscribe.
+        results.stop()
+        results._pubsub = None
     app.close()
 
 

@@ -43,6 +43,11 @@ def run(*command: str) -> int:
     return code
 
 
+def names_tests(arguments: list[str]) -> bool:
+    """Whether the arguments for pytest have a file or a folder."""
+    return any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
+
+
 def main() -> int:
     """Run what the command line says, and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
@@ -50,7 +55,7 @@ def main() -> int:
     options, arguments = parser.parse_known_args()
     if options.fast:
         arguments += ["-m", "not slow"]
-    if not any((ROOT / argument.partition("::")[0]).exists() for argument in arguments):
+    if not names_tests(arguments):
         arguments += ["-n", str(os.cpu_count()), "--dist", "loadfile"]
         for tests, (programs, install) in NEEDS.items():
             if not all(map(shutil.which, programs.split())):

@@ -1,7 +1,7 @@
 """Run the tests that depend on versions with each Python, each Celery, and old and new servers of Redis and Valkey.
 
-Pythons and servers come from conda-forge, so this needs micromamba, mamba or conda. Other arguments go to pytest, in
-place of the usual tests: ``python3 tests/versions.py --python 3.14 tests/faults``.
+Pythons and servers come from conda-forge, so this needs micromamba, mamba or conda. Other arguments go to pytest, and
+may name other tests: ``python3 tests/versions.py --python 3.14 tests/faults``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import argparse
 import os
 import sys
 
-from run import environment, run
+from run import environment, names_tests, run
 
 #: Python, Celery and server. Each Celery meets each Python and each server. The "t" is for a free-threaded Python.
 MATRIX = [
@@ -60,10 +60,11 @@ def main() -> int:
     parser.add_argument("--python", choices=sorted({row[0] for row in MATRIX}))
     parser.add_argument("--celery", choices=sorted({row[1] for row in MATRIX}))
     only, tests = parser.parse_known_args()
+    tests += [] if names_tests(tests) else TESTS
     rows = [row for row in MATRIX if row[:2] == (only.python or row[0], only.celery or row[1])]
     if not rows:
         parser.error("no row of the matrix has this Python and this Celery")
-    failed = [row for row in rows if not passes(*row, tests or TESTS)]
+    failed = [row for row in rows if not passes(*row, tests)]
     for python, celery, server in failed:
         print(f"=== Failed: Python {python}, Celery {celery}, {server}")
     return int(bool(failed))

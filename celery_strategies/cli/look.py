@@ -101,7 +101,7 @@ def tenants(obj: Any, queue: str | None, most: int, as_json: bool) -> None:
         print_json({one.name: list(one.tenants.values()) for one in shared})
         return
     if not shared:
-        click.echo("No tenants: set strategies_fair_share, and restart the workers.")
+        click.echo("No tenants: start a worker that has the setting strategies_fair_share.")
     for one in shared:
         new = f", and {words.count(sum(one.new))} not yet sorted by tenant" if any(one.new) else ""
         say(f"{one.name}: {words.count(len(one.tenants), 'tenant')}{new}")

@@ -119,7 +119,7 @@ def weight(obj: Any, queue: str, tenant: str, weight: float | None, reset: bool)
 @click.command(epilog=example("limit reports acme --to 5"))
 @click.argument("queue", required=False)
 @ANY_TENANT
-@click.option("--name", metavar="NAME", help="A limit of tasks instead, as `limits` shows it.")
+@click.option("--name", metavar="NAME", help="Change a task's limit. `limits` lists the names.")
 @click.option("--to", type=int, metavar="N", help="How many jobs may run at once.")
 @click.option("--rate", metavar="RATE", help="How many may start, such as 10/s, 100/m or 5/h.")
 @click.option("--burst", type=int, metavar="N", help="How many of these may start together.")

@@ -99,16 +99,24 @@ def _check_rights(store: Store) -> Iterator[Finding]:
 
 
 def _check_readers(app: Any, system: System) -> Iterator[Finding]:
-    """Find queues with jobs that no worker reads, stock workers neither."""
+    """Find queues with jobs that no worker reads, or that their stock workers cannot see."""
     unread = [
-        queue.name for queue in system.queues.values() if system.ready(queue) and not queue.readers
+        queue
+        for queue in system.queues.values()
+        if not queue.readers and (system.ready(queue) or queue.hidden)
     ]
     if not unread:
         return
     answers = app.control.inspect(timeout=1).active_queues() or {}
     read_by_stock = {queue["name"] for queues in answers.values() for queue in queues or ()}
-    for name in unread:
-        if name not in read_by_stock:
+    for queue in unread:
+        name = queue.name
+        if name in read_by_stock and queue.hidden:
+            text = (
+                f"only stock workers read {name}, and they cannot see {words.count(queue.hidden)}"
+            )
+            yield Finding("readers", True, text, f"celery strategies rollback {name}")
+        elif name not in read_by_stock and system.ready(queue):
             yield Finding("readers", True, f"no worker reads {name}", f"start one with -Q {name}")
 
 

@@ -45,8 +45,7 @@ def roll_back(store: Store, system: System, queue: Queue) -> int:
     readers = [worker.name for worker in [*queue.readers, *queue.standing_by]]
     if readers:
         reads, them = ("reads", "it") if len(readers) == 1 else ("read", "them")
-        end = f"end {them}, or run `celery control cancel_consumer {queue.name}`"
-        raise StrategiesError(f"{', '.join(readers)} {reads} {queue.name}: first {end}")
+        raise StrategiesError(f"{', '.join(readers)} {reads} {queue.name}: stop {them} first")
     for worker in system.workers:
         if not worker.is_alive:  # What it held is next.
             store.leave(worker.id, str(worker.last_beat))
@@ -55,7 +54,7 @@ def roll_back(store: Store, system: System, queue: Queue) -> int:
     while (some := store.rollback(queue.name)) > 0:
         moved += some
     if some < 0:
-        raise StrategiesError(f"a worker has just begun to read {queue.name}: end it first")
+        raise StrategiesError(f"a worker has just begun to read {queue.name}: stop it first")
     return moved
 
 

@@ -172,6 +172,11 @@ class Queue:
         return sum(place.waiting for place in self.places if place.limit)
 
     @property
+    def hidden(self) -> int:
+        """How many jobs wait where stock workers do not look."""
+        return self.delayed + sum(place.waiting for place in self.places)
+
+    @property
     def running(self) -> int:
         """How many jobs run."""
         return len(self.jobs)

@@ -58,7 +58,7 @@ class Publication:
     def argument(self, name: str) -> Any:
         """Return an argument of the task by its name, even if it was given by position.
 
-        None if it was not given (defaults do not count), or if this process does not know the task.
+        None if the call leaves it out. Of a task that this process does not know, only keyword arguments are found.
         """
         task = self.app.tasks.get(self.task)
         if name in self.kwargs or task is None:

@@ -59,6 +59,9 @@ Most mean what they always mean. These are different with `-P strategies`:
 | ... `sep`, `unacked_key`, `unacked_index_key` | are refused |
 """
 
+#: What the rule of a setting is about, if it has more than one form.
+SUBJECTS = {"priority_levels": "Each number", "fair_share": "Unless it is `True`, it"}
+
 COMMANDS_OF = """\
 # Commands
 
@@ -103,7 +106,7 @@ def settings() -> str:
             check("", ...)
         except ImproperlyConfigured as error:
             rule = error.message.partition(": ")[2]
-        page += f"\n## strategies_{name}\n\n{texts[name]}\n\nDefault: `{default}`. It {rule}.\n"
+        page += f"\n## strategies_{name}\n\n{texts[name]}\n\nDefault: `{default}`. {SUBJECTS.get(name, 'It')} {rule}.\n"
     return page + CELERYS_SETTINGS
 
 

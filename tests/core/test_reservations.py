@@ -226,7 +226,7 @@ def test_a_server_that_refuses_to_write_changes_nothing(fleet: Fleet) -> None:
         return {key: fleet.store.link.call("DUMP", key) for key in fleet.all_keys()}
 
     before = dump()
-    fleet.client.config_set("min-replicas-to-write", 1)
+    fleet.client.replicaof("127.0.0.1", 1)
     try:
         calls: list[Callable[[], object]] = [
             slot.fetch,
@@ -234,11 +234,11 @@ def test_a_server_that_refuses_to_write_changes_nothing(fleet: Fleet) -> None:
             lambda: fleet.store.leave("worker"),
         ]
         for call in calls:
-            with pytest.raises(ResponseError, match="NOREPLICAS"):
+            with pytest.raises(ResponseError, match="read only replica"):
                 call()
         assert dump() == before
     finally:
-        fleet.client.config_set("min-replicas-to-write", 0)
+        fleet.client.replicaof("NO", "ONE")
     assert slot.fetch() == "a2"
 
 

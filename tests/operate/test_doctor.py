@@ -121,3 +121,17 @@ def test_missing_rights_are_found_by_a_trial(doctor, redis, app):
 def test_a_full_redis_is_named(doctor, app, start_redis):
     app.conf.broker_url = start_redis("--maxmemory", "1").url
     assert doctor() == {"memory": "Redis is full, and refuses new jobs"}
+
+
+def test_a_forgotten_rollback_is_found(doctor, send, log, start_worker, command):
+    send("later", countdown=3600)
+    send("now")
+    ours = start_worker()
+    log.wait(1)
+    ours.end()
+    start_worker(stock=True, pool="solo")
+    send("stock")
+    log.wait(2)
+    assert doctor() == {"readers": "only stock workers read jobs, and they cannot see 1 job"}
+    command("rollback jobs")
+    assert doctor(exit_code=0) == {}

@@ -81,9 +81,7 @@ def test_rollback_gives_all_jobs_to_stock_workers_but_not_beside_our_own(
     web1 = reader("web1")
     assert web1.fetch()
     said = command("rollback jobs", exit_code=1)
-    assert said.startswith(
-        "Error: web1 reads jobs: first end it, or run `celery control cancel_consumer jobs`"
-    )
+    assert said.startswith("Error: web1 reads jobs: stop it first")
     web1.listener.close()  # It died.
     wait_until(lambda: "dead" in command("status").splitlines()[-1], "its last beat is long ago")
     command("rollback jobs")

@@ -44,4 +44,4 @@ def test_of_many_tenants_the_first_are_printed(command, send, store, reader):
 
 
 def test_without_fair_share_it_says_so(command):
-    assert "set strategies_fair_share" in command("tenants")
+    assert "the setting strategies_fair_share" in command("tenants")
