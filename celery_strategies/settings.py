@@ -307,6 +307,9 @@ def _find(
                     )
             except ImproperlyConfigured as error:
                 wrong.append(error)
+            except Exception as error:  # A lazy value may raise anything.
+                problem = f"{spelling} cannot be read: {one_line(repr(error))}"
+                wrong.append(ImproperlyConfigured(problem))
             else:
                 here[name] = (spelling, value) if other is None else (other_spelling, other)
         found = {**here, **found}
@@ -320,7 +323,7 @@ def _names(layer: Mapping[Any, Any], namespace: str) -> Iterator[tuple[str, str]
         lowered = key.lower() if isinstance(key, str) else ""
         full = lowered.removeprefix(namespace.lower()).removeprefix("celery_")
         name = full.removeprefix("strategies_")
-        if name == full or isinstance(layer.get(key), ModuleType):
+        if name == full or type(layer.get(key)) is ModuleType:
             continue  # Not ours, or `import celery_strategies.x as strategies_x`.
         # With a namespace, other upper-case names are the project's own.
         if name in RULES or not (namespace and key.isupper() and lowered == full):

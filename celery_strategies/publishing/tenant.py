@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Literal, NamedTuple
@@ -23,6 +24,8 @@ from celery_strategies.settings import Settings, check_name
 
 #: The weights that exist. One job of weight 1e-17 would stop its queue for ever.
 LIGHTEST, HEAVIEST = 1e-6, 1e6
+#: The settings whose functions are being called.
+_asking: ContextVar[tuple[str, ...]] = ContextVar("asking", default=())
 
 
 class NoTenant(enum.Enum):
@@ -135,6 +138,11 @@ def _said(tag: Tag, publication: Publication) -> dict[str, Any] | None:
 
 def ask(setting: str, function: Callable[..., object], *arguments: Any, about: str) -> object:
     """Return what a function of the settings says. Raises FairShareError if it fails."""
+    if (
+        setting in _asking.get()
+    ):  # It would be asked again for each job that it queues, without end.
+        raise FairShareError(f"{setting} has queued {about} itself: queue it somewhere else")
+    before = _asking.set((*_asking.get(), setting))
     try:
         return function(*arguments)
     except SoftTimeLimitExceeded:
@@ -143,6 +151,8 @@ def ask(setting: str, function: Callable[..., object], *arguments: Any, about: s
         # Kombu, around us, would take a bare KeyError for a lost connection.
         problem = f"{setting} raised {one_line(repr(error))} for {about}"
         raise FairShareError(problem) from error
+    finally:
+        _asking.reset(before)
 
 
 def _read(tag: Tag, answer: Any) -> dict[str, Any] | None:

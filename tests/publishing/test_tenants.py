@@ -11,6 +11,7 @@ from uuid import UUID
 import pytest
 from celery import Celery, group
 from celery.exceptions import SoftTimeLimitExceeded
+from django.utils.functional import SimpleLazyObject
 from kombu import Queue
 
 from celery_strategies import NO_TENANT, FairShareError, ImproperlyConfigured, Publication
@@ -274,3 +275,21 @@ def test_being_strict_changes_no_priority(broker: Broker, make_app: MakeApp) -> 
     for strict in (False, True):
         make_app(task_queue_max_priority=3, strategies_strict=strict).tasks["add"].delay()
     assert broker.lists() == {"celery": 2}
+
+
+def test_a_function_that_queues_a_job_is_not_asked_again(broker: Broker, make_app: MakeApp) -> None:
+    app = make_app(strategies_fair_share=lambda job: job.app.send_task("add") and "acme")
+    for _ in range(2):
+        app.tasks["add"].delay()
+    assert [name for name, _ in broker.tenants()] == [None, "acme"] * 2
+
+
+def test_a_lazy_setting_that_fails_is_logged(
+    broker: Broker, make_app: MakeApp, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = make_app(
+        strategies_fair_share=by_argument, strategies_ranks=SimpleLazyObject(lambda: 1 / 0)
+    )
+    app.tasks["add"].delay("acme")
+    assert broker.tenants() == [("acme", None)]
+    assert "strategies_ranks cannot be read: ZeroDivisionError" in caplog.text
