@@ -68,8 +68,14 @@ def main(address: str) -> None:
         built = sorted(DIST.iterdir())
         print(run(tools / "bin" / "twine", "check", "--strict", *built))
 
+        # Jobs of every kind run with what was built, not with what lies in the tree.
+        wheel = next(DIST.glob("*.whl"))
+        shutil.rmtree(tree / "celery_strategies")
+        run(tools / "bin" / "pip", "install", "--quiet", f"{wheel}[test]")
+        print(run(tools / "bin" / "pytest", "-q", tree / "tests" / "worker" / "test_jobs.py"))
+
     # The test of the tutorial installs this file into an empty environment.
-    os.environ["WHEEL"] = str(next(DIST.glob("*.whl")))
+    os.environ["WHEEL"] = str(wheel)
     print(run(sys.executable, "tests/versions.py", "--celery", "5.7", TUTORIAL))
 
     message = DIST / "notes.md"

@@ -44,7 +44,7 @@ def web(
 
         from celery_strategies.web import access, create_app
     except ImportError:
-        raise StrategiesError("the page needs `pip install flask waitress`") from None
+        raise StrategiesError("the dashboard needs `pip install flask waitress`") from None
 
     secret = os.environ.get(PASSWORD)
     who: access.Who = access.local

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 from prometheus_client.core import GaugeMetricFamily
@@ -10,6 +11,8 @@ from prometheus_client.registry import Collector
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.operate.connect import reach
 from celery_strategies.operate.system import STATES, look
+
+logger = logging.getLogger(__name__)
 
 #: The label of all tenants that have no figures of their own.
 OTHERS = "(others)"
@@ -27,7 +30,8 @@ class Exporter(Collector):
         try:
             with reach(self.app) as store:
                 system = look(self.app, store)
-        except (StrategiesError, ImproperlyConfigured):
+        except (StrategiesError, ImproperlyConfigured) as error:
+            logger.warning("The exporter has no metrics: %s", error)
             return [_gauge("up", up, value=0)]
 
         alive = [worker for worker in system.workers if worker.is_alive]

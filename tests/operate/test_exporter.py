@@ -69,6 +69,7 @@ def test_a_limit_that_a_dead_worker_fills_wants_a_new_worker(app, send, store, r
     assert (figures["workers",], figures["slots_wanted", "jobs"]) == (0, 1)
 
 
-def test_without_redis_there_is_no_figure_but_that(app):
+def test_without_redis_there_is_no_figure_but_that(app, caplog):
     app.conf.broker_url = "redis://127.0.0.1:1/0"
     assert scrape(app) == {("up",): 0}
+    assert "The exporter has no metrics: Redis does not answer" in caplog.text
