@@ -7,6 +7,7 @@ import pytest
 from celery_strategies.operate.system import look
 from celery_strategies.web.history import ALL, Figures, History
 from celery_strategies.web.sampler import due
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -41,4 +42,5 @@ def test_what_a_tenant_leaves_of_its_share_is_for_the_others(app, store, send, s
     send(" ".join("b" * 12), "jobs", "work", 600, tenant="heavy", weight=3)
     send(" ".join("c" * 12), "jobs", "work", 600, tenant="light")
     log.wait(9)
+    wait_until(lambda: not any(look(app, store).queue("jobs").new), "all jobs are sorted by tenant")
     assert due(look(app, store).queue("jobs")) == {"small": 1, "heavy": 6, "light": 2}
