@@ -22,9 +22,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from kombu import Connection
 
+from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.keys import Limit, Queue
 from celery_strategies.broker.store import HASHES, SCRIPTS, Store
-from celery_strategies.slots.connect import open_store
 from tests.support.redis_server import RedisServer
 
 #: The least that a fetch has to write.

@@ -23,8 +23,8 @@ from example_project import environment  # noqa: E402
 if __name__ == "__main__":
     environment.enter(environment.TOOLS)
 
+from celery_strategies.admin.connect import reach  # noqa: E402
 from celery_strategies.broker.keys import Queue  # noqa: E402
-from celery_strategies.operate.connect import reach  # noqa: E402
 from tests.support.project import make_app  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.web.browser import Reader, Site, start_browser  # noqa: E402

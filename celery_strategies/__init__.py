@@ -22,9 +22,9 @@ from celery_strategies.publishing.tenant import NO_TENANT, Publication
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
-    from celery_strategies.slots.coroutines import lifespan
-    from celery_strategies.slots.mixin import StrategyConsumerMixin
-    from celery_strategies.slots.running import fencing_term
+    from celery_strategies.consumer.mixin import StrategyConsumerMixin
+    from celery_strategies.pools.coroutines import lifespan
+    from celery_strategies.pools.fencing import fencing_term
 
 __all__ = (
     "NO_TENANT",
@@ -44,9 +44,9 @@ __all__ = (
 
 #: What a producer has no use for, and the module that has it.
 _LAZY = {
-    "StrategyConsumerMixin": "celery_strategies.slots.mixin",
-    "lifespan": "celery_strategies.slots.coroutines",
-    "fencing_term": "celery_strategies.slots.running",
+    "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
+    "lifespan": "celery_strategies.pools.coroutines",
+    "fencing_term": "celery_strategies.pools.fencing",
 }
 
 

@@ -37,7 +37,7 @@ def install() -> None:
     """Install this package in the process. Calling it again does nothing."""
     if POOL in concurrency.ALIASES:
         return
-    concurrency.ALIASES[POOL] = "celery_strategies.slots.prefork:ProcessPool"
+    concurrency.ALIASES[POOL] = "celery_strategies.pools.prefork:ProcessPool"
     for names in (TRANSPORT_ALIASES, BACKEND_ALIASES):
         names.setdefault("valkey", names["redis"])
     TRANSPORT_ALIASES.setdefault("valkeys", _refuse_valkeys)  # type: ignore[arg-type]

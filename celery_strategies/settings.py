@@ -28,12 +28,12 @@ STRATEGIES = ("priority", "round_robin", "max_len", "min_len")
 
 #: What can run the tasks, the default first, and where that is.
 POOLS = {
-    "prefork": "celery_strategies.slots.prefork:ProcessPool",
-    "threads": "celery_strategies.slots.threads:ThreadPool",
-    "solo": "celery_strategies.slots.solo:SoloPool",
-    "asyncio": "celery_strategies.slots.asyncios:AsyncPool",
-    "gevent": "celery_strategies.slots.gevents:GeventPool",
-    "eventlet": "celery_strategies.slots.eventlets:EventletPool",
+    "prefork": "celery_strategies.pools.prefork:ProcessPool",
+    "threads": "celery_strategies.pools.threads:ThreadPool",
+    "solo": "celery_strategies.pools.solo:SoloPool",
+    "asyncio": "celery_strategies.pools.asyncio:AsyncPool",
+    "gevent": "celery_strategies.pools.gevent:GeventPool",
+    "eventlet": "celery_strategies.pools.eventlet:EventletPool",
 }
 
 #: The priorities that have a list of their own for a stock producer or worker.

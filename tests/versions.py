@@ -30,11 +30,11 @@ MATRIX = [
 OLDEST = ["celery==5.6.0", "kombu==5.7.0", "billiard==4.3.1", "redis==6.4.0", "hiredis==3.2.0"]
 #: The scripts in Redis, the ways to reach it, what producers send, and what becomes of a job in every kind of slot.
 TESTS = [
-    "tests/core",
+    "tests/broker",
     "tests/publishing",
     "tests/worker/test_servers.py",
     "tests/worker/test_jobs.py",
-    "tests/coroutines",
+    "tests/pools",
 ]
 
 

@@ -1,6 +1,6 @@
 """What a worker and its slots ask of Redis: one method for each script. Times are in milliseconds.
 
-Every method may be called again after a :class:`~celery_strategies.broker.link.LostError`: a call that had arrived
+Every method may be called again after a :class:`~celery_strategies.broker.connection.LostError`: a call that had arrived
 does no harm twice.
 """
 
@@ -18,8 +18,8 @@ from typing import Any, Literal, NamedTuple
 
 from redis.exceptions import NoScriptError, ResponseError
 
+from celery_strategies.broker.connection import Link
 from celery_strategies.broker.keys import Keys, Limit, Queue, lists_of
-from celery_strategies.broker.link import Link
 
 logger = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ from typing import Any
 import click
 from celery.utils.nodenames import default_nodename, host_format
 
+from celery_strategies.admin.connect import reach
 from celery_strategies.cli.output import AS_JSON, HOST, example, print_json, print_table, say
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.operate.connect import reach
 from celery_strategies.settings import load
 
 
@@ -19,7 +19,7 @@ from celery_strategies.settings import load
 @click.pass_obj
 def doctor(obj: Any, as_json: bool) -> None:
     """Find what is wrong with settings, Redis and queues. Exits with 1 if jobs may be lost, or do not run."""
-    from celery_strategies.operate.doctor import examine
+    from celery_strategies.admin.doctor import examine
 
     findings = list(examine(obj.app))
     if as_json:
@@ -43,7 +43,7 @@ def alive(obj: Any, worker: str) -> None:
     WORKER is its name, if it was started with -n. The exit code is 3 if it is dead or frozen. It is 1 if Redis
     cannot tell, or if no slot of the worker has started yet.
     """
-    from celery_strategies.operate.system import living
+    from celery_strategies.admin.system import living
 
     name = host_format(default_nodename(worker))
     with reach(obj.app) as store:
@@ -60,7 +60,7 @@ def alive(obj: Any, worker: str) -> None:
 @click.pass_obj
 def repair(obj: Any) -> None:
     """Find jobs again after somebody has deleted keys in Redis."""
-    from celery_strategies.operate.repair import repair as mend
+    from celery_strategies.admin.repair import repair as mend
 
     with reach(obj.app) as store:
         found = mend(store)
@@ -86,7 +86,7 @@ def exporter(obj: Any, port: int, host: str, tenants: int) -> None:
     try:
         from prometheus_client import CollectorRegistry, start_http_server
 
-        from celery_strategies.operate.exporter import Exporter
+        from celery_strategies.admin.exporter import Exporter
     except ImportError:
         raise StrategiesError("the exporter needs `pip install prometheus-client`") from None
 
@@ -115,7 +115,7 @@ def simulate(
     obj: Any, backlog: tuple[str, ...], strategy: str | None, ranks: tuple[str, ...]
 ) -> None:
     """Show in which order a worker would run jobs, and why. Needs no Redis."""
-    from celery_strategies.operate.simulate import simulate as run
+    from celery_strategies.admin.simulate import simulate as run
 
     settings = load(obj.app.conf, strategy, ranks)
     waiting = {}

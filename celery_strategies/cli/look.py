@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 
+from celery_strategies.admin import words
+from celery_strategies.admin.connect import reach
+from celery_strategies.admin.system import STATES, Queue, System, look
 from celery_strategies.cli.output import AS_JSON, ROWS, example, print_json, print_table, say
 from celery_strategies.errors import StrategiesError
-from celery_strategies.operate import words
-from celery_strategies.operate.connect import reach
-from celery_strategies.operate.system import STATES, Queue, System, look
 
 
 @click.command()
@@ -154,8 +154,8 @@ def limits(obj: Any, most: int, as_json: bool) -> None:
 @click.pass_obj
 def explain(obj: Any, task_id: str, as_json: bool) -> None:
     """Say where the job TASK_ID is, and why it does not run."""
-    from celery_strategies.operate.explain import explain as reasons_of
-    from celery_strategies.operate.find import find
+    from celery_strategies.admin.explain import explain as reasons_of
+    from celery_strategies.admin.find import find
 
     with reach(obj.app) as store:
         system = look(obj.app, store)

@@ -10,14 +10,14 @@ from typing import Any
 
 import click
 
+from celery_strategies.admin import dead, words
+from celery_strategies.admin import steer as steering
+from celery_strategies.admin.connect import reach
+from celery_strategies.admin.system import FOREVER, Queue, System, look
 from celery_strategies.broker.keys import Limit
 from celery_strategies.broker.store import Store
 from celery_strategies.cli.output import AS_JSON, ROWS, example, print_json, print_table, say
 from celery_strategies.errors import StrategiesError, instead
-from celery_strategies.operate import dead, words
-from celery_strategies.operate import steer as steering
-from celery_strategies.operate.connect import reach
-from celery_strategies.operate.system import FOREVER, Queue, System, look
 from celery_strategies.publishing.limits import names_of
 from celery_strategies.publishing.tenant import HEAVIEST, LIGHTEST
 from celery_strategies.settings import check_name, load, read_limit

@@ -10,14 +10,14 @@ from typing import Any
 from flask import Flask, Response, abort, g, request
 from werkzeug.exceptions import HTTPException
 
-from celery_strategies.broker.link import Link
+from celery_strategies.admin.connect import reach
+from celery_strategies.admin.dead import read_dead_letters
+from celery_strategies.admin.explain import explain
+from celery_strategies.admin.find import find
+from celery_strategies.admin.system import look
+from celery_strategies.broker.connection import Link
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.operate.connect import reach
-from celery_strategies.operate.dead import read_dead_letters
-from celery_strategies.operate.explain import explain
-from celery_strategies.operate.find import find
-from celery_strategies.operate.system import look
 from celery_strategies.web import access, views
 from celery_strategies.web.history import ALL, STEPS, History
 from celery_strategies.web.sampler import SHARE, Sampler

@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping
 from threading import Condition, Event, Thread
 from typing import Any
 
+from celery_strategies.admin.connect import PATIENCE, reach
+from celery_strategies.admin.dead import decode, sent_at
+from celery_strategies.admin.system import PRIORITIES, Queue, System, ask, look
 from celery_strategies.broker.keys import Queue as Lists
 from celery_strategies.broker.keys import lists_of
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.operate.connect import PATIENCE, reach
-from celery_strategies.operate.dead import decode, sent_at
-from celery_strategies.operate.system import PRIORITIES, Queue, System, ask, look
 from celery_strategies.web.history import ALL, Figures, History
 
 #: Of so many seconds, a look may cost this process one. It costs Redis less than a tenth of that.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from celery_strategies.admin import dead
+from celery_strategies.admin.steer import purge
+from celery_strategies.admin.system import FOREVER, System
 from celery_strategies.broker.keys import Limit
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError
-from celery_strategies.operate import dead
-from celery_strategies.operate.steer import purge
-from celery_strategies.operate.system import FOREVER, System
 from celery_strategies.publishing.tenant import HEAVIEST, LIGHTEST
 from celery_strategies.settings import check_name, read_limit
 

@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from celery_strategies.admin import words
+from celery_strategies.admin.dead import decode, task_id, task_name
+from celery_strategies.admin.explain import DECISIONS, Reason
+from celery_strategies.admin.find import Found
+from celery_strategies.admin.system import STATES, Limit, Queue, System, Worker, ask
 from celery_strategies.broker.store import Store
-from celery_strategies.operate import words
-from celery_strategies.operate.dead import decode, task_id, task_name
-from celery_strategies.operate.explain import DECISIONS, Reason
-from celery_strategies.operate.find import Found
-from celery_strategies.operate.system import STATES, Limit, Queue, System, Worker, ask
 from celery_strategies.web.history import ALL
 from celery_strategies.web.sampler import fronts_of
 

@@ -11,12 +11,12 @@ from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
 
-from celery_strategies.broker.link import LostError
+from celery_strategies.broker.connect import check_broker, check_server, open_store
+from celery_strategies.broker.connection import LostError
 from celery_strategies.errors import ImproperlyConfigured, invalid
 from celery_strategies.events.bus import ranks_of
+from celery_strategies.pools.prefork import ProcessPool
 from celery_strategies.settings import POOLS, Settings, load
-from celery_strategies.slots.connect import check_broker, check_server, open_store
-from celery_strategies.slots.prefork import ProcessPool
 
 logger = get_logger(__name__)
 

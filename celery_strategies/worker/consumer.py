@@ -13,7 +13,7 @@ from celery.worker.consumer import Control, Tasks
 from kombu import Consumer
 from redis.exceptions import ResponseError
 
-from celery_strategies.slots.queues import describe
+from celery_strategies.consumer.queues import describe
 from celery_strategies.worker.control import Commands
 
 logger = get_logger(__name__)

@@ -10,9 +10,9 @@ from celery.worker.control import Panel, control_command, nok, ok
 
 from celery_strategies.broker.keys import Limit
 from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.pools.requests import make_request
 from celery_strategies.publishing.limits import rate_limit_of
 from celery_strategies.settings import read_limit
-from celery_strategies.slots.requests import make_request
 
 #: What ``rate_limit`` and ``time_limit`` change of a task.
 LIMITS = ("rate_limit", "time_limit", "soft_time_limit")

@@ -20,11 +20,11 @@ from celery import Celery
 from celery.bin.worker import worker
 
 import celery_strategies
+from celery_strategies.admin import exporter
+from celery_strategies.admin.system import System
 from celery_strategies.cli import COMMANDS, strategies
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.events import EventBus
-from celery_strategies.operate import exporter
-from celery_strategies.operate.system import System
 from celery_strategies.settings import RULES, Settings
 
 HERE = Path(__file__).parent

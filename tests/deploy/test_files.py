@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from celery_strategies.operate.doctor import examine
+from celery_strategies.admin.doctor import examine
 from tests.deploy.conftest import containers, read
 
 COMPOSE = read("compose.yaml")[0]["services"]

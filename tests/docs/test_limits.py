@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from celery_strategies.operate.connect import reach
-from celery_strategies.operate.system import look
+from celery_strategies.admin.connect import reach
+from celery_strategies.admin.system import look
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, project_environment
 

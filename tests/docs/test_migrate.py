@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from celery_strategies.operate.connect import reach
-from celery_strategies.operate.system import look
+from celery_strategies.admin.connect import reach
+from celery_strategies.admin.system import look
 from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 

@@ -38,7 +38,7 @@ def part_of(worker: Worker, part: str) -> list[int]:
     pulses = [
         pid
         for pid in worker.processes()
-        if b"slots.pulse" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        if b"sidecar.main" in Path(f"/proc/{pid}/cmdline").read_bytes()
     ]
     if part == "pulse":
         return pulses

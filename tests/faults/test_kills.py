@@ -9,8 +9,8 @@ import signal
 import pytest
 from celery.exceptions import WorkerLostError
 
-from celery_strategies.operate.dead import choose, retry
-from celery_strategies.slots.connect import open_store
+from celery_strategies.admin.dead import choose, retry
+from celery_strategies.broker.connect import open_store
 from tests.faults.conftest import kill_all, left_in, part_of, wait_until_done
 from tests.support.waiting import wait_until
 

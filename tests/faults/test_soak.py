@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from celery_strategies.slots.connect import open_store
+from celery_strategies.broker.connect import open_store
 from tests.faults.storm import KINDS, OPEN, Storm
 
 SECONDS = int(os.environ.get("SOAK", "60"))

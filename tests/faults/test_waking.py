@@ -10,11 +10,11 @@ from queue import Empty, SimpleQueue
 import pytest
 from kombu import Connection
 
+from celery_strategies.broker.connect import Stores
 from celery_strategies.broker.keys import Queue
+from celery_strategies.consumer.context import Shared
+from celery_strategies.consumer.slot import Slot
 from celery_strategies.settings import Settings
-from celery_strategies.slots.connect import Stores
-from celery_strategies.slots.loop import Slot
-from celery_strategies.slots.shared import Shared
 from tests.support.waiting import wait_until
 
 

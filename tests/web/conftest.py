@@ -10,8 +10,8 @@ import pytest
 from celery import Celery
 from selenium.webdriver import Chrome
 
+from celery_strategies.admin.connect import reach
 from celery_strategies.broker.store import Store
-from celery_strategies.operate.connect import reach
 from tests.support.redis_server import RedisServer
 from tests.web.browser import Reader, Site, start_browser
 

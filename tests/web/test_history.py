@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies.operate.system import look
+from celery_strategies.admin.system import look
 from celery_strategies.web.history import ALL, Figures, History
 from celery_strategies.web.sampler import due
 from tests.support.waiting import wait_until

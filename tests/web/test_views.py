@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
+from celery_strategies.admin.simulate import simulate
 from celery_strategies.broker.keys import Queue
-from celery_strategies.operate.simulate import simulate
 from celery_strategies.settings import STRATEGIES
 from tests.support.waiting import wait_until
 

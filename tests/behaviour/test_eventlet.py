@@ -1,9 +1,0 @@
-"""Greenlets of eventlet."""
-
-from __future__ import annotations
-
-from tests.behaviour.both import SameAsStock
-
-
-class TestEventlet(SameAsStock):
-    pool = "eventlet"

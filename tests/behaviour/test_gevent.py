@@ -1,9 +1,0 @@
-"""Greenlets of gevent."""
-
-from __future__ import annotations
-
-from tests.behaviour.both import SameAsStock
-
-
-class TestGevent(SameAsStock):
-    pool = "gevent"

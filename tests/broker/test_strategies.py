@@ -1,0 +1,106 @@
+"""Which queue is next, and which priority."""
+
+from __future__ import annotations
+
+import pytest
+
+from celery_strategies.broker.keys import Queue
+from celery_strategies.settings import STRATEGIES
+from tests.broker.fleet import FAIR, Fleet
+
+
+@pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
+@pytest.mark.parametrize(
+    ("strategy", "queues", "expected"),
+    [
+        ("priority", "alerts reports emails", "a1 a2 r1 e1 e2 e3"),
+        ("round_robin", "alerts reports emails", "a1 r1 e1 a2 e2 e3"),
+        ("round_robin", "emails reports alerts", "e1 r1 a1 e2 a2 e3"),
+        ("max_len", "alerts reports emails", "e1 a1 e2 a2 r1 e3"),
+        ("min_len", "alerts reports emails", "r1 a1 a2 e1 e2 e3"),
+    ],
+)
+def test_a_strategy_picks_the_queue(
+    fleet: Fleet, strategy: str, queues: str, expected: str, tenants: bool
+) -> None:
+    if tenants:
+        for queue in queues.split():
+            fleet.store.set_queue(queue, **FAIR)
+    fleet.publish("e*3", "emails")
+    fleet.publish("a*2", "alerts")
+    fleet.publish("r*1", "reports")
+    assert fleet.drain(queues, strategy) == expected
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_empty_queues_yield_nothing(fleet: Fleet, strategy: str) -> None:
+    assert fleet.drain("alerts reports", strategy) == ""
+    assert fleet.slot("", strategy).fetch() is None
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_a_queue_in_which_nothing_may_run_is_passed_over(fleet: Fleet, strategy: str) -> None:
+    fleet.store.set_queue("full", **FAIR, limits={"a": {"most": 0}})
+    fleet.publish("a*2", "full")
+    fleet.publish("b*1", "jobs")
+    assert fleet.drain("full jobs", strategy) == "b1"
+    fleet.publish("c*3", "jobs")
+    assert fleet.drain("jobs full", strategy) == "c1 c2 c3"
+
+
+@pytest.mark.parametrize(("strategy", "expected"), [("max_len", "d1"), ("min_len", "c1")])
+def test_the_lengths_of_queues_decide(fleet: Fleet, strategy: str, expected: str) -> None:
+    for queue, length in {"a": 3, "b": 5, "c": 2, "d": 7}.items():
+        fleet.publish(f"{queue}*{length}", queue)
+    assert fleet.slot("empty a b c d", strategy).fetch() == expected
+
+
+def test_a_length_counts_all_that_waits(fleet: Fleet) -> None:
+    fleet.store.set_queue("fair", **FAIR)
+    fleet.publish("a*2", "fair")
+    fleet.assign("fair")
+    fleet.publish("b*2", "fair", priority=9)
+    fleet.publish("c*3", "jobs")
+    assert fleet.drain("jobs fair", "max_len") == "a1 c1 a2 c2 b1 c3 b2"
+
+
+def test_round_robin_passes_over_empty_queues(fleet: Fleet) -> None:
+    slot = fleet.slot("a b c d e", "round_robin")
+    assert slot.fetch() is None
+    fleet.publish("d*1000", "d")
+    fleet.publish("e*1", "e")
+    assert [slot.fetch(), slot.fetch()] == ["d1", "e1"]
+
+
+def test_the_slots_of_a_worker_share_one_round(fleet: Fleet) -> None:
+    fleet.publish("a*4", "a")
+    fleet.publish("b*4", "b")
+    slots = [fleet.slot("a b", "round_robin") for _ in range(4)]
+    assert [slot.fetch() for slot in slots] == ["a1", "b1", "a2", "b2"]
+
+
+@pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
+def test_urgent_jobs_go_first_within_their_queue(fleet: Fleet, tenants: bool) -> None:
+    if tenants:
+        fleet.store.set_queue("jobs", **FAIR)
+    for priority in (9, 3, 0, 1):
+        fleet.publish(f"p{priority}-*2", "jobs", priority)
+    fleet.publish("other*1", "other")
+    expected = "p0-1 p0-2 p1-1 p1-2 p3-1 p3-2 p9-1 p9-2"
+    assert fleet.drain("jobs other") == f"{expected} other1"
+
+
+def test_a_job_that_comes_back_keeps_its_priority(fleet: Fleet) -> None:
+    fleet.publish("later*1", priority=2)
+    assert fleet.fetch() == "later1"
+    fleet.publish("urgent*1", priority=1)
+    fleet.slots["later1"].move("back")
+    assert fleet.drain() == "urgent1 later1"
+
+
+def test_a_slot_reads_only_the_priorities_of_its_steps(fleet: Fleet) -> None:
+    fleet.publish("a*1", priority=3)
+    fleet.publish("b*1", priority=4)
+    slot = fleet.slot()
+    slot.queues = [Queue("jobs", "0369")]
+    assert [slot.fetch(), slot.fetch()] == ["a1", None]

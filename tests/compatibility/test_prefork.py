@@ -1,0 +1,9 @@
+"""Child processes."""
+
+from __future__ import annotations
+
+from tests.compatibility.both import SameAsStock
+
+
+class TestPrefork(SameAsStock):
+    pool = "prefork"
