@@ -10,7 +10,7 @@ WORKDIR /app
 # For your project, put the clone of celery-strategies into its folder, and write this instead of the next four lines:
 #   COPY . .
 #   RUN pip install --no-cache-dir -r requirements.txt "./celery-strategies[metrics,web]"
-COPY pyproject.toml README.md LICENSE /celery-strategies/
+COPY pyproject.toml setup.cfg README.md LICENSE /celery-strategies/
 COPY celery_strategies /celery-strategies/celery_strategies
 RUN pip install --no-cache-dir "/celery-strategies[metrics,web]"
 COPY deploy/proj.py .

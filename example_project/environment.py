@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 VENV = ROOT / ".venv"
 PYTHON = VENV / "bin" / "python"
 #: What the tests and the checks need. The example does not wait for it.
-TOOLS = "[test,lint]"
+TOOLS = "[test]"
 #: What can install programs from conda-forge; None if there is nothing of that kind.
 CONDA = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
 
@@ -42,7 +42,7 @@ def make(extras: str = "") -> None:
 
 def install_package(folder: Path, extras: str, *others: str) -> None:
     """Install this package and *others* into the environment in *folder*, unless that was done."""
-    wanted = " ".join([(ROOT / "pyproject.toml").read_text(), extras, *others])
+    wanted = " ".join([(ROOT / "setup.cfg").read_text(), extras, *others])
     done = folder / "made-for.txt"
     if not done.exists() or not done.read_text().startswith(wanted):
         print(f"Installing into {folder}. This may take a minute.", file=sys.stderr)

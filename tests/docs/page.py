@@ -143,7 +143,7 @@ class Reader:
         clone = self.folder / "celery-strategies"
         if not clone.exists():
             shutil.copytree(ROOT / "celery_strategies", clone / "celery_strategies")
-            for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
+            for name in ("pyproject.toml", "setup.cfg", "README.md", "LICENSE", ".gitignore"):
                 shutil.copy(ROOT / name, clone)
             git = f"git -C {clone} -c user.name=Reader -c user.email=reader@example.com"
             for step in ("init", "add .", "commit --no-gpg-sign -m Copy"):
