@@ -1,13 +1,13 @@
-"""Strategies for Celery workers on Redis: each free slot asks for its next job, and Redis answers.
+"""Queue strategies, fair share and global limits for Celery workers on Redis.
 
-Importing this package installs it in the process: import it where the app or its configuration is
-made, which producers and workers share.
+Importing the package registers it with Celery. Import it in a module that both producers and
+workers load, such as the one that creates or configures the app.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from celery_strategies.errors import (
     FairShareError,
@@ -42,17 +42,17 @@ __all__ = (
     "publish",
 )
 
-#: What a producer has no use for, and the module that has it.
-_LAZY = {
+#: Worker-side names and their modules, imported on first use to keep producers lightweight.
+_LAZY_IMPORTS = {
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "lifespan": "celery_strategies.pools.coroutines",
     "fencing_term": "celery_strategies.pools.fencing",
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name in _LAZY:
-        return getattr(import_module(_LAZY[name]), name)
+def __getattr__(name: str) -> object:
+    if name in _LAZY_IMPORTS:
+        return getattr(import_module(_LAZY_IMPORTS[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -1,6 +1,6 @@
-"""Own the exceptions that a user of this package can meet.
+"""Public exceptions, and helpers that build error messages.
 
-Must not import anything else of the package, and must not log or exit by itself.
+This module is the lowest layer and must not import the rest of the package.
 """
 
 from __future__ import annotations
@@ -16,71 +16,89 @@ __all__ = (
     "ImproperlyConfigured",
     "LimitError",
     "StrategiesError",
-    "instead",
-    "invalid",
-    "not_redis",
-    "one_line",
+    "invalid_setting",
+    "suggest_name",
+    "truncate_line",
+    "unsupported_broker",
 )
 
-#: Longest text that a message quotes, in characters.
-LONGEST_QUOTE = 200
+#: Maximum number of characters of a user's value to include in an error message.
+MAX_QUOTED_LENGTH = 200
 
 
 class StrategiesError(Exception):
-    """The base class of this package's errors at run time."""
+    """Base class for the runtime errors of this package."""
 
 
 class FairShareError(StrategiesError, ValueError):
-    """The tenant, the weight or the group of a job breaks the rules. The job was not queued.
+    """A job was not published because its tenant, weight or group is invalid.
 
-    That is so only if ``strategies_strict`` is set.
+    Only raised if ``strategies_strict`` is enabled; otherwise the error is logged.
     """
 
 
 class LimitError(StrategiesError, ValueError):
-    """The ``key`` of a limit has failed for a job. The job becomes a dead letter."""
+    """The ``key`` callable of a limit failed for a job, which becomes a dead letter."""
 
 
 class ImproperlyConfigured(celery.exceptions.ImproperlyConfigured, click.ClickException):
-    """A setting is wrong, so a worker or a program cannot start.
+    """The configuration is invalid.
 
-    Programs can catch it as Celery's error of this name. Commands print it as one line, and end with 1.
+    This is a subclass of Celery's exception of the same name. Commands print it without a
+    traceback and exit with status 1.
     """
 
     def __init__(self, message: str) -> None:
         click.ClickException.__init__(self, message)
 
 
-def not_redis(transport: str) -> ImproperlyConfigured:
-    """Return (not raise) the error for a broker of another kind, such as ``amqp``."""
-    return ImproperlyConfigured(
-        f"celery-strategies reads from Redis only, and the broker transport is {transport!r}; "
-        "name your app with -A, and start its broker_url with redis://, rediss:// (for TLS), "
-        "redis+socket://, valkey:// or sentinel://"
-    )
+def unsupported_broker(transport: str) -> ImproperlyConfigured:
+    """Build the error for a broker that is not Redis.
 
+    Args:
+        transport: The name of the Kombu transport, such as ``"amqp"``.
 
-def invalid(setting: str, value: object, rule: str) -> ImproperlyConfigured:
-    """Return (not raise) the error for a wrong value, in a single line.
-
-    ``setting`` is spelled as the user spelled it; ``rule`` goes on from the value, as in "must be
-    an integer from 1 to 10".
+    Returns:
+        The exception, for the caller to raise.
     """
-    return ImproperlyConfigured(f"{setting} = {one_line(repr(value))}: {rule}")
-
-
-def instead(name: str, known: Iterable[str]) -> str:
-    """Return what to write instead of an unknown name, for the end of a message."""
-    known = sorted(known)
-    close = get_close_matches(name, known, n=1)
-    return (
-        f"did you mean {close[0]}?"
-        if close
-        else f"there are {one_line(', '.join(known)) or 'none'}"
+    return ImproperlyConfigured(
+        f"celery-strategies supports Redis only, but the broker transport is {transport!r}; "
+        "pass your app with -A and use a broker_url that starts with redis://, "
+        "rediss:// (for TLS), redis+socket://, valkey:// or sentinel://"
     )
 
 
-def one_line(text: str) -> str:
-    """Return ``text`` as a single line of bounded length, for a message."""
-    shown = " ".join(text.splitlines())
-    return shown if len(shown) <= LONGEST_QUOTE else shown[:LONGEST_QUOTE] + "..."
+def invalid_setting(setting: str, value: object, requirement: str) -> ImproperlyConfigured:
+    """Build a single-line error for an invalid value.
+
+    Args:
+        setting: The name of the setting or option, as the user spelled it.
+        value: The invalid value.
+        requirement: What the value violates, such as "must be an integer from 1 to 10".
+
+    Returns:
+        The exception, for the caller to raise.
+    """
+    return ImproperlyConfigured(f"{setting} = {truncate_line(repr(value))}: {requirement}")
+
+
+def suggest_name(name: str, known: Iterable[str]) -> str:
+    """Build a hint to append to an error about an unknown name.
+
+    Args:
+        name: The name that was not found.
+        known: The valid names.
+
+    Returns:
+        "did you mean ...?" if a valid name is similar, otherwise a list of the valid names.
+    """
+    known = sorted(known)
+    if close := get_close_matches(name, known, n=1):
+        return f"did you mean {close[0]}?"
+    return f"available: {truncate_line(', '.join(known)) or 'none'}"
+
+
+def truncate_line(text: str) -> str:
+    """Join ``text`` into one line and truncate it to ``MAX_QUOTED_LENGTH`` characters."""
+    line = " ".join(text.splitlines())
+    return line if len(line) <= MAX_QUOTED_LENGTH else line[:MAX_QUOTED_LENGTH] + "..."

@@ -1,92 +1,97 @@
-"""Make this package known to Celery: a pool, command-line options, a signal, the task sender.
+"""Register the package with Celery and Kombu.
 
-Owns every change to what belongs to Celery, in one place:
+All process-wide changes are made here:
 
-* ``celery.concurrency.ALIASES`` and the ``--pool`` choices of ``celery worker``, which are frozen
-  before any plugin loads: ``-P strategies``;
-* Kombu's names of transports and Celery's names of result backends: ``valkey://``;
-* the ``worker_init`` signal, through which a worker with that pool becomes one of ours;
-* ``AMQP._create_task_sender``, the one patch. ``before_task_publish`` swallows exceptions and
-  ``Celery.amqp_cls`` is copied when an app is made, so nothing else can change a publish, or fail
-  it, in every app.
+* the ``strategies`` pool alias and the additional options of ``celery worker``;
+* the ``valkey://`` scheme for brokers and result backends;
+* a ``worker_init`` receiver, which sets up workers that use the pool;
+* the wrapper around Celery's task sender.
 
-Each ``celery`` command of an environment loads this package, also for apps that do not use it. So
-an app without our settings publishes as ever.
+Every ``celery`` command loads this package through its entry point, so none of these changes may
+affect an app without ``strategies_*`` settings.
 """
 
 from __future__ import annotations
 
 import sys
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
 
 from celery import concurrency, signals
-from celery.app.amqp import AMQP
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES
 
-from celery_strategies.errors import not_redis
-from celery_strategies.publishing.sender import wrap
-from celery_strategies.settings import STRATEGIES
+from celery_strategies.errors import unsupported_broker
+from celery_strategies.publishing.sender import wrap_task_sender
+from celery_strategies.settings import POOLS, STRATEGIES
+from celery_strategies.upstream import patch_task_sender
 
-__all__ = ("install", "offer_options")
+if TYPE_CHECKING:
+    from celery.worker import WorkController
 
-POOL = "strategies"
+__all__ = ("add_worker_options", "install")
+
+POOL_ALIAS = "strategies"
+OPTION_GROUP = "Strategies Options"
 
 
 def install() -> None:
-    """Install this package in the process. Calling it again does nothing."""
-    if POOL in concurrency.ALIASES:
+    """Register the pool, URL schemes and hooks in this process. Idempotent."""
+    if POOL_ALIAS in concurrency.ALIASES:
         return
-    concurrency.ALIASES[POOL] = "celery_strategies.pools.prefork:ProcessPool"
-    for names in (TRANSPORT_ALIASES, BACKEND_ALIASES):
-        names.setdefault("valkey", names["redis"])
-    TRANSPORT_ALIASES.setdefault("valkeys", _refuse_valkeys)  # type: ignore[arg-type]
+    concurrency.ALIASES[POOL_ALIAS] = POOLS["prefork"]
+    for aliases in (TRANSPORT_ALIASES, BACKEND_ALIASES):
+        aliases.setdefault("valkey", aliases["redis"])
+    TRANSPORT_ALIASES.setdefault("valkeys", _reject_valkeys_scheme)  # type: ignore[arg-type]
     if "celery.bin.worker" in sys.modules:
-        offer_options()
-    signals.worker_init.connect(_prepare_worker, weak=False, dispatch_uid="celery_strategies")
-    create_sender = AMQP._create_task_sender
-    AMQP._create_task_sender = lambda amqp: wrap(amqp, create_sender(amqp))
+        add_worker_options()
+    signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid="celery_strategies")
+    patch_task_sender(wrap_task_sender)
 
 
-def offer_options() -> None:
-    """Give ``celery worker`` our pool and our options. Calling it again does nothing."""
+def add_worker_options() -> None:
+    """Add ``-P strategies`` and its options to the ``celery worker`` command. Idempotent."""
     from celery.bin.base import CeleryOption
     from celery.bin.worker import WORKERS_POOL, worker
 
     if any(param.name == "strategy" for param in worker.params):
         return
-    # They are frozen when that module is imported.
-    WORKERS_POOL.choices = tuple(dict.fromkeys([*WORKERS_POOL.choices, POOL]))
-    options: dict[str, dict[str, Any]] = {
-        "--strategy": {
-            "metavar": "NAME",
-            "help": f"How this worker picks the next queue: {', '.join(STRATEGIES)}. "
-            "It overrides the setting strategies_strategy.",
-        },
-        "--rank": {
-            "metavar": "QUEUE=N",
-            "multiple": True,
-            "help": "Rank of a queue for this worker, lower first; may be repeated. "
-            "It overrides the setting strategies_ranks.",
-        },
-        "--consumer-priority": {
-            "metavar": "N",
-            "type": int,
-            "help": "While a worker with a higher number reads a queue, this one stands by. "
-            "It overrides the setting strategies_consumer_priority.",
-        },
-    }
-    for name, details in options.items():
-        worker.params.append(CeleryOption([name], help_group="Options of -P strategies", **details))
+    # Celery computes the choices on import, before any plugin can register a pool alias.
+    WORKERS_POOL.choices = tuple(dict.fromkeys([*WORKERS_POOL.choices, POOL_ALIAS]))
+    option = partial(CeleryOption, help_group=OPTION_GROUP)
+    worker.params += [
+        option(
+            ["--strategy"],
+            metavar="NAME",
+            help=f"How the worker chooses the next queue: {', '.join(STRATEGIES)}. "
+            "Overrides strategies_strategy.",
+        ),
+        option(
+            ["--rank"],
+            metavar="QUEUE=N",
+            multiple=True,
+            help="Rank of a queue, lowest first. Can be repeated. Overrides strategies_ranks.",
+        ),
+        option(
+            ["--consumer-priority"],
+            metavar="N",
+            type=int,
+            help="Stay on standby while a worker with a higher priority consumes the queue. "
+            "Overrides strategies_consumer_priority.",
+        ),
+    ]
 
 
-def _refuse_valkeys() -> None:
-    # Kombu turns TLS on for "rediss" alone. It would suggest "valkey", which sends the password as plain text.
-    raise not_redis("valkeys")
+def _reject_valkeys_scheme() -> NoReturn:
+    """Reject ``valkeys://``, since Kombu enables TLS only for ``rediss://``.
+
+    Kombu's own error would suggest ``valkey://``, which sends the password unencrypted.
+    """
+    raise unsupported_broker("valkeys")
 
 
-def _prepare_worker(sender: Any, **_: Any) -> None:
-    # A producer must not load a worker's code.
+def _on_worker_init(sender: WorkController, **_: object) -> None:
+    """Set up a starting worker. The import is deferred so that producers never load worker code."""
     from celery_strategies.worker.boot import prepare
 
     prepare(sender)

@@ -12,7 +12,7 @@ from celery_strategies.broker.connect import check_broker, check_server, open_st
 from celery_strategies.broker.connection import LostError
 from celery_strategies.broker.keys import Queue
 from celery_strategies.broker.store import Store
-from celery_strategies.errors import StrategiesError, one_line
+from celery_strategies.errors import StrategiesError, truncate_line
 
 #: Seconds that a command waits for an answer.
 PATIENCE = 3
@@ -31,7 +31,7 @@ def reach(app: Any) -> Iterator[Store]:
         check_server(store)
         yield store
     except LostError as error:
-        problem = f"Redis does not answer: {one_line(str(error)).rstrip('.')}"
+        problem = f"Redis does not answer: {truncate_line(str(error)).rstrip('.')}"
         raise StrategiesError(f"{problem}. Does it run, and is broker_url right?") from None
     except ResponseError as error:
         queues = [Queue(name) for name in app.amqp.queues]

@@ -19,7 +19,7 @@ from celery_strategies.broker.keys import Queue
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import options_of
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.settings import STOCK_STEPS, Settings, read
+from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Finding:
 
 def examine(app: Any) -> Iterator[Finding]:
     """Yield what is wrong."""
-    settings, wrong = read(app.conf)
+    settings, wrong = read_settings(app.conf)
     for mistake in wrong:
         yield Finding("settings", True, mistake.message, "correct the setting")
     try:
@@ -123,9 +123,9 @@ def _check_readers(app: Any, system: System) -> Iterator[Finding]:
 def _check_priorities(app: Any, settings: Settings, system: System) -> Iterator[Finding]:
     """Find jobs in lists that a worker with the settings of this app does not read."""
     with app.connection_for_read() as connection:
-        steps = connection.transport_options.get("priority_steps", STOCK_STEPS)
+        steps = connection.transport_options.get("priority_steps", DEFAULT_PRIORITY_STEPS)
     for queue in system.queues.values():
-        read = settings.steps(app.amqp.queues.get(queue.name, queue.name), steps)
+        read = settings.get_priority_steps(app.amqp.queues.get(queue.name, queue.name), steps)
         for priority, count in enumerate(queue.new):
             if count and priority not in read:
                 text = f"{queue.name} has {words.count(count)} with priority {priority}, which no worker reads"

@@ -18,7 +18,7 @@ from redis.exceptions import ResponseError
 
 from celery_strategies.broker import keys
 from celery_strategies.broker.store import Store
-from celery_strategies.errors import StrategiesError, instead
+from celery_strategies.errors import StrategiesError, suggest_name
 
 #: Every priority that Kombu knows.
 PRIORITIES = "0123456789"
@@ -194,7 +194,7 @@ class System:
     def queue(self, name: str) -> Queue:
         """Return a queue. Raises StrategiesError, with a hint, if nobody knows it."""
         if name not in self.queues:
-            raise StrategiesError(f"there is no queue {name}; {instead(name, self.queues)}")
+            raise StrategiesError(f"there is no queue {name}; {suggest_name(name, self.queues)}")
         return self.queues[name]
 
     def room(self, queue: Queue, place: Place) -> float:

@@ -12,7 +12,7 @@ from redis.exceptions import ClusterCrossSlotError, MovedError
 
 from celery_strategies.broker.connection import Link
 from celery_strategies.broker.store import Store
-from celery_strategies.errors import invalid, not_redis
+from celery_strategies.errors import invalid_setting, unsupported_broker
 
 Result = TypeVar("Result")
 
@@ -23,12 +23,12 @@ REPLY_TIMEOUT = 5
 def check_broker(connection: Connection) -> None:
     """Refuse a broker that is not Redis, and options that give Kombu's keys other names."""
     if connection.transport.driver_type != "redis" or "cluster" in connection.transport_cls:
-        raise not_redis(connection.transport_cls)
+        raise unsupported_broker(connection.transport_cls)
     options = connection.transport_options or {}
     for option in ("sep", "unacked_key", "unacked_index_key"):
         if option in options:
             setting = f"broker_transport_options[{option!r}]"
-            raise invalid(setting, options[option], "is not supported by celery-strategies")
+            raise invalid_setting(setting, options[option], "is not supported by celery-strategies")
 
 
 def check_server(store: Store) -> None:
@@ -38,7 +38,9 @@ def check_server(store: Store) -> None:
         rule = (
             "a Redis Cluster must have one shard, and this must be a hash tag such as '{celery}:'"
         )
-        raise invalid("broker_transport_options['global_keyprefix']", store.keys.prefix, rule)
+        raise invalid_setting(
+            "broker_transport_options['global_keyprefix']", store.keys.prefix, rule
+        )
 
 
 @contextmanager

@@ -56,7 +56,7 @@ class Keys:
         self.workers = f"{self.root}workers"
         self.running = f"{self.root}running"
         self.revoked = f"{self.root}revoked"
-        self.events = f"{self.root}events"
+        self.subscriptions = f"{self.root}subscriptions"
 
     def worker(self, worker: str) -> str:
         """Name the hash of a worker's reservations."""

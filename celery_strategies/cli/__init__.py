@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from celery_strategies.errors import StrategiesError, instead
-from celery_strategies.install import offer_options
+from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.install import add_worker_options
 
 #: Each command, and the module here that has it.
 COMMANDS = {
@@ -32,7 +32,7 @@ class Commands(click.Group):
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
         if name not in COMMANDS:
-            ctx.fail(f"there is no command {name}; {instead(name, COMMANDS)}")
+            ctx.fail(f"there is no command {name}; {suggest_name(name, COMMANDS)}")
         module = import_module(f"{__name__}.{COMMANDS[name]}")
         command: click.Command = getattr(module, name.replace("-", "_"))
         return command
@@ -49,4 +49,4 @@ def strategies() -> None:
     """Look at queues that workers read with -P strategies, and steer them."""
 
 
-offer_options()
+add_worker_options()

@@ -11,7 +11,7 @@ from celery.utils.nodenames import default_nodename, host_format
 from celery_strategies.admin.connect import reach
 from celery_strategies.cli.output import AS_JSON, HOST, example, print_json, print_table, say
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.settings import load
+from celery_strategies.settings import load_settings
 
 
 @click.command()
@@ -117,7 +117,7 @@ def simulate(
     """Show in which order a worker would run jobs, and why. Needs no Redis."""
     from celery_strategies.admin.simulate import simulate as run
 
-    settings = load(obj.app.conf, strategy, ranks)
+    settings = load_settings(obj.app.conf, strategy, ranks)
     waiting = {}
     for part in backlog:
         queue, _, count = part.rpartition("=")

@@ -17,10 +17,10 @@ from celery_strategies.admin.system import FOREVER, Queue, System, look
 from celery_strategies.broker.keys import Limit
 from celery_strategies.broker.store import Store
 from celery_strategies.cli.output import AS_JSON, ROWS, example, print_json, print_table, say
-from celery_strategies.errors import StrategiesError, instead
-from celery_strategies.publishing.limits import names_of
-from celery_strategies.publishing.tenant import HEAVIEST, LIGHTEST
-from celery_strategies.settings import check_name, load, read_limit
+from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.publishing.limits import get_limit_names
+from celery_strategies.publishing.tenant import MAX_WEIGHT, MIN_WEIGHT
+from celery_strategies.settings import load_settings, parse_limit_rule, validate_name
 
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
@@ -40,7 +40,7 @@ class Span(click.ParamType):
 def _tenant(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
     try:
         # "" would stand for the whole queue: somebody's variable was empty.
-        return "" if value is None else check_name(value)
+        return "" if value is None else validate_name(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -107,8 +107,8 @@ def weight(obj: Any, queue: str, tenant: str, weight: float | None, reset: bool)
     """Give TENANT more or less of QUEUE. With WEIGHT 3 it gets three jobs for each one of the others."""
     if reset != (weight is None):
         raise click.UsageError("name a weight, or --reset")
-    if weight is not None and not LIGHTEST <= weight <= HEAVIEST:
-        rule = f"a weight is a number from {LIGHTEST:f} to {HEAVIEST:.0f}"
+    if weight is not None and not MIN_WEIGHT <= weight <= MAX_WEIGHT:
+        rule = f"a weight is a number from {MIN_WEIGHT:f} to {MAX_WEIGHT:.0f}"
         raise click.UsageError(f"{rule}. To stop a tenant, use `pause`")
     with at(obj.app, queue, tenant) as (store, _, _):
         store.set_weight(queue, tenant, weight)
@@ -133,14 +133,14 @@ def limit(
         raise click.UsageError("name a queue, or a limit of tasks with --name")
     if reset == any(value is not None for value in rule.values()):
         raise click.UsageError("say what the limit is, with --to or --rate, or --reset it")
-    numbers: Any = {} if reset else read_limit("limit", rule)
+    numbers: Any = {} if reset else parse_limit_rule("limit", rule)
     with reach(obj.app) as store:
         if queue:
             find(obj.app, store, queue, "" if tenant == "*" else tenant)
         else:
             check_limit(obj.app, look(obj.app, store), name or "")
         store.set_limit(
-            Limit(name or tenant, **numbers), queue or "", "nobody" if reset else "people"
+            Limit(name or tenant, *numbers), queue or "", "nobody" if reset else "people"
         )
     what = name or " in ".join(filter(None, (tenant, queue)))
     texts = {"to": "{} at once", "rate": "{}", "burst": "{} together"}
@@ -151,10 +151,10 @@ def limit(
 def check_limit(app: Any, system: System, name: str) -> None:
     """Raise StrategiesError, with a hint, unless tasks have a limit of this name."""
     app.loader.import_default_modules()  # They may have tasks.
-    said = load(app.conf).limits["tasks"]
-    known = set(system.limits).union(*(names_of(task, said) for task in app.tasks.values()))
+    said = load_settings(app.conf).limits.tasks
+    known = set(system.limits).union(*(get_limit_names(task, said) for task in app.tasks.values()))
     if not known & {name, re.sub(r"\[.+\]$", "[KEY]", name)}:
-        raise StrategiesError(f"no task has a limit {name}; {instead(name, known)}")
+        raise StrategiesError(f"no task has a limit {name}; {suggest_name(name, known)}")
 
 
 @click.command(epilog=example("purge reports acme"))

@@ -20,9 +20,9 @@ from celery_strategies.broker.connection import LostError
 from celery_strategies.consumer.context import Shared
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.consumer.queues import describe
-from celery_strategies.errors import invalid, one_line
+from celery_strategies.errors import invalid_setting, truncate_line
 from celery_strategies.ipc.table import RUNNING
-from celery_strategies.settings import Settings, load
+from celery_strategies.settings import Settings, load_settings
 
 #: The settings that can be attributes of a program, by their short names.
 ATTRIBUTES = (
@@ -112,7 +112,7 @@ class StrategyConsumerMixin(ConsumerMixin):
             for queue in queues:
                 if queue.exchange.type == "fanout":
                     rule = "is no list in Redis: read it with kombu.mixins.ConsumerMixin"
-                    raise invalid(f"exchange type of queue {queue.name!r}", "fanout", rule)
+                    raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
             slot.shared.read(describe(queues, slot.shared.settings, channel.priority_steps))
@@ -129,11 +129,13 @@ class StrategyConsumerMixin(ConsumerMixin):
 
     def on_decode_error(self, message: Any, exc: Exception) -> None:
         """Make a dead letter of a message whose body cannot be decoded. Kombu would drop it."""
-        message.channel.slot.unusable = f"cannot be decoded: {one_line(repr(exc))}"
+        message.channel.slot.unusable = f"cannot be decoded: {truncate_line(repr(exc))}"
         message.reject()
 
     def _consume_from(self, *consumers: Consumer) -> Any:
         return nullcontext(consumers)
 
     def _settings(self) -> Settings:
-        return load({f"strategies_{name}": getattr(self, name, None) for name in ATTRIBUTES})
+        return load_settings(
+            {f"strategies_{name}": getattr(self, name, None) for name in ATTRIBUTES}
+        )

@@ -8,7 +8,7 @@ from typing import Any
 import kombu
 
 from celery_strategies.broker.keys import Queue
-from celery_strategies.settings import Settings
+from celery_strategies.settings import LimitRule, Settings
 
 
 def describe(
@@ -21,11 +21,22 @@ def describe(
     by_rank = sorted(queues, key=lambda queue: settings.ranks.get(queue.name, float("inf")))
     return [
         (
-            Queue(queue.name, "".join(map(str, settings.steps(queue, priority_steps)))),
+            Queue(
+                queue.name, "".join(map(str, settings.get_priority_steps(queue, priority_steps)))
+            ),
             options_of(queue, settings),
         )
         for queue in by_rank
     ]
+
+
+def _encode(rule: LimitRule) -> dict[str, float]:
+    fields = {
+        "most": rule.concurrency,
+        "every": rule.interval_ms,
+        "burst": rule.interval_ms and rule.burst,
+    }
+    return {name: value for name, value in fields.items() if value}
 
 
 def options_of(queue: kombu.Queue, settings: Settings) -> dict[str, Any]:
@@ -33,13 +44,15 @@ def options_of(queue: kombu.Queue, settings: Settings) -> dict[str, Any]:
     is_single = queue.name in settings.single_active_consumer or bool(
         (queue.queue_arguments or {}).get("x-single-active-consumer")
     )
-    tenant, weight, limits = None, None, dict(settings.limits["tenants"])
+    rules = {**settings.limits.tenants, "*": settings.limits.tenant_default}
+    tenant, weight = None, None
+    limits = {name: _encode(rule) for name, rule in rules.items() if rule}
     if settings.group_mode:
         tenant, limits = settings.group_key_header, {"*": {"most": 1}}
     elif settings.fair_share or limits:
         tenant, weight = settings.fair_key_header, settings.fair_weight_header
-    if queue.name in settings.limits["queues"]:
-        limits[""] = settings.limits["queues"][queue.name]
+    if queue.name in settings.limits.queues:
+        limits[""] = _encode(settings.limits.queues[queue.name])
     return {
         "tenant": tenant,
         "weight": weight,

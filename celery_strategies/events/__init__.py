@@ -1,6 +1,6 @@
-"""Events: whoever publishes one names a topic, and each handler that wants the topic gets a task.
+"""Topic-based publish/subscribe on top of Celery tasks.
 
-Nothing here knows workers or slots: a handler is a Celery task with a queue of its own.
+A handler is an ordinary task with its own queue, so this package is independent of the worker.
 """
 
 from celery_strategies.events.bus import EventBus

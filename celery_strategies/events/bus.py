@@ -1,167 +1,191 @@
-"""The event bus of an app: who handles which topics, and publishing.
+"""The event bus: subscribing handlers to topics, and publishing events.
 
-A hash in Redis has the queue and the patterns of each handler, by the name of its task. Whoever
-publishes an event reads it, and sends an ordinary task to each handler that wants the topic.
+Subscriptions are stored in Redis, so a publisher does not need to import the handlers. It reads
+the subscriptions and sends an ordinary task to each handler that matches the topic.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cached_property
-from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
-from redis import Redis
 
-from celery_strategies.broker.keys import Keys
-from celery_strategies.errors import not_redis
-from celery_strategies.events.topics import check, matches
-from celery_strategies.publishing.mistakes import settings_of, tolerant
-from celery_strategies.publishing.tenant import ask
+from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
+from celery_strategies.events.topics import matches_topic, validate_pattern
+from celery_strategies.publishing.tenant import call_resolver
+from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
 from celery_strategies.settings import Settings
+from celery_strategies.upstream import has_queue_selection
+
+if TYPE_CHECKING:
+    from celery.worker.consumer import Consumer
 
 
-class Handler(Task):
-    """A task that handles events."""
+class EventHandler(Task):
+    """Base class of the tasks that ``EventBus.on`` creates."""
 
-    #: The patterns of the topics that it wants.
-    topics: tuple[str, ...]
-    event_queue: str
-    event_rank: int | None
+    subscription: Subscription
+    queue_rank: int | None
 
     @classmethod
     def on_bound(cls, app: Celery) -> None:
-        """Have workers read the queue, too, if ``-Q`` does not name theirs."""
+        """Add the handler's queue to the queues that a worker without ``-Q`` consumes."""
         super().on_bound(app)
-        queues: Any = app.amqp.queues
-        if queues._consume_from is None:
-            queues.select_add(queues.get(cls.event_queue) or queues.new_missing(cls.event_queue))
+        if not has_queue_selection(app):
+            queues, name = app.amqp.queues, cls.subscription.queue
+            queues.select_add(queues.get(name) or queues.new_missing(name))
 
 
-def handlers_of(app: Celery) -> list[Handler]:
-    """Return the handlers that this process knows."""
-    return [task for task in app.tasks.values() if isinstance(task, Handler)]
+def get_handlers(app: Celery) -> list[EventHandler]:
+    """Return the event handlers in the app's task registry."""
+    return [task for task in app.tasks.values() if isinstance(task, EventHandler)]
 
 
-def ranks_of(app: Celery) -> dict[str, int]:
-    """Return the ranks that handlers give to their queues."""
+def get_subscription_ranks(app: Celery) -> dict[str, int]:
+    """Return the ranks passed to ``EventBus.on``, by queue name."""
     return {
-        handler.event_queue: handler.event_rank
-        for handler in handlers_of(app)
-        if handler.event_rank is not None
+        handler.subscription.queue: handler.queue_rank
+        for handler in get_handlers(app)
+        if handler.queue_rank is not None
     }
 
 
 class EventBus:
-    """Publish events, and have tasks handle them. Make it where the app is made."""
+    """Deliver events to the tasks that subscribe to their topics.
+
+    Create the bus in the module that creates the app, so that workers load it too.
+
+    Args:
+        app: The Celery app that publishes events and runs the handlers.
+
+    Example:
+        ```python
+        bus = EventBus(app)
+
+        @bus.on("orders.*", queue="billing")
+        def bill(topic, payload): ...
+
+        bus.publish("orders.created", {"id": 17})
+        ```
+    """
 
     def __init__(self, app: Celery) -> None:
         self.app = app
-        app.steps["consumer"].add(DeclareHandlers)
+        app.steps["consumer"].add(DeclareSubscriptions)
 
     def on(
         self, *patterns: str, queue: str, rank: int | None = None, **options: Any
-    ) -> Callable[[Callable[..., Any]], Any]:
-        """Make a function the handler of all topics that *patterns* stand for.
+    ) -> Callable[[Callable[..., object]], Task]:
+        """Subscribe the decorated function to topics.
 
-        It becomes a task that is called with a topic and a payload. Workers read its *queue*, which
-        has this *rank* unless ``strategies_ranks`` names another. *options* are those of
-        ``app.task``. Raises ImproperlyConfigured for a wrong pattern.
+        Args:
+            *patterns: Topic patterns, where ``*`` matches one word and ``#`` zero or more.
+            queue: The queue for the handler's jobs.
+            rank: The rank of the queue, unless ``strategies_ranks`` sets one.
+            **options: Passed to ``app.task``.
+
+        Returns:
+            A decorator that turns a function of ``(topic, payload)`` into a task.
+
+        Raises:
+            ImproperlyConfigured: A pattern is invalid.
         """
         for pattern in patterns:
-            check(pattern)
-        base = type("Handler", (Handler, options.pop("base", None) or self.app.Task), {})
+            validate_pattern(pattern)
+        base = type("EventHandler", (EventHandler, options.pop("base", None) or self.app.Task), {})
+        subscription = Subscription(queue, patterns)
         return self.app.task(
-            base=base, topics=patterns, event_queue=queue, event_rank=rank, shared=False, **options
+            base=base, subscription=subscription, queue_rank=rank, shared=False, **options
         )
 
-    def publish(self, topic: str, payload: Any = None, **options: Any) -> list[AsyncResult]:
-        """Send a task to each handler that wants *topic*, and return their results.
+    def publish(self, topic: str, payload: object = None, **options: Any) -> list[AsyncResult]:
+        """Publish one job for each handler that subscribes to a topic.
 
-        Where nobody wants it, the event is gone, and the list is empty. *options* are those of
-        ``apply_async``, such as ``countdown`` and ``priority``.
+        Args:
+            topic: Dot-separated words, such as ``"orders.created"``.
+            payload: Any value that the task serializer supports.
+            **options: Passed to ``apply_async``, for example ``countdown`` or ``priority``.
+
+        Returns:
+            One result per handler. If no handler matches, the event is discarded.
+
+        Raises:
+            FairShareError: The tenant is invalid and ``strategies_strict`` is enabled.
+            kombu.exceptions.OperationalError: Redis is unreachable.
         """
-        headers = {**self._whose(topic, payload), **(options.pop("headers", None) or {})}
+        headers = self._build_tenant_header(topic, payload)
+        headers.update(options.pop("headers", None) or {})
         return [
-            self.app.signature(task, (topic, payload)).apply_async(
-                queue=queue, headers=headers, **options
+            self.app.signature(task_name, (topic, payload)).apply_async(
+                queue=subscription.queue, headers=headers, **options
             )
-            for task, (queue, patterns) in self._handlers().items()
-            if any(matches(pattern, topic) for pattern in patterns)
+            for task_name, subscription in self._sync_subscriptions().items()
+            if any(matches_topic(pattern, topic) for pattern in subscription.patterns)
         ]
 
     def declare(self) -> None:
-        """Say in Redis what the handlers of this process want.
+        """Save the subscriptions of this process's handlers in Redis, replacing older versions.
 
-        Workers call this when they connect. ``publish`` does it for handlers that Redis does not know.
+        Workers call this method whenever they connect to the broker.
         """
-        self._declare(self._known())
+        if subscriptions := self._get_local_subscriptions():
+            with self._open_store() as store:
+                store.save(subscriptions)
 
-    def forget(self, task: str) -> None:
-        """Send no more events to a handler that is gone, by the name of its task."""
-        self._ask("HDEL", task)
+    def unsubscribe(self, task_name: str) -> None:
+        """Delete the subscription of a handler that has been removed from the code.
 
-    def _known(self) -> dict[str, Any]:
-        """Return queue and patterns of the handlers of this process, by the names of their tasks."""
-        return {
-            handler.name: (handler.event_queue, handler.topics) for handler in handlers_of(self.app)
-        }
+        Args:
+            task_name: The name of the handler's task.
+        """
+        with self._open_store() as store:
+            store.delete(task_name)
 
-    def _handlers(self) -> dict[str, Any]:
-        """Return the same of all handlers."""
-        known = self._known()
+    def _get_local_subscriptions(self) -> dict[str, Subscription]:
+        """Return the subscriptions of the handlers defined in this process, by task name."""
+        return {handler.name: handler.subscription for handler in get_handlers(self.app)}
+
+    def _sync_subscriptions(self) -> dict[str, Subscription]:
+        """Save local subscriptions that Redis lacks, and return all subscriptions by task name."""
+        local = self._get_local_subscriptions()
         if self.app.conf.task_always_eager:
-            return known
-        texts = self._ask("HGETALL")
-        declared = {name.decode(): json.loads(text) for name, text in texts.items()}
-        missing = {name: known[name] for name in known.keys() - declared.keys()}
-        self._declare(missing)
-        return {**declared, **missing}
+            return local
+        with self._open_store() as store:
+            stored = store.get_all()
+            missing = {name: local[name] for name in local.keys() - stored.keys()}
+            store.save(missing)
+        return {**stored, **missing}
 
-    def _declare(self, handlers: dict[str, Any]) -> None:
-        if handlers:
-            texts = ((name, json.dumps(handler)) for name, handler in handlers.items())
-            self._ask("HSET", *chain.from_iterable(texts))
-
-    def _ask(self, command: str, *arguments: str) -> Any:
-        """Ask Redis for something about the hash of handlers, as often as a publish would."""
+    @contextmanager
+    def _open_store(self) -> Iterator[SubscriptionStore]:
+        """Yield a subscription store that uses a connection from the app's producer pool."""
         with self.app.producer_or_acquire() as producer:
-            if producer.connection.transport.driver_type != "redis":
-                raise not_redis(producer.connection.transport_cls)
-
-            def ask() -> Any:
-                channel = producer.channel
-                # Kombu's own client puts its prefix in front of some commands, and not of others.
-                client = Redis(connection_pool=channel.client.connection_pool)
-                key = Keys(channel.global_keyprefix).events
-                return client.execute_command(command, key, *arguments)
-
-            policy = self.app.conf.task_publish_retry_policy
-            ask_again: Any = producer.connection.ensure(producer, ask, **policy)
-            return ask_again()
+            yield SubscriptionStore(producer, self.app.conf.task_publish_retry_policy)
 
     @cached_property
     def _settings(self) -> Settings:
-        return settings_of(self.app.conf)
+        """The app's settings, loaded lazily because the app may be configured after the bus."""
+        return load_producer_settings(self.app.conf)
 
-    def _whose(self, topic: str, payload: Any) -> dict[str, Any]:
-        """Return the header that says whose an event is. Whoever sends the tasks checks it."""
+    def _build_tenant_header(self, topic: str, payload: object) -> dict[str, Any]:
+        """Return the result of ``strategies_event_fair_share`` as a header, not yet validated."""
         settings, tenant = self._settings, None
-        function = settings.event_fair_share
-        if function:
-            setting, about = "strategies_event_fair_share", f"topic {topic}"
-            with tolerant(settings, "tenant"):
-                tenant = ask(setting, function, topic, payload, about=about)
+        if resolver := settings.event_fair_share:
+            setting = "strategies_event_fair_share"
+            with suppress_unless_strict(settings, "tenant"):
+                tenant = call_resolver(setting, resolver, topic, payload, subject=f"topic {topic}")
         return {} if tenant is None else {settings.fair_key_header: tenant}
 
 
-class DeclareHandlers(bootsteps.StartStopStep):
-    """Say in Redis what the handlers of a worker want, each time that the worker connects."""
+class DeclareSubscriptions(bootsteps.StartStopStep):
+    """Bootstep that saves a worker's subscriptions on every connect, in case Redis lost them."""
 
     requires = ("celery.worker.consumer:Connection",)
 
-    def start(self, consumer: Any) -> None:
+    def start(self, consumer: Consumer) -> None:
+        """Save the subscriptions of the worker's handlers."""
         EventBus(consumer.app).declare()

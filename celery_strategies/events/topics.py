@@ -1,33 +1,38 @@
-"""Topics, such as ``orders.created``, and the patterns that stand for them, as AMQP has them.
+"""Match topics such as ``orders.created`` against AMQP-style patterns.
 
-Kombu has this for topic exchanges, but wrong: there ``orders.#`` does not stand for ``orders``.
+Kombu's matcher deviates from AMQP: its ``orders.#`` does not match ``orders``.
 """
 
 from __future__ import annotations
 
-from celery_strategies.errors import invalid
+from celery_strategies.errors import invalid_setting
 
 
-def matches(pattern: str, topic: str) -> bool:
-    """Whether *pattern* stands for *topic*; both are words between dots.
+def matches_topic(pattern: str, topic: str) -> bool:
+    """Return whether a pattern matches a topic.
 
-    ``*`` stands for one word, and ``#`` for any number of them, none included.
+    Args:
+        pattern: Dot-separated words, where ``*`` matches one word and ``#`` zero or more.
+        topic: Dot-separated words.
     """
     words = topic.split(".")
-    # As far as it was read, the pattern can stand for so many of the first words.
-    counts = {0}
+    # Track every position in the topic that the pattern can have reached, to avoid backtracking.
+    positions = {0}
     for part in pattern.split("."):
         if part == "#":
-            counts = {more for count in counts for more in range(count, len(words) + 1)}
+            positions = {end for start in positions for end in range(start, len(words) + 1)}
         else:
-            fitting = {count for count in counts if count < len(words)}
-            counts = {count + 1 for count in fitting if part in ("*", words[count])}
-    return len(words) in counts
+            positions = {i + 1 for i in positions if i < len(words) and part in ("*", words[i])}
+    return len(words) in positions
 
 
-def check(pattern: str) -> None:
-    """Raise ImproperlyConfigured for what is no pattern."""
+def validate_pattern(pattern: str) -> None:
+    """Check the syntax of a topic pattern.
+
+    Raises:
+        ImproperlyConfigured: A word is empty or mixes a wildcard with other characters.
+    """
     for part in pattern.split("."):
         if not part or (part not in ("*", "#") and set(part) & {"*", "#"}):
-            rule = "must be words, * and # with dots between them, as in 'orders.*'"
-            raise invalid("pattern", pattern, rule)
+            requirement = "must be words, * or # separated by dots, such as 'orders.*'"
+            raise invalid_setting("pattern", pattern, requirement)

@@ -32,12 +32,12 @@ from celery_strategies.broker.connection import LostError
 from celery_strategies.broker.keys import Limit
 from celery_strategies.consumer.context import Shared
 from celery_strategies.consumer.messages import MessageSlot
-from celery_strategies.errors import LimitError, one_line
+from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.table import RUNNING
 from celery_strategies.pools import coroutines
 from celery_strategies.pools.events import make_dispatcher
 from celery_strategies.pools.fencing import terms
-from celery_strategies.publishing.limits import has_limits, limits_of
+from celery_strategies.publishing.limits import get_job_limits, has_limits
 
 logger = get_logger(__name__)
 
@@ -72,7 +72,7 @@ class TaskSlot(MessageSlot):
             logger.exception("Cannot handle a message of queue %s", self.reservation.queue)
             if not (self._begun or self._moved or self.done):
                 # Nobody could make a task of it. If it came back, it would do so for ever.
-                self.move("dead", one_line(repr(error)))
+                self.move("dead", truncate_line(repr(error)))
 
     def waits_until(self, eta: str) -> bool:
         """Put a message off, unless it is due."""
@@ -187,7 +187,7 @@ class TaskRunner(Consumer):
 
     def once_ready(self, task: Any, strategy: Callable[..., Any]) -> Callable[..., None]:
         """Return a task's strategy that gets only what may start now. The rest waits in Redis, unheard of."""
-        limits = self.shared.settings.limits["tasks"]
+        limits = self.shared.settings.limits.tasks
         is_limited = has_limits(task, limits)
 
         def handle(message: Message, payload: Any, *others: Any) -> None:
@@ -202,7 +202,9 @@ class TaskRunner(Consumer):
                     (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
                 )
                 # If it has waited for a limit that is none any more, this lets the others go, too.
-                if not slot.may_start(limits_of(task, limits, args, kwargs) if is_limited else []):
+                if not slot.may_start(
+                    get_job_limits(task, limits, args, kwargs) if is_limited else []
+                ):
                     return
             strategy(message, payload, *others)
             if eta:

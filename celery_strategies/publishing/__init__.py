@@ -1,5 +1,4 @@
-"""What a producer adds to a message: its tenant, weight and group, its priority, and task limits.
+"""The producer side: tenant and group headers, priorities, batches, and task limit declarations.
 
-Celery's task sender is wrapped here, for apps that have a setting of ours. Nothing here reads from
-Redis, and no worker is needed: a web process has no other part of this package in its memory.
+Web processes import this package, so it must not import redis-py or worker code.
 """

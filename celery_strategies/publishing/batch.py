@@ -1,65 +1,48 @@
-"""Publish many tasks in one round trip, and from asynchronous code without holding up its event loop."""
+"""Publish many tasks in one round trip without blocking the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Sequence
 
 from celery.canvas import Signature
 from celery.result import AsyncResult
-from kombu.exceptions import OperationalError
-from kombu.utils.json import dumps
 
-#: Messages that one command carries: longer ones would keep others waiting.
-MOST = 500
+from celery_strategies.broker.batch import push_messages
+from celery_strategies.upstream import capture_messages
 
 
-async def publish(*signatures: Signature[Any]) -> list[AsyncResult[Any]]:
-    """Publish tasks, and return their results in the same order.
+async def publish(*signatures: Signature) -> list[AsyncResult]:
+    """Publish tasks from asynchronous code, in one round trip to Redis.
 
-    ``await publish(sync.s("acme"))`` does what ``sync.delay("acme")`` does. Many signatures take one round trip.
-    Chains, groups and chords are published one by one, as usual. Raises what ``delay`` raises. After
-    ``kombu.exceptions.OperationalError`` some may have been published.
+    Chains, groups and chords are published individually, as usual.
+
+    Args:
+        *signatures: The tasks to publish. All must belong to the same app.
+
+    Returns:
+        One result per signature, in the same order.
+
+    Raises:
+        FairShareError: A tenant or group is invalid and ``strategies_strict`` is enabled.
+        kombu.exceptions.OperationalError: The connection failed. Some of the tasks may have been
+            published.
+
+    Example:
+        ```python
+        results = await publish(sync.s("acme"), sync.s("bolt"))
+        ```
     """
-    return await asyncio.to_thread(publish_now, signatures)
+    return await asyncio.to_thread(publish_batch, signatures)
 
 
-def publish_now(signatures: Sequence[Signature[Any]]) -> list[AsyncResult[Any]]:
-    """Do what :func:`publish` does, for ordinary code."""
+def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
+    """Publish tasks in one round trip. This is the blocking implementation of ``publish``."""
     if not signatures:
         return []
-    with (
-        signatures[0].app.producer_pool.acquire(block=True) as producer,
-        collected(producer.channel),
-    ):
-        return [signature.apply_async(producer=producer) for signature in signatures]
-
-
-@contextmanager
-def collected(channel: Any) -> Iterator[None]:
-    """Have a channel of Kombu's keep what it publishes, and send all of it at the end.
-
-    From Kombu 5.7 on, ``producer.batch()`` does that.
-    """
-    messages: dict[str, list[str]] = defaultdict(list)
-
-    def put(queue: str, message: dict[str, Any], **_: Any) -> None:
-        priority = channel._get_message_priority(message, reverse=False)
-        messages[channel._q_for_pri(queue, priority)].append(dumps(message))
-
-    channel._put = put
-    try:
-        yield
-    finally:
-        del channel._put
-    with channel.client.pipeline(transaction=False) as pipeline:
-        for queue, found in messages.items():
-            for place in range(0, len(found), MOST):
-                pipeline.lpush(queue, *found[place : place + MOST])
-        try:
-            pipeline.execute()
-        except channel.connection_errors as error:
-            raise OperationalError(str(error)) from error
+    with signatures[0].app.producer_pool.acquire(block=True) as producer:
+        channel = producer.channel
+        with capture_messages(channel) as messages:
+            results = [signature.apply_async(producer=producer) for signature in signatures]
+        push_messages(channel, messages)
+    return results

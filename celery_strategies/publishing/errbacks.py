@@ -1,53 +1,59 @@
-"""Put tags on the errbacks inside a message.
+"""Copy a job's tenant and group headers to its errbacks.
 
-If a task's process is killed, its worker's main process publishes the errbacks. No task runs there
-to take a tenant from, so they have it with them. The caller's signatures may be published again,
-for another tenant: what is changed is copied first.
+When a task's process is killed, the worker's main process publishes the errbacks. No task is
+running there to inherit the headers from, so each errback must carry its own. Signatures are
+copied rather than modified, because the caller may reuse them for another tenant.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 from kombu.utils.functional import maybe_list
 
+#: A Celery ``Signature``, or the plain dict that it is serialized to.
+SignatureDict: TypeAlias = Mapping[str, Any]
 
-def tag_errbacks(embed: dict[str, Any], headers: Mapping[str, Any]) -> None:
-    """Put ``headers`` on all errbacks that the failure of a task can cause.
 
-    ``embed`` is the part of a message with its callbacks. The errbacks are the task's own, those of
-    the chord that it is part of, and those of a chord later in its chain.
+def add_errback_headers(embed: dict[str, Any], headers: Mapping[str, object]) -> None:
+    """Add headers to the errbacks of a task, of its chord, and of the later steps of its chain.
+
+    Args:
+        embed: The part of the message body that holds the callbacks. Modified in place.
+        headers: The headers to add. An errback's own headers take precedence.
     """
     if not headers:
         return
-    if embed.get("errbacks"):
-        embed["errbacks"] = [_tagged(one, headers) for one in maybe_list(embed["errbacks"])]
+    if errbacks := maybe_list(embed.get("errbacks") or []):
+        embed["errbacks"] = [_copy_with_headers(errback, headers) for errback in errbacks]
     if embed.get("chord"):
-        embed["chord"] = _with_tagged_errbacks(embed["chord"], headers)
+        embed["chord"] = _copy_with_errback_headers(embed["chord"], headers)
     if embed.get("chain"):
-        embed["chain"] = [_with_tagged_errbacks(step, headers) for step in embed["chain"]]
+        embed["chain"] = [_copy_with_errback_headers(step, headers) for step in embed["chain"]]
 
 
-def _tagged(signature: Any, headers: Mapping[str, Any]) -> Any:
-    """Return ``signature`` with ``headers`` on each task that it publishes."""
+def _copy_with_headers(signature: SignatureDict, headers: Mapping[str, object]) -> SignatureDict:
+    """Copy a signature, adding default headers to it or, for a group, to each member."""
     if signature.get("subtask_type") == "group":
-        tasks = [_tagged(task, headers) for task in signature["kwargs"]["tasks"]]
+        tasks = [_copy_with_headers(task, headers) for task in signature["kwargs"]["tasks"]]
         return {**signature, "kwargs": {**signature["kwargs"], "tasks": tasks}}
     options = signature.get("options") or {}
-    own = {**headers, **(options.get("headers") or {})}
-    return {**signature, "options": {**options, "headers": own}}
+    merged = {**headers, **(options.get("headers") or {})}
+    return {**signature, "options": {**options, "headers": merged}}
 
 
-def _with_tagged_errbacks(signature: Any, headers: Mapping[str, Any]) -> Any:
-    """Return ``signature`` with ``headers`` on its errbacks, and on those of its parts."""
-    options, parts = dict(signature.get("options") or {}), dict(signature.get("kwargs") or {})
-    if options.get("link_error"):
-        options["link_error"] = [_tagged(one, headers) for one in maybe_list(options["link_error"])]
+def _copy_with_errback_headers(
+    signature: SignatureDict, headers: Mapping[str, object]
+) -> SignatureDict:
+    """Copy a signature, adding default headers to its errbacks and those of nested signatures."""
+    options, kwargs = dict(signature.get("options") or {}), dict(signature.get("kwargs") or {})
+    if errbacks := maybe_list(options.get("link_error") or []):
+        options["link_error"] = [_copy_with_headers(errback, headers) for errback in errbacks]
     if options.get("chord"):
-        options["chord"] = _with_tagged_errbacks(options["chord"], headers)
+        options["chord"] = _copy_with_errback_headers(options["chord"], headers)
     if signature.get("subtask_type") == "group":
-        parts["tasks"] = [_with_tagged_errbacks(task, headers) for task in parts["tasks"]]
-    if signature.get("subtask_type") == "chord" and parts.get("body"):
-        parts["body"] = _with_tagged_errbacks(parts["body"], headers)
-    return {**signature, "options": options, "kwargs": parts}
+        kwargs["tasks"] = [_copy_with_errback_headers(task, headers) for task in kwargs["tasks"]]
+    if signature.get("subtask_type") == "chord" and kwargs.get("body"):
+        kwargs["body"] = _copy_with_errback_headers(kwargs["body"], headers)
+    return {**signature, "options": options, "kwargs": kwargs}

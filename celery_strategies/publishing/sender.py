@@ -1,45 +1,93 @@
-"""Own the one wrap around Celery's task sender, through which every task of an app goes.
-
-Celery's signal ``before_task_publish`` would not do: it swallows what is raised where ``strategies_strict`` is set.
-"""
+"""Wrap Celery's task sender to set the priority, tenant and group of each message."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Mapping
+from contextlib import nullcontext
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from kombu import Queue
+from celery import Celery
+from kombu import Producer, Queue
 
-from celery_strategies.publishing.errbacks import tag_errbacks
-from celery_strategies.publishing.mistakes import settings_of, tolerant
-from celery_strategies.publishing.priority import publishing_with, set_priority
-from celery_strategies.publishing.tenant import Publication, headers_of, tags_of
+from celery_strategies.publishing.errbacks import add_errback_headers
+from celery_strategies.publishing.tenant import Publication, get_header_specs, resolve_headers
+from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
 from celery_strategies.settings import Settings
+from celery_strategies.upstream import TaskSender, override_priority_steps
 
-Sender = Callable[..., Any]
+if TYPE_CHECKING:
+    from celery.app.amqp import task_message
+
+#: The header with the Unix time of publication, from which queue latency is computed.
+SENT_AT_HEADER = "fair_sent"
 
 
-def wrap(amqp: Any, send_task_message: Sender) -> Sender:
-    """Return a task sender that gives each message its priority and its tags, if the settings ask for any."""
-    settings = settings_of(amqp.app.conf)  # If this raises, Celery asks again for the next job.
+def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
+    """Return the task sender that an app should use.
+
+    Args:
+        app: The app that is about to publish its first task.
+        send: Celery's own sender.
+
+    Returns:
+        A ``StrategiesSender``, or ``send`` itself if the app has no ``strategies_*`` settings.
+
+    Raises:
+        ImproperlyConfigured: A setting is invalid and ``strategies_strict`` is enabled. Celery
+            caches only a successful result, so every later publish raises too.
+    """
+    settings = load_producer_settings(app.conf)
     if settings == Settings(strict=settings.strict):
-        return send_task_message
-    tags = tags_of(settings)
+        return send
+    return StrategiesSender(app, settings, send)
 
-    def send(producer: Any, name: str, message: Any, **options: Any) -> Any:
-        queue, levels = _queue(amqp, options), None
-        with tolerant(settings, "priority"):
-            levels = settings.levels(queue) if queue else None
-        set_priority(settings, levels, options)
-        if tags:
-            tag_message(name, message, queue, options)
-        with publishing_with(producer, levels):
-            return send_task_message(producer, name, message, **options)
 
-    def tag_message(name: str, message: Any, queue: Queue | None, options: dict[str, Any]) -> None:
-        if isinstance(message.body, dict):  # task protocol 1
+class StrategiesSender:
+    """A task sender that adds the priority and headers, then delegates to Celery's sender."""
+
+    def __init__(self, app: Celery, settings: Settings, send: TaskSender) -> None:
+        self._app = app
+        self._settings = settings
+        self._send = send
+        self._header_specs = get_header_specs(settings)
+
+    def __call__(
+        self, producer: Producer, name: str, message: task_message, **options: Any
+    ) -> object:
+        """Publish a task message. The arguments are those of Celery's ``send_task_message``."""
+        queue, levels = self._get_queue(options), None
+        with suppress_unless_strict(self._settings, "priority"):
+            levels = self._settings.get_priority_levels(queue) if queue else None
+        default_priority = self._get_default_priority(levels)
+        if options.get("priority") is None and default_priority is not None:
+            options["priority"] = default_priority
+        if self._header_specs:
+            self._add_headers(name, message, queue, options)
+        # Kombu's default steps would put priorities 0, 1 and 2 in the same list.
+        with override_priority_steps(producer, range(levels)) if levels else nullcontext():
+            return self._send(producer, name, message, **options)
+
+    def _get_queue(self, options: Mapping[str, Any]) -> Queue | None:
+        """Return the destination queue, or None if the message is routed by an exchange."""
+        # Celery's router fills in the default queue even if an exchange is given.
+        if options.get("exchange") and options.get("routing_key"):
+            return None
+        queue: Queue | str = options.get("queue") or self._app.amqp.default_queue
+        return self._app.amqp.queues[queue] if isinstance(queue, str) else queue
+
+    def _get_default_priority(self, levels: int | None) -> int | None:
+        """Return the default priority in a queue with ``levels`` levels, or None for Kombu's."""
+        if self._settings.default_priority is None and levels:
+            return min(1, levels - 1)  # Kombu's default, 0, would leave no level for urgent jobs.
+        return self._settings.default_priority
+
+    def _add_headers(
+        self, name: str, message: task_message, queue: Queue | None, options: dict[str, Any]
+    ) -> None:
+        """Add the tenant and group headers to the publish options and the message's errbacks."""
+        if isinstance(message.body, dict):  # Task protocol 1 keeps all fields in the body.
             fields = embed = message.body
             args, kwargs = fields["args"], fields["kwargs"]
         else:
@@ -52,27 +100,16 @@ def wrap(amqp: Any, send_task_message: Sender) -> Sender:
             queue=queue.name if queue else None,
             priority=options.get("priority"),
             headers=MappingProxyType(options.get("headers") or {}),
-            app=amqp.app,
+            app=self._app,
         )
-        headers = dict(publication.headers)
-        for tag in tags:
-            found = headers_of(tag, publication, fields, settings)
-            tag_errbacks(embed, found)
-            is_named = headers.pop(tag.name_header, None) is not None
-            if is_named and not isinstance(headers.get(tag.weight_header, 1), (int, float)):
-                del headers[tag.weight_header]  # It is in `found` as a number, or it was logged.
-            headers = {**found, **headers}
-        # For those who look how long it waits.
-        options["headers"] = {**headers, "fair_sent": round(time.time(), 3)}
-
-    return send
-
-
-def _queue(amqp: Any, options: dict[str, Any]) -> Queue | None:
-    """Return the queue of a publish, as Celery finds it; None if an exchange decides."""
-    # Celery's router names the default queue also beside an exchange.
-    if options.get("exchange") and options.get("routing_key"):
-        return None
-    queue: Queue | str = options.get("queue") or amqp.default_queue
-    found: Queue = amqp.queues[queue] if isinstance(queue, str) else queue
-    return found
+        headers, is_retry = dict(publication.headers), bool(fields["retries"])
+        for spec in self._header_specs:
+            resolved = resolve_headers(spec, publication, self._settings, is_retry=is_retry)
+            add_errback_headers(embed, resolved)
+            has_name = headers.pop(spec.name_header, None) is not None
+            weight = spec.weight_header
+            if has_name and weight and not isinstance(headers.get(weight, 1), (int, float)):
+                # The raw weight may not be serializable. It has been converted or reported.
+                del headers[weight]
+            headers = {**resolved, **headers}
+        options["headers"] = {**headers, SENT_AT_HEADER: round(time.time(), 3)}

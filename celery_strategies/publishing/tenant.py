@@ -1,7 +1,8 @@
-"""Own whose job a message is: its tenant with a weight, and its group, as headers of the message.
+"""Determine the tenant, weight and group headers of a message.
 
-Who says so, in this order: the headers that a publish names, the function of the settings, and the
-task that publishes. A retry keeps what it has.
+The sources, in order of precedence, are the headers passed to ``apply_async``, the *resolver* (the
+callable in ``strategies_fair_share`` or ``strategies_group_key``), and the parent job. A retry
+keeps its headers.
 """
 
 from __future__ import annotations
@@ -12,24 +13,29 @@ from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from celery import Celery
-from celery._state import _task_stack  # type: ignore[attr-defined]
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_strategies.errors import FairShareError, one_line
-from celery_strategies.publishing.mistakes import tolerant
-from celery_strategies.settings import Settings, check_name
+from celery_strategies.errors import FairShareError, truncate_line
+from celery_strategies.publishing.validation import suppress_unless_strict
+from celery_strategies.settings import Settings, validate_name
+from celery_strategies.upstream import task_stack
 
-#: The weights that exist. One job of weight 1e-17 would stop its queue for ever.
-LIGHTEST, HEAVIEST = 1e-6, 1e6
-#: The settings whose functions are being called.
-_asking: ContextVar[tuple[str, ...]] = ContextVar("asking", default=())
+Headers: TypeAlias = dict[str, object]
+
+#: Weights are bounded because a weight such as 1e-17 would exhaust the floating-point precision
+#: of the queue's virtual time.
+MIN_WEIGHT = 1e-6
+MAX_WEIGHT = 1e6
+
+#: The settings whose resolvers are running in this context, to detect recursion.
+_active_resolvers: ContextVar[tuple[str, ...]] = ContextVar("active_resolvers", default=())
 
 
 class NoTenant(enum.Enum):
-    """Hold the one value :data:`NO_TENANT`."""
+    """The type of the ``NO_TENANT`` sentinel."""
 
     NO_TENANT = "no tenant"
 
@@ -38,15 +44,33 @@ class NoTenant(enum.Enum):
 
 
 NO_TENANT: Literal[NoTenant.NO_TENANT] = NoTenant.NO_TENANT
-"""What a function of `strategies_fair_share` returns for a job without a tenant. With None, it gets its parent's."""
+"""Return this from the `strategies_fair_share` callable to publish a job without a tenant.
+
+Returning None instead makes the job inherit the tenant of the job that publishes it.
+"""
 
 
 @dataclass(frozen=True)
 class Publication:
-    """A task that is about to be queued, as the function in ``strategies_fair_share`` gets it.
+    """A job that is about to be published.
 
-    ``args`` and ``kwargs`` are the task's own: do not change them. ``queue`` is None for a
-    publish to an exchange. ``headers`` are those that the publish names, without Celery's.
+    The callables in ``strategies_fair_share`` and ``strategies_group_key`` receive this object.
+
+    Attributes:
+        task: The task name.
+        id: The task ID.
+        args: The positional arguments. Do not modify them.
+        kwargs: The keyword arguments. Do not modify them.
+        queue: The queue name, or None if the message is routed by an exchange.
+        priority: The message priority, or None if there is none.
+        headers: The custom headers passed to ``apply_async``.
+        app: The Celery app that publishes the job.
+
+    Example:
+        ```python
+        def get_tenant(publication):
+            return publication.argument("customer")
+        ```
     """
 
     task: str
@@ -59,130 +83,176 @@ class Publication:
     app: Celery
 
     def argument(self, name: str) -> Any:
-        """Return an argument of the task by its name, even if it was given by position.
+        """Return a task argument by name, whether it was passed by position or by keyword.
 
-        None if the call leaves it out. Of a task that this process does not know, only keyword arguments are found.
+        Positional arguments are found only if the task is registered in this process.
+
+        Args:
+            name: The name of a parameter of the task function.
+
+        Returns:
+            The value, or None if the call omits the argument.
         """
         task = self.app.tasks.get(self.task)
         if name in self.kwargs or task is None:
             return self.kwargs.get(name)
         try:
-            given = inspect.signature(task.run).bind_partial(*self.args, **self.kwargs)
-        except TypeError:  # Arguments that do not fit are for the task to refuse.
+            bound = inspect.signature(task.run).bind_partial(*self.args, **self.kwargs)
+        except TypeError:  # The task reports mismatched arguments when it runs.
             return None
-        return given.arguments.get(name)
+        return bound.arguments.get(name)
 
 
-class Tag(NamedTuple):
-    """A kind of tag: a tenant, which has a name and a weight, or a group, which has a name."""
+class HeaderSpec(NamedTuple):
+    """How a job's tenant or group is determined, and which headers store it.
 
-    what: str
-    #: What a job is queued without if nobody can say it.
-    loss: str
-    setting: str
-    function: Callable[[Publication], object] | None
-    name_header: str
-    weight_header: str = ""
-
-
-def tags_of(settings: Settings) -> list[Tag]:
-    """Return what is tagged under ``settings``."""
-    tags = []
-    if settings.fair_share:
-        function = None if settings.fair_share is True else settings.fair_share
-        headers = (settings.fair_key_header, settings.fair_weight_header)
-        tags.append(Tag("tenant", "tenant", "strategies_fair_share", function, *headers))
-    if settings.group_mode or settings.group_key:
-        loss, header = "group, so it runs in no order", settings.group_key_header
-        tags.append(Tag("group", loss, "strategies_group_key", settings.group_key, header))
-    return tags
-
-
-def headers_of(
-    tag: Tag, publication: Publication, fields: Mapping[str, Any], settings: Settings
-) -> dict[str, Any]:
-    """Return the headers that say whose job a message is; ``fields`` are those of its protocol.
-
-    A wrong answer counts as none. With ``strategies_strict``, it raises FairShareError.
+    Attributes:
+        kind: Whether the headers describe a tenant or a group.
+        setting: The name of the resolver's setting, for error messages.
+        resolver: The user's callable, or None if producers set the headers themselves.
+        name_header: The header for the tenant or group name.
+        weight_header: The header for the weight, or None for groups.
     """
-    given = publication.headers
-    if fields["retries"]:
-        kept = {name: given[name] for name in (tag.name_header, tag.weight_header) if name in given}
-        return kept if tag.name_header in kept else _inherited(tag)
-    said = None
-    with tolerant(settings, tag.loss):
-        said = _said(tag, publication)
-    return _inherited(tag) if said is None else said
+
+    kind: Literal["tenant", "group"]
+    setting: str
+    resolver: Callable[[Publication], object] | None
+    name_header: str
+    weight_header: str | None = None
+
+    def select_headers(self, headers: Mapping[str, object]) -> Headers:
+        """Return only the name and weight entries of ``headers``."""
+        names = filter(None, (self.name_header, self.weight_header))
+        return {name: headers[name] for name in names if name in headers}
 
 
-def _said(tag: Tag, publication: Publication) -> dict[str, Any] | None:
-    """Return what the publish or the function says: {} is nobody's job, None is no opinion."""
-    given = publication.headers
-    answer: Any
-    if tag.name_header in given:
-        who = f"header {tag.name_header} is"
-        answer = NO_TENANT if given[tag.name_header] is None else given[tag.name_header]
-        if tag.weight_header in given:
-            answer = answer, given[tag.weight_header]
-    elif tag.function is None:
-        return None
-    else:
-        who = f"{tag.setting} returned"
-        answer = ask(tag.setting, tag.function, publication, about=f"task {publication.task}")
+def get_header_specs(settings: Settings) -> list[HeaderSpec]:
+    """Return a spec for tenants if fair share is enabled, and one for groups if groups are."""
+    specs = []
+    if settings.fair_share:
+        resolver = None if settings.fair_share is True else settings.fair_share
+        headers = (settings.fair_key_header, settings.fair_weight_header)
+        specs.append(HeaderSpec("tenant", "strategies_fair_share", resolver, *headers))
+    if settings.group_mode or settings.group_key:
+        header = settings.group_key_header
+        specs.append(HeaderSpec("group", "strategies_group_key", settings.group_key, header))
+    return specs
+
+
+def resolve_headers(
+    spec: HeaderSpec, publication: Publication, settings: Settings, *, is_retry: bool
+) -> Headers:
+    """Determine the tenant or group headers of a job. Invalid values are logged and ignored.
+
+    Args:
+        spec: The headers to determine.
+        publication: The job.
+        settings: The producer's settings.
+        is_retry: Whether the job is a retry, for which the resolver is not called again.
+
+    Returns:
+        The headers, or an empty dict if the job has no tenant or group.
+
+    Raises:
+        FairShareError: A value is invalid and ``strategies_strict`` is enabled.
+    """
+    headers = None
+    if not is_retry:
+        omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
+        with suppress_unless_strict(settings, omitted):
+            headers = _get_own_headers(spec, publication)
+    elif spec.name_header in publication.headers:
+        headers = spec.select_headers(publication.headers)
+    return _get_parent_headers(spec) if headers is None else headers
+
+
+def call_resolver(
+    setting: str, resolver: Callable[..., object], *arguments: object, subject: str
+) -> object:
+    """Call a user's tenant or group resolver, guarding against recursion.
+
+    Args:
+        setting: The name of the setting that holds the resolver.
+        resolver: The user's callable.
+        *arguments: Passed to the resolver.
+        subject: What is being published, such as "task proj.add", for error messages.
+
+    Returns:
+        The resolver's result, not yet validated.
+
+    Raises:
+        FairShareError: The resolver raised, or the job is being published by the resolver itself.
+    """
+    active = _active_resolvers.get()
+    if setting in active:
+        raise FairShareError(f"{setting} must not publish jobs, but published {subject}")
+    token = _active_resolvers.set((*active, setting))
     try:
-        return _read(tag, answer)
-    except ValueError as error:
-        problem = f"{who} {one_line(repr(answer))} for task {publication.task}"
-        raise FairShareError(f"{problem}: a {tag.what} {error}") from None
-
-
-def ask(setting: str, function: Callable[..., object], *arguments: Any, about: str) -> object:
-    """Return what a function of the settings says. Raises FairShareError if it fails."""
-    if (
-        setting in _asking.get()
-    ):  # It would be asked again for each job that it queues, without end.
-        raise FairShareError(f"{setting} has queued {about} itself: queue it somewhere else")
-    before = _asking.set((*_asking.get(), setting))
-    try:
-        return function(*arguments)
+        return resolver(*arguments)
     except SoftTimeLimitExceeded:
         raise
     except Exception as error:
-        # Kombu, around us, would take a bare KeyError for a lost connection.
-        problem = f"{setting} raised {one_line(repr(error))} for {about}"
-        raise FairShareError(problem) from error
+        # Wrap the error, because Kombu would treat a bare KeyError as a connection error.
+        message = f"{setting} raised {truncate_line(repr(error))} for {subject}"
+        raise FairShareError(message) from error
     finally:
-        _asking.reset(before)
+        _active_resolvers.reset(token)
 
 
-def _read(tag: Tag, answer: Any) -> dict[str, Any] | None:
-    """Return the headers for an answer. Raises ValueError with the rule that it breaks."""
-    name, weight = answer, None
-    if tag.weight_header and isinstance(answer, (tuple, list)):
-        if len(answer) != 2:
-            raise ValueError("must be a name, or a pair of name and weight")
-        name, weight = answer
+def _get_own_headers(spec: HeaderSpec, publication: Publication) -> Headers | None:
+    """Return validated headers from the caller or the resolver, or None if neither sets a name."""
+    explicit, subject = publication.headers, f"task {publication.task}"
+    value: object
+    if spec.name_header in explicit:
+        source = f"header {spec.name_header} is"
+        value = NO_TENANT if explicit[spec.name_header] is None else explicit[spec.name_header]
+        if spec.weight_header and spec.weight_header in explicit:
+            value = value, explicit[spec.weight_header]
+    elif spec.resolver is None:
+        return None
+    else:
+        source = f"{spec.setting} returned"
+        value = call_resolver(spec.setting, spec.resolver, publication, subject=subject)
+    try:
+        return _build_headers(spec, value)
+    except ValueError as error:
+        message = f"{source} {truncate_line(repr(value))} for {subject}: a {spec.kind} {error}"
+        raise FairShareError(message) from None
+
+
+def _build_headers(spec: HeaderSpec, value: object) -> Headers | None:
+    """Convert a name or a ``(name, weight)`` pair to headers; raise ValueError if it is invalid.
+
+    The name None gives None (inherit from the parent job), and ``NO_TENANT`` gives an empty dict.
+    """
+    name, weight = value, None
+    if spec.weight_header and isinstance(value, (tuple, list)):
+        if len(value) != 2:
+            raise ValueError("must be a name or a (name, weight) pair")
+        name, weight = value
     if name is None:
         return None
     if name is NO_TENANT:
         return {}
 
-    headers: dict[str, Any] = {tag.name_header: check_name(name)}
-    if tag.weight_header and weight is not None and weight != 1:
+    headers: Headers = {spec.name_header: validate_name(name)}
+    if spec.weight_header and weight is not None and weight != 1:
         weight = float(weight) if isinstance(weight, Decimal) else weight
-        if not isinstance(weight, (int, float)) or not LIGHTEST <= weight <= HEAVIEST:
-            raise ValueError(f"must have a weight from {LIGHTEST:g} to {HEAVIEST:g}")
-        headers[tag.weight_header] = weight
+        if not isinstance(weight, (int, float)) or not MIN_WEIGHT <= weight <= MAX_WEIGHT:
+            raise ValueError(f"must have a weight from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}")
+        headers[spec.weight_header] = weight
     return headers
 
 
-def _inherited(tag: Tag) -> dict[str, Any]:
-    """Return the headers of the job that runs here, also if it has called other tasks directly."""
-    for task in reversed(_task_stack.stack):
+def _get_parent_headers(spec: HeaderSpec) -> Headers:
+    """Return the tenant or group headers of the running job, or an empty dict.
+
+    The whole task stack is searched, because a task that is called directly has no headers.
+    """
+    for task in reversed(task_stack.stack):
         for request in reversed(task.request_stack.stack):
-            # Task protocol 1 keeps them in a dict of their own.
-            found = {**(request.headers or {}), **vars(request)}
-            if found.get(tag.name_header) is not None:
-                headers = (tag.name_header, tag.weight_header)
-                return {name: found[name] for name in headers if found.get(name) is not None}
+            # Custom headers are request attributes in protocol 2, and a nested dict in protocol 1.
+            headers = spec.select_headers({**(request.headers or {}), **vars(request)})
+            if headers.get(spec.name_header) is not None:
+                return {name: value for name, value in headers.items() if value is not None}
     return {}

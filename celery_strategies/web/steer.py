@@ -11,8 +11,8 @@ from celery_strategies.admin.system import FOREVER, System
 from celery_strategies.broker.keys import Limit
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError
-from celery_strategies.publishing.tenant import HEAVIEST, LIGHTEST
-from celery_strategies.settings import check_name, read_limit
+from celery_strategies.publishing.tenant import MAX_WEIGHT, MIN_WEIGHT
+from celery_strategies.settings import parse_limit_rule, validate_name
 
 #: The methods of :class:`Steering` that a browser can call.
 ACTIONS = ("pause", "resume", "weight", "limit", "purge", "retry", "discard")
@@ -30,7 +30,7 @@ class Steering:
         self.store, self.value = store, value
         # Only a limit of tasks has no queue.
         self.queue = system.queue(queue) if queue or not value.get("task") else None
-        self.name, self.tenant = queue, check_name(tenant) if tenant else ""
+        self.name, self.tenant = queue, validate_name(tenant) if tenant else ""
         if tenant and not (self.queue and self.queue.has_tenants):
             raise StrategiesError(f"{queue} has no tenants")
 
@@ -45,16 +45,16 @@ class Steering:
 
     def weight(self) -> dict[str, Any]:
         weight = self.value.get("weight")
-        if weight is not None and not LIGHTEST <= float(weight) <= HEAVIEST:
-            raise StrategiesError(f"a weight is a number from {LIGHTEST:g} to {HEAVIEST:g}")
-        self.store.set_weight(self.name, check_name(self.tenant), weight)
+        if weight is not None and not MIN_WEIGHT <= float(weight) <= MAX_WEIGHT:
+            raise StrategiesError(f"a weight is a number from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}")
+        self.store.set_weight(self.name, validate_name(self.tenant), weight)
         return {"weight": weight}
 
     def limit(self) -> dict[str, Any]:
         rule = {name: self.value[name] for name in ("to", "rate", "burst") if self.value.get(name)}
-        numbers: Any = read_limit("limit", rule) if rule else {}
-        task = "" if self.queue else check_name(self.value["task"])
-        limit = Limit(task or self.tenant, **numbers)
+        numbers: Any = parse_limit_rule("limit", rule) if rule else {}
+        task = "" if self.queue else validate_name(self.value["task"])
+        limit = Limit(task or self.tenant, *numbers)
         self.store.set_limit(limit, self.name, "people" if rule else "nobody")
         return {**rule, "task": task}
 

@@ -13,10 +13,10 @@ from celery.utils.log import get_logger
 
 from celery_strategies.broker.connect import check_broker, check_server, open_store
 from celery_strategies.broker.connection import LostError
-from celery_strategies.errors import ImproperlyConfigured, invalid
-from celery_strategies.events.bus import ranks_of
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting
+from celery_strategies.events.bus import get_subscription_ranks
 from celery_strategies.pools.prefork import ProcessPool
-from celery_strategies.settings import POOLS, Settings, load
+from celery_strategies.settings import POOLS, Settings, load_settings
 
 logger = get_logger(__name__)
 
@@ -35,7 +35,7 @@ def prepare(worker: Any) -> None:
     refuses to start.
     """
     try:
-        settings = load(
+        settings = load_settings(
             worker.app.conf,
             worker.options.get("strategy"),
             worker.options.get("rank") or (),
@@ -43,7 +43,7 @@ def prepare(worker: Any) -> None:
         )
         if not is_ours(worker, settings):
             return
-        settings = replace(settings, ranks={**ranks_of(worker.app), **settings.ranks})
+        settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
         with worker.app.connection_for_read() as connection:
             check_broker(connection)
             store = open_store(connection)
@@ -54,7 +54,7 @@ def prepare(worker: Any) -> None:
             pool = symbol_by_name(POOLS[settings.pool])
         except ImportError as error:
             rule = f"needs `pip install {error.name}`"
-            raise invalid("strategies_pool", settings.pool, rule) from error
+            raise invalid_setting("strategies_pool", settings.pool, rule) from error
         worker.pool_cls = type(
             pool.__name__, (pool,), {"settings": settings, "__module__": pool.__module__}
         )
@@ -90,7 +90,7 @@ def is_ours(worker: Any, settings: Settings) -> bool:
         return chosen is ProcessPool
     if chosen is ProcessPool:
         rule = f"needs `celery worker -P {settings.pool}`: Celery has to patch the process before all else"
-        raise invalid("strategies_pool", settings.pool, rule)
+        raise invalid_setting("strategies_pool", settings.pool, rule)
     return bool(chosen.__module__ == f"celery.concurrency.{settings.pool}")
 
 

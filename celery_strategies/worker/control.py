@@ -11,8 +11,8 @@ from celery.worker.control import Panel, control_command, nok, ok
 from celery_strategies.broker.keys import Limit
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.pools.requests import make_request
-from celery_strategies.publishing.limits import rate_limit_of
-from celery_strategies.settings import read_limit
+from celery_strategies.publishing.limits import get_rate_limit
+from celery_strategies.settings import parse_limit_rule
 
 #: What ``rate_limit`` and ``time_limit`` change of a task.
 LIMITS = ("rate_limit", "time_limit", "soft_time_limit")
@@ -24,11 +24,11 @@ def limit(
 ) -> dict[str, str]:
     """Limit tasks, a queue, or a tenant of it, for all workers. Without a rule, the settings decide again."""
     try:
-        numbers: Any = read_limit("limit", rule) if rule else {}
+        numbers: Any = parse_limit_rule("limit", rule) if rule else {}
     except ImproperlyConfigured as error:
         return nok(str(error))
     store = panel.consumer.pool.shared.store
-    store.set_limit(Limit(name or tenant, **numbers), queue, "people" if rule else "nobody")
+    store.set_limit(Limit(name or tenant, *numbers), queue, "people" if rule else "nobody")
     return ok("the limit has changed")
 
 
@@ -89,7 +89,7 @@ class Commands:
             if task is not None:
                 changed = {name: getattr(task, name) for name in LIMITS}
                 self.shared.orders.add(task=task.name, set=changed)
-                self.shared.store.set_limit(rate_limit_of(task))
+                self.shared.store.set_limit(get_rate_limit(task))
         elif command in ("enable_events", "disable_events"):
             self.pass_on_events()
 

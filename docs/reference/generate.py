@@ -25,7 +25,8 @@ from celery_strategies.admin.system import System
 from celery_strategies.cli import COMMANDS, strategies
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.events import EventBus
-from celery_strategies.settings import RULES, Settings
+from celery_strategies.settings import Settings
+from celery_strategies.settings.validators import VALIDATORS
 
 HERE = Path(__file__).parent
 CODE = Path(celery_strategies.__file__).parent
@@ -100,7 +101,7 @@ def settings() -> str:
     """Return the page of settings: what each does, its default, and the rule that the error for a wrong value names."""
     texts, defaults = texts_below(CODE / "settings.py"), Settings()
     page = SETTINGS
-    for name, check in RULES.items():
+    for name, check in VALIDATORS.items():
         default = repr(getattr(defaults, name)).replace("'", '"')
         try:
             check("", ...)

@@ -44,15 +44,15 @@ TIME = re.compile(r"\b\d\d:\d\d:\d\d(,\d+)?")
 #: A program that runs a file with the names of proj.py, and checks what it sets.
 CHECK = """
 import contextlib, runpy, sys
-from celery_strategies.settings import load
+from celery_strategies.settings import load_settings
 known = {}
 with contextlib.suppress(ImportError):
     import proj
     known = {name: value for name, value in vars(proj).items() if name[:2] != "__"}
 found = runpy.run_path(sys.argv[1], known)
-load(found)
+load_settings(found)
 if "app" in found:
-    load(found["app"].conf)
+    load_settings(found["app"].conf)
 """
 
 

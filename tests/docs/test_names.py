@@ -12,7 +12,7 @@ import pytest
 from celery.bin.celery import celery
 
 from celery_strategies.cli import strategies
-from celery_strategies.settings import RULES
+from celery_strategies.settings.validators import VALIDATORS
 from tests.docs.page import BLOCK, PAGES, code
 from tests.support.worker import ROOT
 
@@ -65,7 +65,7 @@ def test_each_setting_exists(page: Path) -> None:
             for name in re.findall(
                 r"(?<![\w.])(?:CELERY_STRATEGIES|STRATEGIES|strategies)_(\w+)", line
             ):
-                assert name.lower() in RULES, line
+                assert name.lower() in VALIDATORS, line
 
 
 @every_page

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from celery_strategies.settings import load
+from celery_strategies.settings import load_settings
 from tests.support.worker import ROOT
 
 FOLDER = ROOT / "docs" / "reference"
@@ -29,4 +29,4 @@ def test_the_examples_of_settings_are_right(monkeypatch: pytest.MonkeyPatch) -> 
     examples = re.findall(r"`(strategies_\w+) = (.+?)`", text)
     assert len(examples) > 4
     for name, value in examples:
-        load({name: literal_eval(value)})
+        load_settings({name: literal_eval(value)})

@@ -1,4 +1,4 @@
-"""The project of the tests, with an event bus. Its handlers write to the Redis list ``log``."""
+"""The test project with an event bus. Its handlers write to the Redis list ``log``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.project import make_app
 
 
 def add_handlers(app: Celery, log_url: str) -> EventBus:
-    """Give *app* a bus with the handlers audit (of all events), billing, mail and relay."""
+    """Create a bus with the handlers audit (all topics), billing, mail and relay."""
     bus = EventBus(app)
     client = redis.Redis.from_url(log_url)
 
@@ -40,8 +40,8 @@ def add_handlers(app: Celery, log_url: str) -> EventBus:
     return bus
 
 
-def tenant_of(topic: str, payload: Any) -> Any:
-    """For ``strategies_event_fair_share``."""
+def get_tenant(topic: str, payload: Any) -> Any:
+    """Resolve an event's tenant, for ``strategies_event_fair_share``."""
     return payload["tenant"]
 
 

@@ -1,4 +1,4 @@
-"""Apps that publish, and eyes for what they have queued."""
+"""Fixtures for publishing tasks and inspecting the resulting messages."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.redis_server import RedisServer
 QUEUE = "celery"
 
 
-class Queued(NamedTuple):
-    """One message as it lies in Redis."""
+class QueuedMessage(NamedTuple):
+    """A decoded message from a Redis list."""
 
     headers: dict[str, Any]
     args: list[Any]
@@ -29,31 +29,31 @@ class Queued(NamedTuple):
 
 
 class Broker:
-    """A Redis server, as a producer sees it."""
+    """Read access to the messages on a Redis server."""
 
     def __init__(self, server: RedisServer) -> None:
         self.url = server.url
         self.client = server.client
 
-    def lists(self) -> dict[str, int]:
+    def get_list_lengths(self) -> dict[str, int]:
         """Return the lengths of all lists."""
         names: Any = self.client.scan_iter(_type="list")
         return {name: self.client.llen(name) for name in names}
 
-    def queued(self, name: str = QUEUE) -> list[Queued]:
+    def get_messages(self, name: str = QUEUE) -> list[QueuedMessage]:
         """Return the messages of a list, the oldest first."""
-        found = []
+        messages = []
         for text in reversed(self.client.lrange(name, 0, -1)):
             message = json.loads(text)
             body = json.loads(base64.b64decode(message["body"]))
-            # Task protocol 1 has one dict for all.
+            # Task protocol 1 keeps all fields in the body.
             args, _, embed = (body["args"], None, body) if isinstance(body, dict) else body
             priority = message["properties"]["priority"]
-            found.append(Queued(message["headers"], args, embed, priority))
-        return found
+            messages.append(QueuedMessage(message["headers"], args, embed, priority))
+        return messages
 
-    def tenants(self) -> list[tuple[Any, Any]]:
-        return [message.tenant for message in self.queued()]
+    def get_tenants(self) -> list[tuple[Any, Any]]:
+        return [message.tenant for message in self.get_messages()]
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def broker(redis: RedisServer) -> Broker:
 
 @pytest.fixture
 def make_app(broker: Broker) -> Iterator[Callable[..., Celery]]:
-    """Make apps on the broker, with a task ``add``."""
+    """Return a factory for apps that use the broker and have an ``add`` task."""
     apps = []
 
     def make(**conf: Any) -> Celery:

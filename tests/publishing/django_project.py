@@ -21,7 +21,7 @@ DATABASES = {
         "ATOMIC_REQUESTS": True,
     }
 }
-CELERY_STRATEGIES_FAIR_SHARE = f"{__name__}.customer_of"
+CELERY_STRATEGIES_FAIR_SHARE = f"{__name__}.get_customer"
 globals().update(json.loads(os.environ["TEST_SETTINGS"]))
 
 app = Celery("site")
@@ -38,7 +38,7 @@ def middleware(get_response: Any) -> Any:
     return respond
 
 
-def customer_of(_: object) -> str | None:
+def get_customer(_: object) -> str | None:
     return customer.get()
 
 

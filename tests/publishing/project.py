@@ -1,4 +1,4 @@
-"""A project whose tasks publish others and write down whose job they are; see test_survival.py."""
+"""Tasks that publish other tasks and record their tenants. Used by test_inheritance.py."""
 
 from __future__ import annotations
 
@@ -22,39 +22,39 @@ app.conf.update(
 
 
 def fair_share(publication: Publication) -> Any:
-    """Know the tenant where it is named, as a web process would; be wrong about one task."""
-    if publication.task.endswith("unknown_tenant"):
+    """Return the ``tenant`` argument, or an invalid tenant for the ``invalid_tenant`` task."""
+    if publication.task.endswith("invalid_tenant"):
         return 3.5
     return publication.argument("tenant")
 
 
 @app.task(bind=True)
-def see(self: Task, *_: Any, label: str, tenant: str | None = None) -> None:
+def record(self: Task, *_: Any, label: str, tenant: str | None = None) -> None:
     client = redis.Redis.from_url(URL)
-    client.hset("seen", label, (self.request.headers or {}).get("fair_key") or "nobody")
+    client.hset("recorded", label, (self.request.headers or {}).get("fair_key") or "no tenant")
     client.close()
 
 
 @app.task
-def unknown_tenant(*_: Any, label: str) -> None:
-    see.delay(label=label)
+def invalid_tenant(*_: Any, label: str) -> None:
+    record.delay(label=label)
 
 
 @app.task(bind=True, max_retries=1)
 def retry(self: Task, label: str, tenant: str) -> None:
     if not self.request.retries:
         raise self.retry(countdown=0)
-    see.delay(label=label)
+    record.delay(label=label)
 
 
 @app.task(bind=True)
 def replace(self: Task, label: str, tenant: str) -> None:
-    raise self.replace(see.si(label=label))
+    raise self.replace(record.si(label=label))
 
 
 @app.task
 def fail(*_: Any, tenant: str) -> None:
-    raise ValueError("as asked")
+    raise ValueError("intentional failure")
 
 
 @app.task(time_limit=1)

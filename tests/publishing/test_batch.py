@@ -1,4 +1,4 @@
-"""Many tasks at once, and from asynchronous code."""
+"""Batch publishing from asynchronous code."""
 
 from __future__ import annotations
 
@@ -13,28 +13,26 @@ from celery_strategies import FairShareError, publish
 from tests.support.redis_server import RedisServer
 
 
-def test_many_tasks_take_one_round_trip_and_are_what_delay_makes(
-    app: Celery, redis: RedisServer
-) -> None:
+def test_batch_uses_one_push_per_list_and_matches_delay(app: Celery, redis: RedisServer) -> None:
     app.conf.strategies_fair_share = lambda publication: publication.args[0]
     work = app.tasks["work"]
-    work.delay("a")  # Now it is connected.
+    work.delay("a")  # Connect before counting commands.
     redis.client.config_resetstat()
     urgent = work.s("c").set(priority=3)
     results = asyncio.run(publish(work.s("b"), urgent, work.s("d")))
-    assert redis.client.info("commandstats")["cmdstat_lpush"]["calls"] == 2  # one for each list
+    assert redis.client.info("commandstats")["cmdstat_lpush"]["calls"] == 2  # One per list.
 
-    one, other, first = (json.loads(raw) for raw in redis.client.lrange("jobs", 0, -1))
+    third, second, first = (json.loads(raw) for raw in redis.client.lrange("jobs", 0, -1))
     assert [first["headers"][key] for key in ("argsrepr", "fair_key")] == ["('a',)", "a"]
-    assert [other["headers"][key] for key in ("argsrepr", "fair_key")] == ["('b',)", "b"]
-    assert one["headers"]["argsrepr"] == "('d',)"
-    assert set(one["headers"]) == set(first["headers"])
-    assert set(one["properties"]) == set(first["properties"])
-    assert [result.id for result in results[:1]] == [other["headers"]["id"]]
+    assert [second["headers"][key] for key in ("argsrepr", "fair_key")] == ["('b',)", "b"]
+    assert third["headers"]["argsrepr"] == "('d',)"
+    assert set(third["headers"]) == set(first["headers"])
+    assert set(third["properties"]) == set(first["properties"])
+    assert [result.id for result in results[:1]] == [second["headers"]["id"]]
     assert redis.client.llen("jobs\x06\x163") == 1
 
 
-def test_errors_are_those_of_delay(app: Celery, redis: RedisServer) -> None:
+def test_batch_raises_the_same_errors_as_delay(app: Celery, redis: RedisServer) -> None:
     app.conf.update(strategies_fair_share=lambda _: "", strategies_strict=True)
     with pytest.raises(FairShareError):
         asyncio.run(publish(app.tasks["work"].s("a")))
@@ -42,7 +40,7 @@ def test_errors_are_those_of_delay(app: Celery, redis: RedisServer) -> None:
     assert asyncio.run(publish()) == []
 
 
-def test_without_redis_it_says_so(app: Celery) -> None:
+def test_unreachable_redis_raises_operational_error(app: Celery) -> None:
     app.conf.update(broker_url="redis://127.0.0.1:1/0", task_publish_retry=False)
     with pytest.raises(OperationalError):
         asyncio.run(publish(app.tasks["work"].s("a")))

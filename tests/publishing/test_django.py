@@ -1,4 +1,4 @@
-"""In a Django project, as docs/how-to/django.md has it."""
+"""The Django integration described in docs/how-to/django.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.worker import ROOT
 
 
 def run_django(code: str, **settings: Any) -> subprocess.CompletedProcess[str]:
-    """Run Python in a process of the project, with more settings."""
+    """Run ``code`` in a Django subprocess with additional settings."""
     environment = {
         **os.environ,
         "DJANGO_SETTINGS_MODULE": "tests.publishing.django_project",
@@ -25,35 +25,35 @@ def run_django(code: str, **settings: Any) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_manage_py_check_finds_each_wrong_setting() -> None:
+def test_system_check_reports_each_invalid_setting() -> None:
     check = "from django.core.management import call_command; call_command('check')"
     assert run_django(check).stdout == "System check identified no issues (0 silenced).\n"
 
-    wrong = {"POOL": "thread", "RANK": {"alerts": 1}, "GROUP_KEY": "nowhere.group_of"}
-    told = run_django(check, **{f"CELERY_STRATEGIES_{name}": wrong[name] for name in wrong})
-    assert told.returncode == 1
+    invalid = {"POOL": "thread", "RANK": {"alerts": 1}, "GROUP_KEY": "nowhere.get_group"}
+    result = run_django(check, **{f"CELERY_STRATEGIES_{name}": invalid[name] for name in invalid})
+    assert result.returncode == 1
     for problem in (
         "CELERY_STRATEGIES_POOL = 'thread': must be one of prefork, threads",
         "CELERY_STRATEGIES_RANK is not a setting; did you mean CELERY_STRATEGIES_RANKS?",
-        "CELERY_STRATEGIES_GROUP_KEY = 'nowhere.group_of': cannot be imported: ModuleNotFoundErr",
+        "CELERY_STRATEGIES_GROUP_KEY = 'nowhere.get_group': cannot be imported: ModuleNotFoundErr",
     ):
-        assert told.stderr.count(problem) == 1
+        assert result.stderr.count(problem) == 1
 
 
-def test_jobs_of_a_request_have_its_tenant_also_those_that_wait_for_the_commit(
+def test_jobs_get_the_request_tenant_including_delay_on_commit(
     broker: Broker,
 ) -> None:
     order = "from django.test import Client; Client().get('/', headers={'X-Customer': 'acme'})"
-    told = run_django(order, CELERY_BROKER_URL=broker.url)
-    assert told.returncode == 0, told.stderr
-    assert [(message.args, message.tenant) for message in broker.queued()] == [
+    result = run_django(order, CELERY_BROKER_URL=broker.url)
+    assert result.returncode == 0, result.stderr
+    assert [(message.args, message.tenant) for message in broker.get_messages()] == [
         ([2], ("acme", None)),
         ([1], ("acme", None)),
     ]
 
 
-def test_celery_closes_pooled_database_connections_before_our_worker_forks() -> None:
-    # Else all child processes share them, and get the answers of each other's queries.
+def test_pooled_database_connections_are_closed_before_forking() -> None:
+    # Otherwise the child processes would share them and receive each other's query results.
     start = """
 from types import SimpleNamespace
 from celery import concurrency, current_app
@@ -69,7 +69,7 @@ support.close_database()
     assert run_django(start, DATABASES={"default": database}).stdout == "closed\n"
 
 
-def test_async_tasks_get_a_new_database_connection_if_theirs_is_broken() -> None:
+def test_async_tasks_replace_a_broken_database_connection() -> None:
     restart = """
 import asyncio
 from asgiref.sync import sync_to_async
@@ -80,13 +80,13 @@ from django.db import connection
 @shared_task
 async def count(): ...
 
-def lose():
+def break_connection():
     connection.ensure_connection()
     connection.errors_occurred, connection.is_usable = True, lambda: False
     connection.close = lambda: print("closed")
 
 async def run():
-    await sync_to_async(lose)()
+    await sync_to_async(break_connection)()
     task_prerun.send(count, task=count)
     await sync_to_async(print)("next query")
 
@@ -95,7 +95,7 @@ asyncio.run(run())
     assert run_django(restart).stdout == "closed\nnext query\n"
 
 
-def test_manage_py_check_says_if_it_finds_no_app() -> None:
-    forget = "import celery._state as state; state._tls.current_app = state.default_app = None"
+def test_system_check_warns_if_the_app_is_not_loaded() -> None:
+    unload = "import celery._state as state; state._tls.current_app = state.default_app = None"
     check = "from django.core.management import call_command; call_command('check')"
-    assert "Your Celery app is not loaded" in run_django(f"{forget}; {check}").stderr
+    assert "Your Celery app is not loaded" in run_django(f"{unload}; {check}").stderr

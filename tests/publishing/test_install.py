@@ -1,4 +1,4 @@
-"""What importing the package changes in a process, and what it must not change."""
+"""Side effects of importing the package."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from tests.publishing.conftest import Broker
 
 
 def run_python(code: str) -> str:
-    """Run ``code`` in a process of its own and return what it prints."""
+    """Run ``code`` in a subprocess and return its output."""
     command = [sys.executable, "-c", code]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
 
 
-def test_a_producer_loads_neither_redis_nor_a_workers_code() -> None:
+def test_import_loads_neither_redis_nor_worker_code() -> None:
     heavy = "{'redis', 'celery.worker', 'celery.bin', 'celery_strategies.worker'}"
     assert (
         run_python(f"import sys, celery_strategies; print({heavy} & sys.modules.keys())")
@@ -25,23 +25,23 @@ def test_a_producer_loads_neither_redis_nor_a_workers_code() -> None:
     )
 
 
-def test_the_command_line_offers_the_pool_and_its_options_once() -> None:
+def test_worker_options_are_added_once() -> None:
     help_text = run_python(
         "from celery.bin.worker import worker\n"
-        "from celery_strategies.install import install, offer_options\n"
-        "for _ in range(2): install(); offer_options()\n"
+        "from celery_strategies.install import install, add_worker_options\n"
+        "for _ in range(2): install(); add_worker_options()\n"
         "print(worker.get_help(worker.make_context('worker', [], resilient_parsing=True)))"
     )
     for text in ("|strategies]", "--strategy NAME", "--rank QUEUE=N", "--consumer-priority N"):
         assert help_text.count(text) == 1
 
 
-def test_an_app_without_our_settings_publishes_as_ever(
+def test_app_without_strategies_settings_is_unaffected(
     broker: Broker, make_app: Callable[..., Celery]
 ) -> None:
-    # Each `celery` command of an environment loads this package, whatever app it is for.
+    # Every `celery` command loads this package, even for apps that do not use it.
     app = make_app(task_queue_max_priority=5)
     app.send_task("add", priority=5, headers={"fair_key": ["anything"]})
     app.send_task("add")
-    assert broker.lists() == {"celery\x06\x163": 1, "celery": 1}
+    assert broker.get_list_lengths() == {"celery\x06\x163": 1, "celery": 1}
     assert app.amqp.send_task_message.__module__ == "celery.app.amqp"

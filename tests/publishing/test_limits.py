@@ -1,4 +1,4 @@
-"""The limits that a task has: where they may be written, and what they are called."""
+"""Declaring task limits and resolving them for a job."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from celery import Celery, Task
 
 from celery_strategies import ImproperlyConfigured, LimitError, limit, limits_concurrency
 from celery_strategies.broker.keys import Limit
-from celery_strategies.publishing.limits import has_limits, limits_of
-from celery_strategies.settings import load
+from celery_strategies.publishing.limits import get_job_limits, has_limits
+from celery_strategies.settings import load_settings
 
 
 @pytest.fixture
@@ -21,18 +21,18 @@ def app() -> Celery:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({}, "limit: to = None: must be set, or rate, or both"),
+        ({}, "limit: to = None: must be set if there is no rate"),
         ({"to": 0}, "limit: to = 0: must be an integer of at least 1"),
         ({"to": True}, "limit: to = True: must be an integer of at least 1"),
         ({"rate": "10 a second"}, "limit: rate = '10 a second': must be a rate such as '10/s'"),
         ({"rate": "0/s"}, "limit: rate = '0/s': must be a rate such as '10/s'"),
-        ({"to": 1, "burst": 5}, "limit: burst = 5: needs a rate, too"),
+        ({"to": 1, "burst": 5}, "limit: burst = 5: requires a rate"),
         ({"to": 1, "key": "acme"}, "limit: key = 'acme': must be a callable"),
         ({"to": 1, "name": ""}, "limit: name = '': must not be empty"),
         ({"to": 1, "duration": 1}, "limit: duration = 1: must be at least 10 seconds"),
     ],
 )
-def test_a_wrong_argument_is_refused_where_the_task_is_defined(
+def test_invalid_argument_is_rejected_at_definition_time(
     arguments: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ImproperlyConfigured) as caught:
@@ -40,22 +40,22 @@ def test_a_wrong_argument_is_refused_where_the_task_is_defined(
     assert str(caught.value).startswith(message)
 
 
-def test_a_second_limit_of_a_task_needs_a_name(app: Celery) -> None:
+def test_second_limit_requires_a_name(app: Celery) -> None:
     @limit(to=10)
     @limit(to=1, key=lambda account: account, name="account")
     def sync(account: str) -> None: ...
 
     task = app.task(name="sync", shared=False)(sync)
-    assert limits_of(task, {}, ("acme",), {}) == [
+    assert get_job_limits(task, {}, ("acme",), {}) == [
         Limit("account[acme]", most=1),
         Limit("sync", most=10),
     ]
-    with pytest.raises(ImproperlyConfigured, match="sync has two limits: the second needs a name"):
+    with pytest.raises(ImproperlyConfigured, match="sync has two limits with the same name"):
         limit(rate="10/s")(sync)
 
 
-def test_the_setting_wins_over_the_decorator(app: Celery) -> None:
-    said = load(
+def test_setting_overrides_the_decorator(app: Celery) -> None:
+    configured = load_settings(
         {
             "strategies_limits": {
                 "tasks": {
@@ -65,7 +65,7 @@ def test_the_setting_wins_over_the_decorator(app: Celery) -> None:
                 }
             }
         }
-    ).limits["tasks"]
+    ).limits.tasks
 
     @app.task(name="sync", shared=False)
     @limit(to=1, rate="1/s")
@@ -75,16 +75,16 @@ def test_the_setting_wins_over_the_decorator(app: Celery) -> None:
     @app.task(name="plain", shared=False)
     def plain() -> None: ...
 
-    assert limits_of(sync, said, ("acme",), {}) == [
+    assert get_job_limits(sync, configured, ("acme",), {}) == [
         Limit("crm[acme]", every=100, burst=3),
         Limit("sync", most=5),
     ]
-    assert limits_of(plain, said, (), {}) == [Limit("plain", most=2)]
-    assert has_limits(plain, said)
+    assert get_job_limits(plain, configured, (), {}) == [Limit("plain", most=2)]
+    assert has_limits(plain, configured)
     assert not has_limits(plain, {})
 
 
-def test_a_limit_may_stand_below_or_above_the_task_or_on_its_class(app: Celery) -> None:
+def test_limit_can_decorate_a_function_a_task_or_a_class(app: Celery) -> None:
     seven = limits_concurrency(to=7)
 
     @app.task(name="below", shared=False, bind=True, autoretry_for=(ValueError,))
@@ -104,13 +104,13 @@ def test_a_limit_may_stand_below_or_above_the_task_or_on_its_class(app: Celery) 
     @app.task(name="other", shared=False)
     def other() -> None: ...
 
-    assert not app.finalized  # A decorator must not make the tasks.
+    assert not app.finalized  # The decorator must not evaluate lazy tasks.
     for task in (below, above, base):
-        assert limits_of(task, {}, (), {}) == [Limit(task.name, most=7)]
-    assert limits_of(other, {}, (), {}) == []
+        assert get_job_limits(task, {}, (), {}) == [Limit(task.name, most=7)]
+    assert get_job_limits(other, {}, (), {}) == []
 
 
-def test_jobs_with_one_key_share_a_limit_and_so_do_tasks_of_a_group(app: Celery) -> None:
+def test_limits_are_shared_by_key_and_by_group(app: Celery) -> None:
     def by_account(account: Any, **_: Any) -> Any:
         return account
 
@@ -122,22 +122,22 @@ def test_jobs_with_one_key_share_a_limit_and_so_do_tasks_of_a_group(app: Celery)
     @limits_concurrency(to=1, key=by_account, group="crm")
     def export(account: Any) -> None: ...
 
-    assert limits_of(sync, {}, ("acme",), {}) == [Limit("sync[acme]", most=1)]
-    assert limits_of(sync, {}, (), {"account": 42}) == [Limit("sync[42]", most=1)]
-    assert limits_of(export, {}, ("acme",), {}) == [Limit("crm[acme]", most=1)]
-    assert limits_of(sync, {}, (None,), {}) == []
-    for wrong in (("",), (1.5,), ()):
-        with pytest.raises(LimitError, match="the key of a job of sync is unknown: "):
-            limits_of(sync, {}, wrong, {})
+    assert get_job_limits(sync, {}, ("acme",), {}) == [Limit("sync[acme]", most=1)]
+    assert get_job_limits(sync, {}, (), {"account": 42}) == [Limit("sync[42]", most=1)]
+    assert get_job_limits(export, {}, ("acme",), {}) == [Limit("crm[acme]", most=1)]
+    assert get_job_limits(sync, {}, (None,), {}) == []
+    for invalid_args in (("",), (1.5,), ()):
+        with pytest.raises(LimitError, match="cannot compute the key for task sync: "):
+            get_job_limits(sync, {}, invalid_args, {})
 
 
-def test_the_rate_limit_of_a_task_is_one_too(app: Celery) -> None:
+def test_celery_rate_limit_becomes_a_per_worker_limit(app: Celery) -> None:
     @app.task(name="send", shared=False, rate_limit="10/m")
     @limits_concurrency(to=2)
     def send() -> None: ...
 
-    # As in Celery, the rate is that of each worker.
+    # As in Celery, the rate applies per worker.
     rate = Limit("rate of send", every=6000, per_worker=True)
-    assert limits_of(send, {}, (), {}) == [Limit("send", most=2), rate]
+    assert get_job_limits(send, {}, (), {}) == [Limit("send", most=2), rate]
     app.conf.worker_disable_rate_limits = True
-    assert limits_of(send, {}, (), {}) == [Limit("send", most=2)]
+    assert get_job_limits(send, {}, (), {}) == [Limit("send", most=2)]

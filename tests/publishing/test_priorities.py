@@ -1,4 +1,4 @@
-"""Which priority a task gets, and which Redis list it goes to."""
+"""Default priorities, and the mapping from priorities to Redis lists."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.publishing.conftest import Broker
 MakeApp = Callable[..., Celery]
 
 
-def test_each_priority_has_its_list(broker: Broker, make_app: MakeApp) -> None:
+def test_each_priority_has_its_own_list(broker: Broker, make_app: MakeApp) -> None:
     app = make_app(strategies_priority_levels=3)
     for priority in (0, 1, 2, 2, 7):
         app.send_task("add", priority=priority)
-    # There are three, so 7 is as good as 2.
-    assert broker.lists() == {"celery": 1, "celery\x06\x161": 1, "celery\x06\x162": 3}
+    # With three levels, priority 7 is clamped to 2.
+    assert broker.get_list_lengths() == {"celery": 1, "celery\x06\x161": 1, "celery\x06\x162": 3}
 
 
 @pytest.mark.parametrize(
@@ -35,49 +35,49 @@ def test_each_priority_has_its_list(broker: Broker, make_app: MakeApp) -> None:
         ({"strategies_strategy": "max_len", "task_queue_max_priority": 4}, 1),
     ],
 )
-def test_a_task_without_a_priority_gets_the_default(
+def test_task_without_a_priority_gets_the_default(
     broker: Broker, make_app: MakeApp, conf: dict[str, Any], priority: int
 ) -> None:
     make_app(**conf).tasks["add"].delay()
-    (name,) = broker.lists()
+    (name,) = broker.get_list_lengths()
     assert name == ("celery" if priority == 0 else f"celery\x06\x16{priority}")
-    assert broker.queued(name)[0].priority == priority
+    assert broker.get_messages(name)[0].priority == priority
 
 
-def test_queues_and_apps_that_share_a_connection_keep_their_lists(
+def test_priority_steps_do_not_leak_on_a_shared_connection(
     broker: Broker, make_app: MakeApp
 ) -> None:
-    ours = make_app(strategies_priority_levels={"a": 5})
+    configured = make_app(strategies_priority_levels={"a": 5})
     stock = make_app()
-    with ours.connection_for_write() as connection:
-        for app, queue in ((stock, "s"), (ours, "a"), (ours, "b"), (stock, "s")):
+    with configured.connection_for_write() as connection:
+        for app, queue in ((stock, "s"), (configured, "a"), (configured, "b"), (stock, "s")):
             app.send_task("add", queue=queue, priority=4, connection=connection)
     # Kombu's own steps are 0, 3, 6 and 9.
-    assert broker.lists() == {"s\x06\x163": 2, "a\x06\x164": 1, "b\x06\x163": 1}
+    assert broker.get_list_lengths() == {"s\x06\x163": 2, "a\x06\x164": 1, "b\x06\x163": 1}
 
 
-def test_a_publish_that_is_tried_again_goes_to_the_same_list(
+def test_retried_publish_uses_the_same_list(
     broker: Broker, make_app: MakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put, channels = Channel._put, []
 
-    def lose_the_first(channel: Channel, *args: Any, **options: Any) -> None:
+    def fail_once(channel: Channel, *args: Any, **options: Any) -> None:
         channels.append(channel)
         if len(channels) == 1:
             raise redis.ConnectionError("lost")
         put(channel, *args, **options)
 
-    monkeypatch.setattr(Channel, "_put", lose_the_first)
+    monkeypatch.setattr(Channel, "_put", fail_once)
     app = make_app(strategies_priority_levels={"a": 5})
     with app.producer_pool.acquire(block=True) as producer:
         app.send_task("add", queue="a", priority=4, producer=producer)
         app.send_task("add", queue="b", priority=4, producer=producer)
-    assert broker.lists() == {"a\x06\x164": 1, "b\x06\x163": 1}
+    assert broker.get_list_lengths() == {"a\x06\x164": 1, "b\x06\x163": 1}
     assert channels[0] is not channels[1]
 
 
-def test_an_exchange_uses_stock_lists(broker: Broker, make_app: MakeApp) -> None:
+def test_exchange_routing_uses_the_default_steps(broker: Broker, make_app: MakeApp) -> None:
     queue = Queue("news", Exchange("papers"), "sport")
     app = make_app(strategies_priority_levels=5)
     app.send_task("add", exchange="papers", routing_key="sport", priority=4, declare=[queue])
-    assert broker.lists() == {"news\x06\x163": 1}
+    assert broker.get_list_lengths() == {"news\x06\x163": 1}

@@ -1,4 +1,4 @@
-"""A wrong configuration is one line for whoever reads it."""
+"""Configuration errors are reported as a single line."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from celery_strategies.errors import ImproperlyConfigured, invalid, not_redis
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting, unsupported_broker
 
 
-def test_a_command_prints_one_line_and_exits_with_1() -> None:
+def test_command_prints_one_line_and_exits_with_1() -> None:
     @click.command()
     def start() -> None:
-        raise invalid("strategies_pool", "two\nlines", "must be one of prefork, threads")
+        raise invalid_setting("strategies_pool", "two\nlines", "must be one of prefork, threads")
 
     result = CliRunner().invoke(start)
     assert result.exit_code == 1
@@ -24,12 +24,12 @@ def test_a_command_prints_one_line_and_exits_with_1() -> None:
     )
 
 
-def test_a_long_value_is_cut() -> None:
-    assert len(str(invalid("strategies_ranks", "x" * 10_000, "must be short"))) < 300
+def test_long_value_is_truncated() -> None:
+    assert len(str(invalid_setting("strategies_ranks", "x" * 10_000, "must be short"))) < 300
 
 
-@pytest.mark.parametrize("error", [ImproperlyConfigured("wrong"), not_redis("amqp")])
-def test_errors_are_celerys_own_and_can_be_pickled(error: ImproperlyConfigured) -> None:
+@pytest.mark.parametrize("error", [ImproperlyConfigured("wrong"), unsupported_broker("amqp")])
+def test_errors_subclass_celerys_exception_and_can_be_pickled(error: ImproperlyConfigured) -> None:
     copy = pickle.loads(pickle.dumps(error))
     assert isinstance(copy, celery.exceptions.ImproperlyConfigured)
     assert (type(copy), str(copy)) == (type(error), str(error))

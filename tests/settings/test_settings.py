@@ -1,4 +1,4 @@
-"""What a configuration may say, under which names, and what it means."""
+"""Validation, spelling and precedence of the settings."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from kombu import Queue
 
 from celery_strategies import settings as settings_module
 from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.settings import RULES, Settings, load
+from celery_strategies.settings import LimitRule, LimitSettings, Settings, load_settings
+from celery_strategies.settings.validators import VALIDATORS
 
 
 def tenant(publication: object) -> str:
@@ -23,8 +24,12 @@ def tenant(publication: object) -> str:
 # -- values ----------------------------------------------------------------------------------------
 
 
-def test_without_settings_there_are_defaults() -> None:
-    assert load({}) == load({f"strategies_{name}": None for name in RULES}) == Settings()
+def test_unset_settings_have_defaults() -> None:
+    assert (
+        load_settings({})
+        == load_settings({f"strategies_{name}": None for name in VALIDATORS})
+        == Settings()
+    )
 
 
 @pytest.mark.parametrize(
@@ -45,11 +50,11 @@ def test_without_settings_there_are_defaults() -> None:
                 "tasks": {"proj.call": {"rate": "100/m", "burst": 10}},
                 "tenants": {"*": {"to": 5}, 7: {"to": 1, "rate": "0.5/s"}},
             },
-            {
-                "tasks": {"proj.call": {"every": 600, "burst": 10}},
-                "tenants": {"*": {"most": 5}, "7": {"most": 1, "every": 2000}},
-                "queues": {},
-            },
+            LimitSettings(
+                tasks={"proj.call": LimitRule(interval_ms=600, burst=10)},
+                tenants={"7": LimitRule(concurrency=1, interval_ms=2000)},
+                tenant_default=LimitRule(concurrency=5),
+            ),
         ),
         ("fair_share", True, True),
         ("fair_share", tenant, tenant),
@@ -57,12 +62,12 @@ def test_without_settings_there_are_defaults() -> None:
         ("group_mode", "fifo", "fifo"),
     ],
 )
-def test_right_values_are_taken(name: str, value: Any, expected: Any) -> None:
-    assert getattr(load({f"strategies_{name}": value}), name) == expected
+def test_valid_values_are_normalized(name: str, value: Any, expected: Any) -> None:
+    assert getattr(load_settings({f"strategies_{name}": value}), name) == expected
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "rule"),
+    ("name", "value", "requirement"),
     [
         ("strategy", "fifo", "must be one of priority, round_robin, max_len, min_len"),
         ("strategy", 3, "must be one of priority, round_robin, max_len, min_len"),
@@ -76,19 +81,21 @@ def test_right_values_are_taken(name: str, value: Any, expected: Any) -> None:
         ("stale_after", 1, "must be a number of seconds from 2 to 3600"),
         ("max_deliveries", -1, "must be an integer of at least 0"),
         ("single_active_consumer", "orders", "must be a list of queue names"),
-        ("fair_share", 1, "must be a callable, or where to import one from"),
+        ("fair_share", 1, "must be a callable or an import path"),
         ("fair_share", "nowhere:tenant", "cannot be imported: ModuleNotFoundError"),
-        ("event_fair_share", True, "must be a callable, or where to import one from"),
+        ("event_fair_share", True, "must be a callable or an import path"),
         ("fair_key_header", "group", "must be the name of a header that Celery does not use"),
         ("fair_key_header", "", "must be the name of a header that Celery does not use"),
         ("group_mode", "round_robin", "must be one of fifo"),
         ("limits", 5, "must be a dict such as"),
     ],
 )
-def test_wrong_values_name_setting_value_and_rule(name: str, value: Any, rule: str) -> None:
+def test_error_includes_setting_value_and_requirement(
+    name: str, value: Any, requirement: str
+) -> None:
     with pytest.raises(ImproperlyConfigured) as caught:
-        load({f"strategies_{name}": value})
-    assert str(caught.value).startswith(f"strategies_{name} = {value!r}: {rule}")
+        load_settings({f"strategies_{name}": value})
+    assert str(caught.value).startswith(f"strategies_{name} = {value!r}: {requirement}")
 
 
 @pytest.mark.parametrize(
@@ -96,12 +103,15 @@ def test_wrong_values_name_setting_value_and_rule(name: str, value: Any, rule: s
     [
         ({"ranks": {"a b": 1.5}}, "strategies_ranks['a b'] = 1.5: must be an integer from"),
         ({"ranks": {"": 1}}, "strategies_ranks = '': the name of a queue must not be empty"),
-        ({"limits": {"tenant": {}}}, "strategies_limits has no 'tenant'; did you mean 'tenants'?"),
+        (
+            {"limits": {"tenant": {}}},
+            "strategies_limits has an unknown key 'tenant'; did you mean 'tenants'?",
+        ),
         ({"limits": {"queues": 5}}, "strategies_limits['queues'] = 5: must be a dict of names"),
         ({"limits": {"queues": {"a": 5}}}, "strategies_limits['queues']['a'] = 5: must be a dict"),
         (
             {"limits": {"tasks": {"a": {"two": 5}}}},
-            "strategies_limits['tasks']['a'] has no 'two'; did you mean 'to'?",
+            "strategies_limits['tasks']['a'] has an unknown key 'two'; did you mean 'to'?",
         ),
         (
             {"limits": {"tasks": {"a": {"to": 0}}}},
@@ -113,11 +123,15 @@ def test_wrong_values_name_setting_value_and_rule(name: str, value: Any, rule: s
         ),
         (
             {"limits": {"tasks": {"a": {"to": 1, "burst": 2}}}},
-            "strategies_limits['tasks']['a']: burst = 2: needs a rate, too",
+            "strategies_limits['tasks']['a']: burst = 2: requires a rate",
         ),
         (
             {"limits": {"tenants": {"a": {"to": 5}}}, "group_mode": "fifo"},
-            "strategies_limits['tenants'] = {'a': {'most': 5}}: must not be set together with",
+            "strategies_limits['tenants'] must not be set together with strategies_group_mode",
+        ),
+        (
+            {"limits": {"tenants": {"*": {"to": 5}}}, "group_mode": "fifo"},
+            "strategies_limits['tenants'] must not be set together with strategies_group_mode",
         ),
         (
             {"priority_levels": {"a": 5, "b": 2}, "default_priority": 2},
@@ -133,38 +147,38 @@ def test_wrong_values_name_setting_value_and_rule(name: str, value: Any, rule: s
         ),
     ],
 )
-def test_wrong_parts_and_pairs_are_named(conf: dict[str, Any], message: str) -> None:
+def test_invalid_entries_and_conflicts_are_reported(conf: dict[str, Any], message: str) -> None:
     with pytest.raises(ImproperlyConfigured) as caught:
-        load({f"strategies_{name}": value for name, value in conf.items()})
+        load_settings({f"strategies_{name}": value for name, value in conf.items()})
     assert str(caught.value).startswith(message)
 
 
-def test_a_path_may_lead_into_the_current_folder(
+def test_import_paths_are_resolved_from_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "their_tenancy.py").write_text("def tenant(publication):\n    return 'acme'\n")
     monkeypatch.chdir(tmp_path)
     for path in ("their_tenancy:tenant", "their_tenancy.tenant"):
-        function = load({"strategies_fair_share": path}).fair_share
+        function = load_settings({"strategies_fair_share": path}).fair_share
         assert callable(function)
         assert function(None) == "acme"
     del sys.modules["their_tenancy"]
 
 
-def test_the_command_line_wins() -> None:
+def test_command_line_overrides_the_configuration() -> None:
     conf = {"strategies_strategy": "max_len", "strategies_ranks": {"a": 1, "b": 2}}
-    settings = load(conf, strategy="min-len", ranks=["b=-6", "x=y=0"], consumer_priority=3)
+    settings = load_settings(conf, strategy="min-len", ranks=["b=-6", "x=y=0"], consumer_priority=3)
     assert settings == Settings("min_len", {"a": 1, "b": -6, "x=y": 0}, consumer_priority=3)
     with pytest.raises(ImproperlyConfigured, match=r"^--rank = 'a': must be QUEUE=N"):
-        load({}, ranks=["a"])
+        load_settings({}, ranks=["a"])
     with pytest.raises(ImproperlyConfigured, match=r"^--strategy = 'fifo': must be one of"):
-        load({}, strategy="fifo")
+        load_settings({}, strategy="fifo")
 
 
 # -- names -----------------------------------------------------------------------------------------
 
 
-def conf_of(config: dict[str, Any], namespace: str | None = None) -> Any:
+def build_conf(config: dict[str, Any], namespace: str | None = None) -> Any:
     app = Celery("proj", set_as_current=False)
     app.config_from_object(config, namespace=namespace)
     return app.conf
@@ -181,74 +195,79 @@ def conf_of(config: dict[str, Any], namespace: str | None = None) -> Any:
         ("PROJ_STRATEGIES_RANKS", "PROJ"),
     ],
 )
-def test_a_setting_has_three_spellings_and_a_namespace(
-    spelling: str, namespace: str | None
-) -> None:
-    assert load(conf_of({spelling: {"a": 1}}, namespace)).ranks == {"a": 1}
+def test_all_spellings_of_a_setting_are_accepted(spelling: str, namespace: str | None) -> None:
+    assert load_settings(build_conf({spelling: {"a": 1}}, namespace)).ranks == {"a": 1}
 
 
 @pytest.mark.parametrize("namespace", [None, "CELERY"])
 def test_two_spellings_must_agree(namespace: str | None) -> None:
     one, other = "STRATEGIES_STRATEGY", "CELERY_STRATEGIES_STRATEGY"
-    assert load(conf_of({one: "max_len", other: "MaxLen"}, namespace)).strategy == "max_len"
-    assert load(conf_of({one: None, other: "max_len"}, namespace)).strategy == "max_len"
+    assert (
+        load_settings(build_conf({one: "max_len", other: "MaxLen"}, namespace)).strategy
+        == "max_len"
+    )
+    assert load_settings(build_conf({one: None, other: "max_len"}, namespace)).strategy == "max_len"
     with pytest.raises(ImproperlyConfigured, match=f"{one} and {other} are two spellings"):
-        load(conf_of({one: "max_len", other: "min_len"}, namespace))
+        load_settings(build_conf({one: "max_len", other: "min_len"}, namespace))
 
 
-@pytest.mark.parametrize("is_read", [False, True])
+@pytest.mark.parametrize("is_loaded", [False, True])
 @pytest.mark.parametrize("namespace", [None, "CELERY"])
-def test_what_code_sets_hides_the_file(namespace: str | None, is_read: bool) -> None:
-    conf = conf_of({"CELERY_STRATEGIES_RANKS": {"a": 1}}, namespace)
-    if is_read:
+def test_assignment_overrides_the_configuration_module(
+    namespace: str | None, is_loaded: bool
+) -> None:
+    conf = build_conf({"CELERY_STRATEGIES_RANKS": {"a": 1}}, namespace)
+    if is_loaded:
         assert conf.task_acks_late is False
     conf.strategies_ranks = {"b": 2}
-    assert load(conf).ranks == {"b": 2}
+    assert load_settings(conf).ranks == {"b": 2}
     conf.strategies_ranks = None
-    assert load(conf).ranks == {}
+    assert load_settings(conf).ranks == {}
 
 
 @pytest.mark.parametrize(
-    ("spelling", "namespace", "meant"),
+    ("spelling", "namespace", "suggestion"),
     [
         ("strategies_rank", None, "strategies_ranks"),
         ("CELERY_STRATEGIES_POLL", "CELERY", "CELERY_STRATEGIES_POOL"),
         ("Strategies_Ranks", None, "Strategies_ranks"),
-        ("strategies_xyzzy", None, "the strategies settings are strategies_strategy, strategies_r"),
+        ("strategies_xyzzy", None, "valid settings: strategies_strategy, strategies_r"),
     ],
 )
-def test_an_unknown_name_is_an_error(spelling: str, namespace: str | None, meant: str) -> None:
-    with pytest.raises(ImproperlyConfigured, match=f"^{spelling} is not a setting; .*{meant}"):
-        load(conf_of({spelling: 1}, namespace))
+def test_unknown_setting_is_rejected_with_a_suggestion(
+    spelling: str, namespace: str | None, suggestion: str
+) -> None:
+    with pytest.raises(ImproperlyConfigured, match=f"^{spelling} is not a setting; .*{suggestion}"):
+        load_settings(build_conf({spelling: 1}, namespace))
 
 
-def test_what_is_no_setting_is_left_alone() -> None:
+def test_unrelated_names_are_ignored() -> None:
     others = {"celery_strategies": settings_module, "strategies_helpers": settings_module}
-    assert load(conf_of({**others, "MY_STRATEGIES_RANKS": 1})) == Settings()
+    assert load_settings(build_conf({**others, "MY_STRATEGIES_RANKS": 1})) == Settings()
     # In a Django settings module, names without the namespace belong to the project.
-    assert load(conf_of({"STRATEGIES_ENABLED": True}, "CELERY")) == Settings()
+    assert load_settings(build_conf({"STRATEGIES_ENABLED": True}, "CELERY")) == Settings()
 
 
 # -- priorities ------------------------------------------------------------------------------------
 
 
-def test_a_queue_has_the_levels_that_come_closest_to_it() -> None:
+def test_most_specific_priority_levels_take_precedence() -> None:
     queue = Queue("a", max_priority=4)
-    assert Settings().levels("a") is None
-    assert Settings(priority_levels=3).levels("a") == 3
-    assert Settings(priority_levels=3).levels(queue) == 5
-    assert Settings(priority_levels={"a": 2}).levels(queue) == 2
-    assert Settings().levels(Queue("a", queue_arguments={"x-max-priority": 255})) == 10
+    assert Settings().get_priority_levels("a") is None
+    assert Settings(priority_levels=3).get_priority_levels("a") == 3
+    assert Settings(priority_levels=3).get_priority_levels(queue) == 5
+    assert Settings(priority_levels={"a": 2}).get_priority_levels(queue) == 2
+    assert Settings().get_priority_levels(Queue("a", queue_arguments={"x-max-priority": 255})) == 10
     with pytest.raises(ImproperlyConfigured, match=r"^x-max-priority of queue 'a' = -1: must"):
-        Settings().levels(Queue("a", max_priority=-1))
+        Settings().get_priority_levels(Queue("a", max_priority=-1))
 
 
-def test_a_worker_reads_its_own_levels_and_those_of_stock_producers() -> None:
-    assert Settings().steps("a") == (0, 3, 6, 9)
-    assert Settings().steps("a", priority_steps=[0, 5]) == (0, 5)
-    assert Settings(priority_levels=3).steps("a") == (0, 1, 2, 3, 6, 9)
-    assert Settings(priority_levels=10).steps("a") == tuple(range(10))
+def test_priority_steps_include_those_of_stock_producers() -> None:
+    assert Settings().get_priority_steps("a") == (0, 3, 6, 9)
+    assert Settings().get_priority_steps("a", steps=[0, 5]) == (0, 5)
+    assert Settings(priority_levels=3).get_priority_steps("a") == (0, 1, 2, 3, 6, 9)
+    assert Settings(priority_levels=10).get_priority_steps("a") == tuple(range(10))
 
 
-def test_each_setting_has_a_rule() -> None:
-    assert set(vars(Settings())) == set(RULES)
+def test_each_setting_has_a_validator() -> None:
+    assert set(vars(Settings())) == set(VALIDATORS)

@@ -1,7 +1,7 @@
-"""A Kombu program without Celery: ``python -m tests.events.program URL '{"ranks": {"a": 1}}'``.
+"""A Kombu program without Celery: ``python -m tests.consumer.program URL '{"ranks": {"a": 1}}'``.
 
-It reads the queues a and b, with a consumer each, until it is told to end with SIGTERM. A message
-is a name and what to do with it. The names go to the Redis list ``log``, behind their queues.
+The program consumes the queues a and b until it receives SIGTERM. Each message body is
+``[name, action]``, and each delivery appends ``queue:name`` to the Redis list ``log``.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ class Program(StrategyConsumerMixin):
         self.handle("b", body, message)
 
     def handle(self, queue: str, body: list[str], message: Any) -> None:
-        name, what = body
+        name, action = body
         self.client.rpush("log", f"{queue}:{name}")
-        if what == "fail":
+        if action == "fail":
             raise KeyError(name)
         if message.delivery_info.get("redelivered"):
-            what = "ack"
-        if what == "sleep":
+            action = "ack"
+        if action == "sleep":
             time.sleep(60)
-        if what == "work":
+        if action == "work":
             time.sleep(1)
-            what = "ack"
-        if what != "forget":
-            getattr(message, what)()
+            action = "ack"
+        if action != "ignore":
+            getattr(message, action)()
 
 
 if __name__ == "__main__":

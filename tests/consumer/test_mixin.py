@@ -1,4 +1,4 @@
-"""Programs without Celery: StrategyConsumerMixin."""
+"""StrategyConsumerMixin in Kombu programs that do not use Celery."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from kombu import Connection
 
 from celery_strategies import ImproperlyConfigured
-from tests.events.program import Program
+from tests.consumer.program import Program
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
 
@@ -22,20 +22,20 @@ def publish(redis):
     with Connection(redis.url) as connection:
         producer = connection.Producer()
 
-        def publish(queue, names, what="ack", **options):
+        def publish(queue, names, action="ack", **options):
             for name in names.split():
-                producer.publish([name, what], routing_key=queue, **options)
+                producer.publish([name, action], routing_key=queue, **options)
 
         yield publish
 
 
 @pytest.fixture
 def start_program(redis):
-    """Start a program in a process of its own."""
+    """Start a program in a subprocess."""
     processes = []
 
     def start(url=redis.url, **attributes):
-        command = [sys.executable, "-m", "tests.events.program", url, json.dumps(attributes)]
+        command = [sys.executable, "-m", "tests.consumer.program", url, json.dumps(attributes)]
         processes.append(subprocess.Popen(command, cwd=ROOT))
         return processes[-1]
 
@@ -45,30 +45,28 @@ def start_program(redis):
         process.wait()
 
 
-def is_settled(redis):
+def is_drained(redis):
     return not redis.client.exists("a", "b", "unacked", "unacked_index")
 
 
-def test_a_program_reads_by_strategy_and_rank_and_ends_when_told(
-    redis, publish, start_program, log
-):
+def test_consumes_by_strategy_and_rank_and_stops_on_sigterm(redis, publish, start_program, log):
     publish("a", "1 2 3")
     publish("b", "1")
     program = start_program(strategy="round_robin", ranks={"b": 1})
     assert log.wait(4) == ["b:1", "a:1", "a:2", "a:3"]
-    wait_until(lambda: is_settled(redis), "all are acknowledged")
+    wait_until(lambda: is_drained(redis), "all are acknowledged")
     program.terminate()
     assert program.wait(5) == 0
 
 
-def test_a_message_is_acknowledged_rejected_or_delivered_again(redis, publish, start_program, log):
+def test_messages_can_be_acknowledged_rejected_or_requeued(redis, publish, start_program, log):
     publish("a", "1", "reject")
     publish("a", "2", "requeue")
-    publish("a", "3", "forget")
+    publish("a", "3", "ignore")
     publish("a", "4", "ack")
     start_program()
     assert log.wait(6) == ["a:1", "a:2", "a:3", "a:4", "a:2", "a:3"]
-    wait_until(lambda: is_settled(redis), "nothing is left")
+    wait_until(lambda: is_drained(redis), "nothing is left")
 
 
 def test_tenants_take_turns(publish, start_program, log):
@@ -78,44 +76,42 @@ def test_tenants_take_turns(publish, start_program, log):
     assert log.wait(4) == ["a:0", "a:2", "a:1", "a:3"]
 
 
-def test_a_consumer_without_acknowledgements_gets_each_message_once(
-    redis, publish, start_program, log
-):
-    publish("a", "1 2", "forget")
+def test_no_ack_consumer_receives_each_message_once(redis, publish, start_program, log):
+    publish("a", "1 2", "ignore")
     start_program(no_ack=True)
     assert log.wait(2) == ["a:1", "a:2"]
-    wait_until(lambda: is_settled(redis), "nothing comes again")
+    wait_until(lambda: is_drained(redis), "nothing is requeued")
 
 
-def test_a_message_outlives_the_connection_over_which_it_came(redis, publish, start_program, log):
+def test_message_can_be_acknowledged_after_a_reconnect(redis, publish, start_program, log):
     publish("a", "1", "work")
     start_program()
     log.wait(1)
     redis.client.client_kill_filter(_type="normal", skipme=True)
     publish("a", "2")
     assert log.wait(2) == ["a:1", "a:2"]
-    wait_until(lambda: is_settled(redis), "both are acknowledged")
+    wait_until(lambda: is_drained(redis), "both are acknowledged")
 
 
-def test_a_program_ends_when_told_also_without_redis(start_redis, start_program):
+def test_stops_on_sigterm_while_redis_is_down(start_redis, start_program):
     server = start_redis()
     program = start_program(server.url)
-    wait_until(lambda: server.client.exists("strategies:workers"), "it works")
+    wait_until(lambda: server.client.exists("strategies:workers"), "the consumer is registered")
     server.stop()
     program.terminate()
     assert program.wait(30) == 0
 
 
-def test_a_program_that_waits_for_redis_ends_when_told():
-    class Told(Program):
+def test_should_stop_interrupts_the_initial_connection_attempts():
+    class StopOnError(Program):
         def on_connection_error(self, exc, interval):
             self.should_stop = True
             super().on_connection_error(exc, interval)
 
-    Told("redis://127.0.0.1:1/0").run()  # It returns.
+    StopOnError("redis://127.0.0.1:1/0").run()  # Must return instead of retrying forever.
 
 
-def test_the_message_of_a_killed_program_goes_to_another(redis, publish, start_program, log):
+def test_message_of_a_killed_consumer_is_redelivered(redis, publish, start_program, log):
     publish("a", "1", "sleep")
     program = start_program()
     log.wait(1)
@@ -124,17 +120,17 @@ def test_the_message_of_a_killed_program_goes_to_another(redis, publish, start_p
     assert log.wait(2) == ["a:1", "a:1"]
 
 
-def test_what_no_callback_can_handle_becomes_a_dead_letter(redis, publish, start_program, log):
+def test_unprocessable_messages_become_dead_letters(redis, publish, start_program, log):
     publish("a", "1", "fail")
-    publish("a", "2", serializer="pickle")  # Nobody accepts that without being asked to.
+    publish("a", "2", serializer="pickle")  # Kombu rejects pickle by default.
     publish("a", "3")
     start_program(max_deliveries=2)
     wait_until(lambda: redis.client.xlen("strategies:{a}:dead") == 2, "two dead letters")
-    # Others go first when a callback has failed.
+    # A message whose callback raised goes to the back of the queue.
     assert log.read() == ["a:1", "a:3", "a:1"]
 
 
-def test_a_program_goes_on_after_a_restart_of_redis(start_redis, start_program):
+def test_resumes_after_a_redis_restart(start_redis, start_program):
     server = start_redis()
     start_program(server.url)
     for name in ("1", "2"):
@@ -144,7 +140,7 @@ def test_a_program_goes_on_after_a_restart_of_redis(start_redis, start_program):
         server.restart()
 
 
-def test_a_wrong_program_does_not_start():
+def test_invalid_configuration_prevents_startup():
     program = Program("redis://127.0.0.1:1/0", strategy="fastest")
     with pytest.raises(ImproperlyConfigured, match="strategies_strategy = 'fastest': must be one"):
         program.run()

@@ -1,4 +1,4 @@
-"""A tenant survives all ways in which a job leads to others, in a real worker."""
+"""Tenant inheritance through retries, canvas primitives and errbacks, on real workers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROJECT = "tests.publishing.project"
 def project(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Iterator[Any]:
-    """The project's module, with a worker of ours, or a stock one, that runs its tasks."""
+    """Start a strategies or stock worker and return the project module."""
     monkeypatch.setenv("TEST_BROKER_URL", broker.url)
     command = [sys.executable, "-m", "celery", "-A", PROJECT, "worker", "-c", "2"]
     command += ["-P", request.param]
@@ -33,37 +33,37 @@ def project(
         worker.terminate()
 
 
-def test_a_tenant_survives_whatever_a_job_leads_to(broker: Broker, project: Any) -> None:
-    see = project.see
+def test_follow_up_jobs_inherit_the_tenant(broker: Broker, project: Any) -> None:
+    record = project.record
     expected = {}
 
     def job(label: str) -> Any:
         expected[label] = "acme"
-        return see.s(label=label)
+        return record.s(label=label)
 
-    first = see.s(label="first", tenant="acme")
+    first = record.s(label="first", tenant="acme")
     project.retry.delay("after a retry", "acme")
     project.replace.delay("in place of another", "acme")
     expected |= dict.fromkeys(("after a retry", "in place of another"), "acme")
     first.clone().apply_async(link=job("linked"))
     chain(first.clone(), job("second"), group(job("third"), job("fourth")), job("last")).delay()
     chord([first.clone(), first.clone()], job("body")).delay()
-    # The function is wrong about the body: the body must not be lost for that.
-    chord([first.clone(), first.clone()], project.unknown_tenant.s(label="from a body")).delay()
+    # An invalid tenant must not cause the chord body to be lost.
+    chord([first.clone(), first.clone()], project.invalid_tenant.s(label="from a body")).delay()
     expected["from a body"] = "acme"
 
     failing, hanging = project.fail.s(tenant="acme"), project.hang.s(tenant="acme")
     failing.clone().on_error(job("failed")).delay()
-    chord([failing, first.clone()], see.s(label="never").on_error(job("chord failed"))).delay()
-    # The parent process reports what it had to kill, and no job runs there.
+    chord([failing, first.clone()], record.s(label="never").on_error(job("chord failed"))).delay()
+    # The main process publishes these errbacks, so there is no parent job to inherit from.
     hanging.clone().on_error(job("killed")).delay()
-    chord([hanging], see.s(label="never").on_error(job("chord killed"))).delay()
+    chord([hanging], record.s(label="never").on_error(job("chord killed"))).delay()
 
-    see.delay(label="nobody's")
-    expected |= {"first": "acme", "nobody's": "nobody"}
+    record.delay(label="unrelated")
+    expected |= {"first": "acme", "unrelated": "no tenant"}
 
-    def seen() -> dict[str, str]:
-        return broker.client.hgetall("seen")
+    def recorded() -> dict[str, str]:
+        return broker.client.hgetall("recorded")
 
-    wait_until(lambda: len(seen()) == len(expected), "all jobs have run", timeout=60)
-    assert seen() == expected
+    wait_until(lambda: len(recorded()) == len(expected), "all jobs have run", timeout=60)
+    assert recorded() == expected

@@ -1,0 +1,80 @@
+"""The error policy of producers.
+
+An invalid setting or header, or an exception in a user's resolver, must not prevent a job from
+being published. The error is logged and the job is published without the affected value, unless
+``strategies_strict`` is enabled.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+from celery.exceptions import SoftTimeLimitExceeded
+
+from celery_strategies.settings import Settings, read_settings
+
+#: Minimum seconds between similar log records, since the same error can affect every job.
+LOG_INTERVAL = 60
+
+
+class ThrottleFilter(logging.Filter):
+    """Allow one record per ``LOG_INTERVAL`` for each format string and first argument."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.last_logged: dict[str, float] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return False if a similar record was logged within the interval."""
+        first_argument = record.args[0] if isinstance(record.args, tuple) and record.args else None
+        key, now = f"{record.msg} {first_argument}", time.monotonic()
+        if now - self.last_logged.get(key, -LOG_INTERVAL) < LOG_INTERVAL:
+            return False
+        self.last_logged[key] = now
+        return True
+
+
+throttle = ThrottleFilter()
+logger = logging.getLogger(__name__)
+logger.addFilter(throttle)
+
+
+@contextmanager
+def suppress_unless_strict(settings: Settings, omitted: str) -> Iterator[None]:
+    """Log and suppress an exception from the block, unless ``strategies_strict`` is enabled.
+
+    Args:
+        settings: The producer's settings.
+        omitted: The value that the job lacks if the block fails, such as "tenant", for the log.
+    """
+    try:
+        yield
+    except SoftTimeLimitExceeded:
+        raise  # The time limit belongs to the task that is publishing, which must see it.
+    except Exception as error:
+        if settings.strict:
+            raise
+        logger.error("Publishing a job without its %s: %s", omitted, error)
+
+
+def load_producer_settings(conf: Mapping[str, object]) -> Settings:
+    """Load the settings, logging and ignoring invalid ones.
+
+    Args:
+        conf: The app's configuration.
+
+    Returns:
+        The valid settings.
+
+    Raises:
+        ImproperlyConfigured: A setting is invalid and ``strategies_strict`` is enabled.
+    """
+    settings, errors = read_settings(conf)
+    for error in errors:
+        if settings.strict:
+            raise error
+        logger.error("Ignoring an invalid setting while publishing: %s", error)
+    return settings

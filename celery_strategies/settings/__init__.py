@@ -1,0 +1,33 @@
+"""The ``strategies_*`` settings: their definitions, validation and loading.
+
+This package neither connects to Redis nor modifies the app's configuration, so it can check a
+configuration before a deployment.
+"""
+
+from celery_strategies.settings.loader import load_settings, read_settings
+from celery_strategies.settings.models import (
+    ALL_TENANTS,
+    DEFAULT_PRIORITY_STEPS,
+    POOLS,
+    STRATEGIES,
+    LimitRule,
+    LimitSettings,
+    Settings,
+    Strategy,
+)
+from celery_strategies.settings.validators import parse_limit_rule, validate_name
+
+__all__ = (
+    "ALL_TENANTS",
+    "DEFAULT_PRIORITY_STEPS",
+    "POOLS",
+    "STRATEGIES",
+    "LimitRule",
+    "LimitSettings",
+    "Settings",
+    "Strategy",
+    "load_settings",
+    "parse_limit_rule",
+    "read_settings",
+    "validate_name",
+)

@@ -1,0 +1,199 @@
+"""Build ``Settings`` from a Celery configuration and the worker's command line.
+
+In this module, a *key* is a setting as the user spelled it (``CELERY_STRATEGIES_RANKS``) and a
+*name* is the corresponding field of ``Settings`` (``ranks``).
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from types import ModuleType
+from typing import Any, NamedTuple
+
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
+from celery_strategies.settings.models import Settings
+from celery_strategies.settings.validators import VALIDATORS
+
+
+class _Entry(NamedTuple):
+    """A configuration key and its validated value."""
+
+    key: str
+    value: object
+
+
+def load_settings(
+    conf: Mapping[str, object],
+    strategy: str | None = None,
+    ranks: Iterable[str] = (),
+    consumer_priority: int | None = None,
+) -> Settings:
+    """Validate a configuration and apply the worker's command-line overrides.
+
+    Args:
+        conf: ``app.conf`` or any other mapping.
+        strategy: The value of ``--strategy``.
+        ranks: The values of ``--rank``, each in the form ``"QUEUE=N"``.
+        consumer_priority: The value of ``--consumer-priority``.
+
+    Returns:
+        The settings, with import paths resolved to callables.
+
+    Raises:
+        ImproperlyConfigured: A setting or an override is invalid. Only the first is reported.
+    """
+    settings, errors = read_settings(conf)
+    if errors:
+        raise errors[0]
+    overrides: dict[str, Any] = {"ranks": {**settings.ranks, **dict(map(_parse_rank, ranks))}}
+    if strategy is not None:
+        overrides["strategy"] = VALIDATORS["strategy"]("--strategy", strategy)
+    if consumer_priority is not None:
+        validate = VALIDATORS["consumer_priority"]
+        overrides["consumer_priority"] = validate("--consumer-priority", consumer_priority)
+    return replace(settings, **overrides)
+
+
+def read_settings(conf: Mapping[str, object]) -> tuple[Settings, list[ImproperlyConfigured]]:
+    """Validate a configuration, collecting the errors instead of raising them.
+
+    Args:
+        conf: ``app.conf`` or any other mapping.
+
+    Returns:
+        The valid settings, and an error for each setting that was ignored because it is invalid,
+        unknown, or in conflict with another setting.
+    """
+    entries, errors = _collect_entries(conf)
+    values: dict[str, Any] = {name: entry.value for name, entry in entries.items()}
+    keys = {name: entry.key for name, entry in entries.items()}
+    for name, error in _find_conflicts(Settings(**values), keys):
+        del values[name]
+        errors.append(error)
+    return Settings(**values), errors
+
+
+def _parse_rank(option: str) -> tuple[str, int]:
+    """Parse a ``--rank QUEUE=N`` option. The queue name may itself contain ``=``."""
+    match = re.fullmatch(r"(.+)=([+-]?[0-9]{1,15})", option)
+    if match is None:
+        requirement = "must be QUEUE=N, where N is an integer (lower goes first)"
+        raise invalid_setting("--rank", option, requirement)
+    return match[1], int(match[2])
+
+
+def _collect_entries(
+    conf: Mapping[str, object],
+) -> tuple[dict[str, _Entry], list[ImproperlyConfigured]]:
+    """Merge the layers of a configuration into valid entries by name, and a list of errors.
+
+    ``strategies_x``, ``STRATEGIES_X``, ``CELERY_STRATEGIES_X`` and ``<NAMESPACE>_STRATEGIES_X`` are
+    the same setting. Celery resolves only some of these, so the layers are scanned directly.
+    """
+    conf.get("strategies_strategy")  # Force a lazy app.conf to load.
+    conf = getattr(conf, "data", conf)
+    namespace = getattr(conf, "prefix", None) or ""
+
+    entries: dict[str, _Entry] = {}
+    errors = []
+    # Earlier layers take precedence: assignments to app.conf override the configuration module.
+    for layer in getattr(conf, "maps", None) or [conf]:
+        layer_entries: dict[str, _Entry] = {}
+        for key, name in _find_setting_keys(layer, namespace):
+            try:
+                entry = _validate_entry(key, name, layer.get(key))
+                layer_entries[name] = _merge_spellings(layer_entries.get(name), entry)
+            except ImproperlyConfigured as error:
+                errors.append(error)
+            except Exception as error:  # Evaluating a lazy value can raise anything.
+                message = f"{key} cannot be read: {truncate_line(repr(error))}"
+                errors.append(ImproperlyConfigured(message))
+        entries = {**layer_entries, **entries}
+    return {name: entry for name, entry in entries.items() if entry.value is not None}, errors
+
+
+def _find_setting_keys(layer: Mapping[Any, object], namespace: str) -> Iterator[tuple[str, str]]:
+    """Yield ``(key, name)`` for each key with the ``strategies_`` prefix, including misspelled ones."""
+    # Celery's wrapper around a configuration module supports keys() but not iteration.
+    for key in list(layer.keys()):
+        lowercase = key.lower() if isinstance(key, str) else ""
+        unqualified = lowercase.removeprefix(namespace.lower()).removeprefix("celery_")
+        name = unqualified.removeprefix("strategies_")
+        # type() rather than isinstance(), which would evaluate a lazy value.
+        if name == unqualified or type(layer.get(key)) is ModuleType:
+            continue
+        # In Django settings, an unknown STRATEGIES_X outside the namespace belongs to the project.
+        if name in VALIDATORS or not (namespace and key.isupper() and lowercase == unqualified):
+            yield key, name
+
+
+def _validate_entry(key: str, name: str, value: object) -> _Entry:
+    """Check that a setting exists and run its validator. None means unset and is always valid."""
+    if name not in VALIDATORS or not (key.islower() or key.isupper()):
+        raise ImproperlyConfigured(f"{key} is not a setting; {_suggest_key(key, name)}")
+    return _Entry(key, None if value is None else VALIDATORS[name](key, value))
+
+
+def _suggest_key(key: str, name: str) -> str:
+    """Return a "did you mean" hint that keeps the prefix and case of a misspelled key."""
+    close = difflib.get_close_matches(name, VALIDATORS, n=1)
+    if not close:
+        return f"valid settings: {', '.join(f'strategies_{known}' for known in VALIDATORS)}"
+    return f"did you mean {key[: -len(name)]}{close[0].upper() if key.isupper() else close[0]}?"
+
+
+def _merge_spellings(first: _Entry | None, second: _Entry) -> _Entry:
+    """Return whichever of two spellings of a setting has a value; raise if their values differ."""
+    if first is None or first.value is None:
+        return second
+    if second.value is not None and second.value != first.value:
+        raise ImproperlyConfigured(
+            f"{first.key} and {second.key} are two spellings of the same setting but have "
+            "different values; remove one of them"
+        )
+    return first
+
+
+def _find_conflicts(
+    settings: Settings, keys: Mapping[str, str]
+) -> Iterator[tuple[str, ImproperlyConfigured]]:
+    """Yield ``(name, error)`` for each setting that is valid alone but conflicts with another."""
+
+    def conflict(name: str, requirement: str) -> tuple[str, ImproperlyConfigured]:
+        return name, invalid_setting(keys[name], getattr(settings, name), requirement)
+
+    levels = settings.priority_levels
+    if settings.default_priority is not None and levels:
+        fewest = levels if isinstance(levels, int) else min(levels.values())
+        if settings.default_priority >= fewest:
+            requirement = f"must be below the lowest number of priority levels, which is {fewest}"
+            yield conflict("default_priority", requirement)
+
+    keys_by_header: dict[str, str] = {}
+    header_settings = ("fair_key_header", "fair_weight_header", "group_key_header")
+    # Visit defaults first, so that a duplicate is reported for a setting that the user wrote.
+    for name in sorted(header_settings, key=keys.__contains__):
+        header = getattr(settings, name)
+        if header in keys_by_header:
+            yield conflict(name, f"must differ from {keys_by_header[header]}")
+        keys_by_header[header] = keys.get(name, f"strategies_{name}")
+
+    if settings.group_mode and settings.fair_share:
+        requirement = (
+            f"must not be set together with {keys['fair_share']}: groups run one job at a time, "
+            "whereas fair share divides the slots among tenants"
+        )
+        yield conflict("group_mode", requirement)
+
+    if settings.group_mode and (settings.limits.tenants or settings.limits.tenant_default):
+        message = (
+            f"{keys['limits']}['tenants'] must not be set together with {keys['group_mode']}: "
+            "groups run one job at a time"
+        )
+        yield "limits", ImproperlyConfigured(message)
+
+    if settings.event_fair_share and not settings.fair_share:
+        yield conflict("event_fair_share", "requires strategies_fair_share, which may be True")

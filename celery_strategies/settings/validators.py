@@ -1,0 +1,259 @@
+"""Validators for individual settings.
+
+A validator receives the setting's name, as the user spelled it, and the raw value. It returns the
+normalized value or raises ``ImproperlyConfigured``.
+"""
+
+from __future__ import annotations
+
+import difflib
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+from uuid import UUID
+
+from celery.app.task import Context
+from celery.utils.imports import import_from_cwd
+
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
+from celery_strategies.settings.models import (
+    ALL_TENANTS,
+    MAX_PRIORITY_LEVELS,
+    POOLS,
+    STRATEGIES,
+    LimitRule,
+    LimitSettings,
+)
+
+Validator: TypeAlias = Callable[[str, object], object]
+
+#: Names of tenants, groups and limits become part of Redis keys, so their size is bounded.
+MAX_NAME_BYTES = 512
+
+#: A custom header with one of these names would alter the task or be dropped on retry.
+RESERVED_HEADERS = {*vars(Context), "argsrepr", "compression", "kwargsrepr", "lang", "meth", "task"}
+
+RATE_UNITS_MS = {"s": 1000, "m": 60_000, "h": 3_600_000}
+
+
+def validate_name(value: object) -> str:
+    """Validate the name of a tenant, group, queue or limit.
+
+    Args:
+        value: A string, an integer or a UUID.
+
+    Returns:
+        The name as a plain string.
+
+    Raises:
+        ValueError: The name is invalid. The message is the requirement, such as "must not be
+            empty", so that the caller can prepend the subject.
+    """
+    if isinstance(value, int) and not isinstance(value, bool):
+        value = format(int(value), "d")  # str() of an integer enum may return the member's name.
+    if isinstance(value, UUID):
+        value = str(value)
+    if not isinstance(value, str):
+        raise ValueError("must be a string, an integer or a UUID")
+    name = str.__str__(value)  # str() of a string enum may return the member's name.
+    if not name or "\0" in name or "\n" in name:
+        raise ValueError("must not be empty or contain a line break or a NUL character")
+    if len(name.encode()) > MAX_NAME_BYTES:
+        raise ValueError(f"must be at most {MAX_NAME_BYTES} bytes long in UTF-8")
+    return name
+
+
+def parse_limit_rule(setting: str, options: Mapping[str, object]) -> LimitRule:
+    """Parse limit options such as ``{"to": 5, "rate": "100/m", "burst": 10}``.
+
+    Args:
+        setting: The source of the options, used as the prefix of error messages.
+        options: Any of ``to``, ``rate`` and ``burst``. A value of None counts as missing.
+
+    Returns:
+        The rule, with the rate converted to an interval in milliseconds.
+
+    Raises:
+        ImproperlyConfigured: An option is invalid, or both ``to`` and ``rate`` are missing.
+    """
+    to, rate, burst = options.get("to"), options.get("rate"), options.get("burst")
+    rule = LimitRule(
+        concurrency=None if to is None else _validate_integer(f"{setting}: to", to, minimum=1),
+        interval_ms=0 if rate is None else _parse_interval_ms(f"{setting}: rate", rate),
+        burst=1 if burst is None else _validate_integer(f"{setting}: burst", burst, minimum=1),
+    )
+    if burst is not None and rate is None:
+        raise invalid_setting(f"{setting}: burst", burst, "requires a rate")
+    if to is None and rate is None:
+        raise invalid_setting(f"{setting}: to", None, "must be set if there is no rate")
+    return rule
+
+
+def _parse_interval_ms(setting: str, rate: object) -> float:
+    """Convert a rate such as ``"100/m"`` to the milliseconds between two job starts."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)/([smh])", str(rate))
+    if match is None or not float(match[1]):
+        raise invalid_setting(setting, rate, "must be a rate such as '10/s', '100/m' or '5/h'")
+    return RATE_UNITS_MS[match[2]] / float(match[1])
+
+
+def _validate_integer(setting: str, value: object, minimum: int, maximum: float = math.inf) -> int:
+    """Require an integer within inclusive bounds."""
+    if isinstance(value, bool) or not isinstance(value, int) or not minimum <= value <= maximum:
+        bounds = f"from {minimum} to {maximum}" if maximum < math.inf else f"of at least {minimum}"
+        raise invalid_setting(setting, value, f"must be an integer {bounds}")
+    return int(value)
+
+
+def _validate_seconds(setting: str, value: object, minimum: float, maximum: float) -> float:
+    """Require a duration in seconds within inclusive bounds."""
+    if (
+        isinstance(value, int | float)
+        and not isinstance(value, bool)
+        and minimum <= value <= maximum
+    ):
+        return float(value)
+    requirement = f"must be a number of seconds from {minimum} to {maximum}"
+    raise invalid_setting(setting, value, requirement)
+
+
+def _validate_boolean(setting: str, value: object) -> bool:
+    """Require True or False; other truthy values, such as the string "false", are rejected."""
+    if not isinstance(value, bool):
+        raise invalid_setting(setting, value, "must be True or False")
+    return value
+
+
+def _validate_choice(setting: str, value: object, choices: Sequence[str]) -> str:
+    """Return the matching choice, ignoring case and separators: ``MaxLen`` matches ``max_len``."""
+    normalized = re.sub("[-_ ]", "", value).lower() if isinstance(value, str) else None
+    for choice in choices:
+        if normalized == choice.replace("_", ""):
+            return choice
+    raise invalid_setting(setting, value, f"must be one of {', '.join(choices)}")
+
+
+def _validate_entry_name(setting: str, value: object, kind: str) -> str:
+    """Validate a name inside a setting; ``kind`` ("queue", "tenant", "task") is for the error."""
+    try:
+        return validate_name(value)
+    except ValueError as error:
+        raise invalid_setting(setting, value, f"the name of a {kind} {error}") from None
+
+
+def _validate_queue_names(setting: str, value: object) -> tuple[str, ...]:
+    """Require a collection of queue names; a single string is rejected."""
+    if not isinstance(value, (list, tuple, set, frozenset)):
+        raise invalid_setting(setting, value, "must be a list of queue names")
+    return tuple(_validate_entry_name(setting, queue, "queue") for queue in value)
+
+
+def _validate_integer_per_queue(
+    setting: str, value: Any, minimum: int, maximum: int
+) -> dict[str, int]:
+    """Require a dict, or a list of pairs, that maps queue names to bounded integers."""
+    try:
+        entries = dict(value)
+    except (TypeError, ValueError):
+        raise invalid_setting(setting, value, "must be a dict of names and integers") from None
+    validated = {}
+    for queue, number in entries.items():
+        name = _validate_entry_name(setting, queue, "queue")
+        validated[name] = _validate_integer(f"{setting}[{queue!r}]", number, minimum, maximum)
+    return validated
+
+
+def _validate_priority_levels(setting: str, value: object) -> int | dict[str, int]:
+    """Require one number of levels for all queues, or a number per queue."""
+    if isinstance(value, Mapping):
+        return _validate_integer_per_queue(setting, value, 1, MAX_PRIORITY_LEVELS)
+    return _validate_integer(setting, value, 1, MAX_PRIORITY_LEVELS)
+
+
+def _validate_header_name(setting: str, value: object) -> str:
+    """Require a header name that is not part of Celery's task protocol."""
+    if not isinstance(value, str) or not value or value in RESERVED_HEADERS:
+        requirement = "must be the name of a header that Celery does not use"
+        raise invalid_setting(setting, value, requirement)
+    return value
+
+
+def _resolve_callable(setting: str, value: object) -> Callable[..., object]:
+    """Return a callable, importing it first if ``value`` is an import path."""
+    resolved = value
+    if isinstance(value, str):
+        module, _, name = value.replace(":", ".").rpartition(".")
+        try:
+            # Search the working directory as well, as Celery does for its `imports` setting.
+            resolved = getattr(import_from_cwd(module), name)
+        except Exception as error:
+            reason = truncate_line(f"{type(error).__name__}: {error}")
+            raise invalid_setting(setting, value, f"cannot be imported: {reason}") from error
+    if not callable(resolved):
+        requirement = "must be a callable or an import path such as 'proj.module:function'"
+        raise invalid_setting(setting, value, requirement)
+    return resolved
+
+
+def _parse_limits(setting: str, value: object) -> LimitSettings:
+    """Parse the value of ``strategies_limits``."""
+    if not isinstance(value, Mapping):
+        requirement = "must be a dict such as {'tenants': {'*': {'to': 5}}}"
+        raise invalid_setting(setting, value, requirement)
+    _reject_unknown_keys(setting, value, ("tasks", "tenants", "queues"))
+    tasks = _parse_limit_section(f"{setting}['tasks']", value.get("tasks", {}), "task")
+    tenants = _parse_limit_section(f"{setting}['tenants']", value.get("tenants", {}), "tenant")
+    queues = _parse_limit_section(f"{setting}['queues']", value.get("queues", {}), "queue")
+    tenant_default = tenants.pop(ALL_TENANTS, None)
+    return LimitSettings(tasks, tenants, queues, tenant_default)
+
+
+def _parse_limit_section(setting: str, section: object, kind: str) -> dict[str, LimitRule]:
+    """Parse the task, tenant or queue section of ``strategies_limits`` into rules by name."""
+    if not isinstance(section, Mapping):
+        raise invalid_setting(setting, section, "must be a dict of names and limits")
+    rules = {}
+    for name, options in section.items():
+        entry = f"{setting}[{name!r}]"
+        if not isinstance(options, Mapping):
+            requirement = "must be a dict such as {'to': 5, 'rate': '100/m'}"
+            raise invalid_setting(entry, options, requirement)
+        _reject_unknown_keys(entry, options, ("to", "rate", "burst"))
+        rules[_validate_entry_name(setting, name, kind)] = parse_limit_rule(entry, options)
+    return rules
+
+
+def _reject_unknown_keys(setting: str, keys: Iterable[object], allowed: Sequence[str]) -> None:
+    """Raise ImproperlyConfigured, with a suggestion, for the first key that is not allowed."""
+    for key in keys:
+        if key not in allowed:
+            close = difflib.get_close_matches(str(key), allowed, n=1)
+            hint = f"did you mean {close[0]!r}?" if close else f"valid keys: {', '.join(allowed)}"
+            raise ImproperlyConfigured(f"{setting} has an unknown key {key!r}; {hint}")
+
+
+#: The validator for each field of ``Settings``.
+VALIDATORS: dict[str, Validator] = {
+    "strategy": partial(_validate_choice, choices=STRATEGIES),
+    "ranks": partial(_validate_integer_per_queue, minimum=-(10**15), maximum=10**15),
+    "priority_levels": _validate_priority_levels,
+    "default_priority": partial(_validate_integer, minimum=0, maximum=MAX_PRIORITY_LEVELS - 1),
+    "pool": partial(_validate_choice, choices=tuple(POOLS)),
+    "polling_interval": partial(_validate_seconds, minimum=0.001, maximum=60),
+    "single_active_consumer": _validate_queue_names,
+    "consumer_priority": partial(_validate_integer, minimum=-(10**6), maximum=10**6),
+    "max_deliveries": partial(_validate_integer, minimum=0),
+    "stale_after": partial(_validate_seconds, minimum=2, maximum=3600),
+    "fair_share": lambda setting, value: value is True or _resolve_callable(setting, value),
+    "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),
+    "fair_key_header": _validate_header_name,
+    "fair_weight_header": _validate_header_name,
+    "event_fair_share": _resolve_callable,
+    "limits": _parse_limits,
+    "group_mode": partial(_validate_choice, choices=("fifo",)),
+    "group_key": _resolve_callable,
+    "group_key_header": _validate_header_name,
+    "strict": _validate_boolean,
+}

@@ -1,0 +1,98 @@
+"""The private Celery and Kombu APIs that publishing depends on.
+
+They are collected here so that an upstream change affects one module.
+``tests/publishing/test_upstream.py`` checks each of them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeAlias
+
+from celery import Celery
+from celery._state import _task_stack  # type: ignore[attr-defined]
+from celery.app.amqp import AMQP
+from kombu.utils.json import dumps
+
+#: Celery's ``send_task_message(producer, name, message, **options)``.
+TaskSender: TypeAlias = Callable[..., object]
+
+#: The tasks that are executing in the current thread, outermost first.
+task_stack = _task_stack
+
+
+def patch_task_sender(wrap: Callable[[Celery, TaskSender], TaskSender]) -> None:
+    """Wrap the function through which every app in this process publishes tasks.
+
+    No public hook can both modify and abort a publish in every app: ``before_task_publish``
+    swallows exceptions, and ``Celery.amqp_cls`` is copied when an app is created.
+
+    Args:
+        wrap: Called on an app's first publish with the app and its sender. Returns the sender to
+            use instead.
+    """
+    create_sender = AMQP._create_task_sender
+    AMQP._create_task_sender = lambda amqp: wrap(amqp.app, create_sender(amqp))
+
+
+def has_queue_selection(app: Celery) -> bool:
+    """Return whether the app's worker is restricted to specific queues, as with ``-Q``."""
+    return app.amqp.queues._consume_from is not None
+
+
+@contextmanager
+def override_priority_steps(producer: Any, steps: Sequence[int]) -> Iterator[None]:
+    """Make a producer map priorities to Redis lists with custom steps inside the block.
+
+    The channel is modified only during each publish attempt, because other apps and queues share
+    it and because Kombu replaces it before a retry.
+
+    Args:
+        producer: A ``kombu.Producer``. Producers of other transports are unaffected.
+        steps: The priorities that have their own list, in ascending order.
+    """
+    publish = producer._publish
+
+    def publish_with_steps(*args: object) -> object:
+        channel = producer.channel
+        original_steps = getattr(channel, "priority_steps", None)
+        if original_steps is None:
+            return publish(*args)
+        channel.priority_steps = steps
+        try:
+            return publish(*args)
+        finally:
+            channel.priority_steps = original_steps
+
+    producer._publish = publish_with_steps
+    try:
+        yield
+    finally:
+        vars(producer).pop("_publish", None)
+
+
+@contextmanager
+def capture_messages(channel: Any) -> Iterator[dict[str, list[str]]]:
+    """Collect the messages published inside the block instead of sending them.
+
+    Unlike ``Producer.batch()``, this does not require Kombu 5.7.
+
+    Args:
+        channel: A channel of Kombu's Redis transport.
+
+    Yields:
+        The serialized messages by Redis list name, oldest first.
+    """
+    messages: dict[str, list[str]] = defaultdict(list)
+
+    def capture(queue: str, message: dict[str, object], **_: object) -> None:
+        priority = channel._get_message_priority(message, reverse=False)
+        messages[channel._q_for_pri(queue, priority)].append(dumps(message))
+
+    channel._put = capture
+    try:
+        yield messages
+    finally:
+        del channel._put

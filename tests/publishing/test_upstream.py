@@ -1,0 +1,49 @@
+"""The private Celery and Kombu APIs behind celery_strategies.upstream still behave as expected."""
+
+from __future__ import annotations
+
+import json
+
+from celery_strategies import upstream
+from celery_strategies.publishing.sender import StrategiesSender
+
+
+def test_task_stack_holds_the_running_task(make_app):
+    @make_app().task(name="get_stack", shared=False)
+    def get_stack():
+        return [task.name for task in upstream.task_stack.stack]
+
+    assert get_stack() == ["get_stack"]
+    assert not upstream.task_stack.stack
+
+
+def test_apps_create_their_sender_through_the_patched_factory(make_app):
+    app = make_app(strategies_fair_share=True)
+    assert isinstance(app.amqp.send_task_message, StrategiesSender)
+
+
+def test_queue_selection_is_detected(make_app):
+    app = make_app()
+    assert not upstream.has_queue_selection(app)
+    app.select_queues(["reports"])
+    assert upstream.has_queue_selection(app)
+
+
+def test_priority_steps_are_overridden_only_inside_the_block(broker, make_app):
+    with make_app().producer_or_acquire() as producer:
+        with upstream.override_priority_steps(producer, range(5)):
+            producer.publish("inside", routing_key="jobs", priority=4)
+        producer.publish("outside", routing_key="jobs", priority=4)
+    assert broker.get_list_lengths() == {"jobs\x06\x164": 1, "jobs\x06\x163": 1}
+
+
+def test_captured_messages_match_what_kombu_writes(broker, make_app):
+    with make_app().producer_or_acquire() as producer:
+        with upstream.capture_messages(producer.channel) as messages:
+            producer.publish("body", routing_key="jobs", priority=4)
+        assert broker.get_list_lengths() == {}
+        producer.publish("body", routing_key="jobs", priority=4)
+    [(name, [raw])] = messages.items()
+    captured, written = json.loads(raw), json.loads(broker.client.rpop(name))
+    del captured["properties"]["delivery_tag"], written["properties"]["delivery_tag"]
+    assert captured == written
