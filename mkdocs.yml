@@ -1,13 +1,13 @@
-# The documentation as a site: `.venv/bin/mkdocs serve` shows it at http://127.0.0.1:8000/.
+# Preview the documentation with `.venv/bin/mkdocs serve` at http://127.0.0.1:8000/.
 site_name: celery-strategies
 site_description: Celery workers for Redis that fetch their own next job
-repo_url: !ENV REPOSITORY  # Its address, which .ci/release.py asks for.
+repo_url: !ENV REPOSITORY  # Set by the release script.
 docs_dir: docs
 exclude_docs: |
   *.py
 theme:
   name: material
-  font: false  # Nothing is loaded from elsewhere.
+  font: false  # Avoid third-party requests.
   features:
     - content.code.copy
     - navigation.footer
@@ -27,12 +27,25 @@ plugins:
   - search:
       separator: '[\s\-_.,:;?!()=/`"]+'  # "prefetch" also finds worker_prefetch_multiplier.
       pipeline: [stopWordFilter]  # With "stemmer", the search does not find "priority".
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_source: false
 markdown_extensions:
+  - mkdocs-click
   - pymdownx.highlight
   - pymdownx.superfences
   - toc:
       permalink: true
-      slugify: !!python/object/apply:pymdownx.slugs.slugify  # Anchors are those of GitHub.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify  # Generate the same anchors as GitHub.
         kwds: {case: lower}
 extra:
   generator: false
@@ -41,44 +54,46 @@ validation:
   absolute_links: warn
   anchors: warn
 nav:
-  - Start: index.md
+  - Home: index.md
   - Tutorial: tutorial.md
-  - How do I ...?:
-      - Which job is next:
-          - Stop one customer from blocking the others: how-to/fair-share.md
+  - How-to guides:
+      - Getting started:
+          - Enable and configure the package: how-to/configure.md
+          - Migrate from stock workers: how-to/migrate.md
+      - Scheduling:
+          - Share workers fairly between tenants: how-to/fair-share.md
           - Run urgent tasks first: how-to/priority.md
-          - Choose which queue goes first: how-to/queue-order.md
+          - Choose a queue strategy: how-to/queue-order.md
           - Run tasks in order: how-to/order.md
-      - How many at once:
-          - Limit calls to an API: how-to/rate-limit.md
-          - Limit how many tasks run at once: how-to/concurrency-limit.md
-          - Run more tasks at once: how-to/pools.md
-      - When something is wrong:
-          - Why does my task not run?: how-to/stuck.md
-          - Why did my task run twice?: how-to/duplicates.md
-          - Keep tasks when a worker is killed: how-to/killed-workers.md
-          - Handle tasks that no worker can run: how-to/dead-letters.md
-          - Pause a queue, or delete its tasks: how-to/pause.md
-      - With other tools:
-          - async def: how-to/async.md
-          - FastAPI: how-to/fastapi.md
-          - Django: how-to/django.md
-          - Events: how-to/events.md
-          - Programs without Celery: how-to/programs.md
-      - In production:
-          - Switch from stock workers, and back: how-to/migrate.md
-          - Which Redis can I use?: how-to/redis.md
-          - See my queues in a browser: how-to/dashboard.md
-          - Monitor it, and get alerts: how-to/monitoring.md
-          - Run it in Docker: how-to/docker.md
-          - Run it on Kubernetes: how-to/kubernetes.md
-          - Run it as a service: how-to/systemd.md
+      - Concurrency:
+          - Rate limit a task: how-to/rate-limit.md
+          - Limit concurrency: how-to/concurrency-limit.md
+          - Choose an execution pool: how-to/pools.md
+      - Troubleshooting:
+          - Find out why a task isn't running: how-to/stuck.md
+          - Find out why a task ran twice: how-to/duplicates.md
+          - Recover tasks from killed workers: how-to/killed-workers.md
+          - Handle dead letters: how-to/dead-letters.md
+          - Pause or purge a queue: how-to/pause.md
+      - Integrations:
+          - Run async def tasks: how-to/async.md
+          - Publish tasks from FastAPI: how-to/fastapi.md
+          - Integrate with Django: how-to/django.md
+          - Publish and subscribe to events: how-to/events.md
+          - Consume a queue without Celery: how-to/programs.md
+      - Deployment:
+          - Choose a Redis server: how-to/redis.md
+          - Use the dashboard: how-to/dashboard.md
+          - Set up monitoring and alerts: how-to/monitoring.md
+          - Deploy with Docker: how-to/docker.md
+          - Deploy on Kubernetes: how-to/kubernetes.md
+          - Deploy with systemd: how-to/systemd.md
   - Reference:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
       - Metrics: reference/metrics.md
-      - Log: reference/log.md
-      - Python: reference/python.md
-  - How it works:
+      - Log messages: reference/log.md
+      - Python API: reference/python.md
+  - Internals:
       - How it works: how-it-works.md
       - Decisions: decisions.md
