@@ -1,10 +1,10 @@
-# `pre-commit install` runs the checks of `.ci/run` before each commit.
+# `pre-commit install` runs the linters and the type checker before each commit.
 repos:
   - repo: local
     hooks:
       - id: checks
-        name: style, layers and types
-        entry: .ci/run checks
+        name: lint and types
+        entry: .venv/bin/tox run -e lint,types
         language: system
         pass_filenames: false
         require_serial: true

@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
-from example_project import environment  # noqa: E402
+from tools import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter(environment.TOOLS)
+    environment.activate("test")
 
 from celery import Celery  # noqa: E402
 

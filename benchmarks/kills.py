@@ -17,10 +17,10 @@ from statistics import median
 
 sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-from example_project import environment  # noqa: E402
+from tools import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter(environment.TOOLS)
+    environment.activate("test")
 
 from tests.faults.storm import KINDS, Storm  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402

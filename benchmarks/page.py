@@ -18,10 +18,10 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
-from example_project import environment  # noqa: E402
+from tools import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter(environment.TOOLS)
+    environment.activate("test")
 
 from celery_strategies.admin.connect import reach  # noqa: E402
 from celery_strategies.broker.keys import Queue  # noqa: E402

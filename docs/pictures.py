@@ -21,10 +21,10 @@ from urllib.request import Request, urlopen
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[0] = str(ROOT)
 
-from example_project import environment  # noqa: E402
+from tools import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.enter()
+    environment.activate()
 
 from tests.support.project import make_app  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402

@@ -1,65 +1,50 @@
-"""Three customers share one queue, and one of them has far more jobs than the others. Who is served when?
-
-The same jobs run on a stock worker of Celery, then on one with ``-P strategies``.
-"""
+"""Demonstrate celery-strategies on real workers, with a temporary Redis server."""
 
 from __future__ import annotations
 
+import argparse
 import os
-import subprocess
+import signal
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO
 
-import environment
+sys.path.append(str(Path(__file__).resolve().parent.parent))
 
-# Not "prefork", Celery's default: such a worker may take 30 s to end.
-WORKERS = {"stock Celery": "solo", "celery-strategies": "strategies"}
-JOBS = ["Acme"] * 12 + ["Bolt"] * 3 + ["Coil"] * 3
+from processes import run_redis
 
-
-@contextmanager
-def running(*command: str) -> Iterator[IO[str]]:
-    """Run a program during a ``with`` block, which gets what the program prints."""
-    here = Path(__file__).parent
-    with subprocess.Popen(command, cwd=here, stdout=subprocess.PIPE, text=True) as program:
-        assert program.stdout is not None
-        try:
-            yield program.stdout
-        finally:
-            program.terminate()
+from tools import environment
 
 
 def main() -> None:
-    """Queue the jobs for each worker, and print in which order they start."""
-    from proj import redis, report
+    """Install the dependencies, start Redis and run the demonstrations."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--dashboard", action="store_true", help="keep running under load, and serve the dashboard"
+    )
+    parser.add_argument("--port", type=int, default=5555, help="the dashboard's port")
+    options = parser.parse_args()
+    environment.activate("web" if options.dashboard else None)
 
-    print(
-        "Acme queues 12 jobs, then Bolt and Coil queue 3 each. One worker runs one job at a time.\n"
-    )
-    for name, pool in WORKERS.items():
-        for customer in JOBS:
-            report.delay(customer)
-        # Without Celery's warning for people who are root.
-        celery = (sys.executable, "-W", "ignore", "-m", "celery", "-A", "proj")
-        with running(*celery, "worker", "-P", pool, "-c", "1"):
-            served = [redis.blpop("served", timeout=30)[1] for _ in JOBS]
-        print(f"{name:<18}", *(customer[0] for customer in served), flush=True)
-    print(
-        "\nA = Acme, B = Bolt, C = Coil, in the order in which their jobs start."
-        "\nWith stock Celery everybody waits for Acme. With celery-strategies customers take turns,"
-        "\nand Acme still gets every turn that nobody else needs."
-    )
+    sys.stdout.reconfigure(line_buffering=True)
+    # Treat these like Ctrl-C, so that the workers and Redis are stopped.
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signum, signal.default_int_handler)
+
+    with suppress(KeyboardInterrupt), TemporaryDirectory() as state, run_redis(Path(state)) as url:
+        os.environ["REDIS_URL"] = url
+        import demo  # Needs the installed packages and REDIS_URL.
+
+        demo.show_strategies()
+        demo.show_priorities()
+        demo.show_fair_share()
+        demo.show_failover()
+        if options.dashboard:
+            demo.serve_dashboard(options.port, Path(state, "history.db"))
+        else:
+            print("\nAdd --dashboard to watch these queues under load in a browser.")
 
 
 if __name__ == "__main__":
-    environment.enter()
-    with TemporaryDirectory() as folder:
-        os.environ["EXAMPLE_REDIS"] = f"{folder}/redis"
-        options = ("--port", "0", "--unixsocket", f"{folder}/redis", "--save", "", "--dir", folder)
-        with running("redis-server", *options) as log:
-            next(line for line in log if "eady to accept connections" in line)
-            main()
+    main()

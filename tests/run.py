@@ -1,69 +1,38 @@
-"""Run the tests: all, or those that the arguments name. Other arguments go to pytest.
+"""Install what the tests need into .venv, then run pytest. Other arguments are passed on to pytest.
 
-``tests/versions.py`` runs some of them with other versions of Python, Celery and Redis.
+Without a path, all tests except those marked slow or system run in parallel.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import shutil
-import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path[0] = str(ROOT / "example_project")
+sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-import environment  # noqa: E402
-
-APT, CONDA = "apt-get install", "conda install -c conda-forge"
-#: What some tests need beside: programs, and the command that installs them.
-NEEDS = {
-    "tests/web": ("chromedriver", f"{APT} chromium chromium-driver"),
-    "tests/docs/test_site.py": ("chromedriver", f"{APT} chromium chromium-driver"),
-    "tests/deploy/test_compose.py": ("docker-compose", f"{CONDA} docker-compose"),
-    "tests/deploy/test_image.py": ("tini", f"{APT} tini"),
-    "tests/deploy/test_kubernetes.py": (
-        "kubectl kube-apiserver kube-controller-manager etcd openssl",
-        f"{CONDA} kubernetes-client kubernetes-server etcd openssl",
-    ),
-    "tests/deploy/test_monitoring.py": ("prometheus promtool", f"{APT} prometheus"),
-    "tests/deploy/test_systemd.py": ("systemd-analyze", f"{APT} systemd"),
-}
+from tools import environment
 
 
-def run(*command: str) -> int:
-    """Run pytest, and return its exit code."""
-    code = subprocess.run(command, cwd=ROOT, check=False).returncode
-    if code == 1 and "CI" in os.environ:
-        # Machines that run many things at once fail tests, too. Whoever reads the log sees both runs.
-        print("\n=== Once more, alone: what has failed", flush=True)
-        code = subprocess.run([*command, "-n0", "--last-failed"], cwd=ROOT, check=False).returncode
-    return code
-
-
-def names_tests(arguments: list[str]) -> bool:
-    """Whether the arguments for pytest have a file or a folder."""
-    return any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
-
-
-def main() -> int:
-    """Run what the command line says, and return the exit code."""
+def main() -> None:
+    """Replace this process with pytest."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("--fast", action="store_true", help="leave out what takes long")
+    subset = parser.add_mutually_exclusive_group()
+    subset.add_argument("--fast", action="store_true", help="also skip the end-to-end tests")
+    subset.add_argument("--all", action="store_true", help="include the slow and system tests")
     options, arguments = parser.parse_known_args()
+    environment.activate("test")
+    os.chdir(environment.ROOT)
+
+    has_paths = any(Path(argument.partition("::")[0]).exists() for argument in arguments)
+    defaults = [] if has_paths else ["-n", "auto"]
     if options.fast:
-        arguments += ["-m", "not slow"]
-    if not names_tests(arguments):
-        arguments += ["-n", str(os.cpu_count()), "--dist", "loadfile"]
-        for tests, (programs, install) in NEEDS.items():
-            if not all(map(shutil.which, programs.split())):
-                print(f"=== Left out: {tests}. `{install}` installs what it needs")
-                arguments += ["--ignore", tests]
-    return run(sys.executable, "-m", "pytest", *arguments)
+        defaults += ["-m", "not (slow or system or e2e)"]
+    elif not (options.all or has_paths):
+        defaults += ["-m", "not (slow or system)"]
+    os.execv(sys.executable, [sys.executable, "-m", "pytest", *defaults, *arguments])
 
 
 if __name__ == "__main__":
-    environment.enter(environment.TOOLS)
-    sys.exit(main())
+    main()

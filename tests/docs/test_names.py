@@ -119,9 +119,9 @@ def test_the_readme_is_short():
 
 
 def test_the_links_of_the_readme_work_on_the_package_index():
-    for_the_index = runpy.run_path(str(ROOT / ".ci" / "release.py"))["for_the_index"]
+    make_links_absolute = runpy.run_path(str(ROOT / "tools" / "release.py"))["make_links_absolute"]
     address = "https://example.com/repo"
-    text = for_the_index((ROOT / "README.md").read_text(), address, "1.2")
+    text = make_links_absolute((ROOT / "README.md").read_text(), address, "1.2")
     assert text.count("](") == text.count("](https://") > 10
     assert f"]({address}/raw/v1.2/docs/pictures/order.svg)" in text
     assert f"]({address}/blob/v1.2/docs/tutorial.md)" in text

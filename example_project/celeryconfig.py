@@ -1,0 +1,31 @@
+"""Celery settings of the example project."""
+
+import os
+
+broker_url = os.environ.get("REDIS_URL", "redis://localhost:6379/0")
+
+# CELERY_IMPORTS in Django and in old-style settings.
+imports = ["celery_strategies", "proj.tasks"]
+
+task_routes = {
+    "proj.tasks.send_alert": "alerts",
+    "proj.tasks.build_report": "reports",
+    "proj.tasks.send_email": "emails",
+    "proj.tasks.export_data": "exports",
+    "proj.tasks.post_entry": "ledger",
+}
+
+# How a worker picks the next queue: priority, round_robin, max_len or min_len. `--strategy` overrides it.
+strategies_strategy = "priority"
+
+# The lowest rank goes first. Queues without a rank go last.
+strategies_ranks = {"alerts": 1, "reports": 2}
+
+# Reports have the priorities 0 (most urgent), 1 (the default) and 2.
+strategies_priority_levels = {"reports": 3}
+
+# Customers share each queue in proportion to their weights.
+strategies_fair_share = "proj.tenants:get_tenant"
+
+# One worker at a time consumes the ledger, in order. The others stand by.
+strategies_single_active_consumer = ["ledger"]

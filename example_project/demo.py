@@ -1,0 +1,96 @@
+"""The demonstrations. Each one publishes jobs, starts workers and prints the order in which the jobs ran."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import sys
+import time
+from pathlib import Path
+
+from processes import CELERY, TIMEOUT, run_program, run_worker
+
+from proj import tasks
+
+
+def read_journal(count: int) -> list[str]:
+    """Wait for *count* jobs to finish, then remove and return their journal entries."""
+    deadline = time.monotonic() + TIMEOUT
+    while tasks.redis.llen(tasks.JOURNAL) < count:
+        if time.monotonic() > deadline:
+            sys.exit(f"The jobs did not finish within {TIMEOUT} s")
+        time.sleep(0.01)
+    return [tasks.redis.lpop(tasks.JOURNAL) for _ in range(count)]
+
+
+def print_order(label: str, count: int) -> None:
+    """Print a row with the next *count* jobs that finish."""
+    print(f"  {label:<18}", *read_journal(count))
+
+
+def show_strategies() -> None:
+    """Drain the same three queues with each strategy."""
+    print("Strategies: 2 alerts (rank 1), 1 report (rank 2) and 3 emails are waiting.")
+    jobs = [tasks.send_email] * 3 + [tasks.build_report] + [tasks.send_alert] * 2
+    for strategy in ("priority", "round_robin", "max_len", "min_len"):
+        for task in jobs:
+            task.delay()
+        with run_worker("emails,reports,alerts", "--strategy", strategy):
+            print_order(strategy, len(jobs))
+
+
+def show_priorities() -> None:
+    """Let an urgent job overtake older jobs of its queue."""
+    print("\nPriorities: reports are queued in the order low, normal, urgent.")
+    tasks.build_report.apply_async(["low"], priority=2)
+    tasks.build_report.delay("normal")
+    tasks.build_report.apply_async(["urgent"], priority=0)
+    with run_worker("reports"):
+        print_order("run order", 3)
+
+
+def show_fair_share() -> None:
+    """Run the same backlog on a stock worker and on one with fair share."""
+    print("\nFair share: Acme queues 9 jobs, then Bolt (weight 2) queues 6 and Coil 3.")
+    customers = ["Acme"] * 9 + ["Bolt"] * 6 + ["Coil"] * 3
+    # The stock worker uses "solo" because a stock prefork worker can take 30 s to stop.
+    for label, pool in {"stock Celery": "solo", "celery-strategies": "strategies"}.items():
+        for customer in customers:
+            tasks.export_data.delay(customer)
+        with run_worker("exports", pool=pool):
+            print_order(label, len(customers))
+
+
+def show_failover() -> None:
+    """Kill the active consumer of an ordered queue, so that the standby worker takes over."""
+    print("\nOrdered queue: 6 ledger entries, and two workers with 2 slots each.")
+    with (
+        run_worker("ledger", "--consumer-priority", "10", name="primary", slots=2) as primary,
+        run_worker("ledger", name="standby", slots=2),
+    ):
+        for number in range(1, 7):
+            tasks.post_entry.delay(number)
+        print_order("both alive", 3)
+        time.sleep(0.1)  # Interrupt entry 4, rather than the acknowledgement of entry 3.
+        primary.kill()
+        print_order("primary killed", 3)
+
+
+def serve_dashboard(port: int, history: Path) -> None:
+    """Run workers and the dashboard under a steady load, until interrupted."""
+    web = ("strategies", "web", "--port", str(port), "--history", str(history))
+    queues = "alerts,reports,emails,ledger,exports"
+    with (
+        run_program(*CELERY, *web, ready="http://"),
+        run_worker(queues, name="first", slots=2),
+        run_worker(queues, name="second", slots=2),
+    ):
+        print(f"\nDashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")
+        for second in itertools.count():
+            # Acme floods the queue once a minute. The workers catch up shortly before the next burst.
+            burst = ["Acme"] * 300 if second % 60 == 0 else []
+            for customer in [*burst, "Bolt", "Bolt", "Coil"]:
+                tasks.export_data.delay(customer, random.uniform(0.2, 0.5))
+            random.choice([tasks.send_alert, tasks.build_report, tasks.send_email]).delay()
+            tasks.post_entry.delay(second)
+            time.sleep(1)

@@ -1,0 +1,62 @@
+"""Start and stop the example's Redis server and workers."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+
+#: Seconds to wait for a program to start, or for a job to finish.
+TIMEOUT = 60
+#: "-W ignore" hides Celery's warning about running as root.
+CELERY = (sys.executable, "-W", "ignore", "-m", "celery", "-A", "proj")
+
+
+@contextmanager
+def run_program(*command: str, ready: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a program during a ``with`` block, which begins once the program has printed *ready*."""
+    with NamedTemporaryFile() as output:
+        log = Path(output.name)
+        # A separate session keeps Ctrl-C from stopping Redis before the workers.
+        process = subprocess.Popen(
+            command, cwd=Path(__file__).parent, stdout=output, stderr=output, start_new_session=True
+        )
+        try:
+            deadline = time.monotonic() + TIMEOUT
+            while ready not in log.read_text():
+                if process.poll() is not None or time.monotonic() > deadline:
+                    sys.exit(f"{' '.join(command)} did not start:\n{log.read_text()}")
+                time.sleep(0.02)
+            yield process
+        finally:
+            process.terminate()
+            process.wait()
+
+
+@contextmanager
+def run_redis(directory: Path) -> Iterator[str]:
+    """Run a Redis server without persistence on a free local port, and yield its URL."""
+    with socket.socket() as reservation:
+        # A socket that is bound but not listening reserves the port, and still lets Redis bind to it.
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        port = str(reservation.getsockname()[1])
+        options = ("--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", str(directory))
+        with run_program("redis-server", *options, ready="Ready to accept connections"):
+            yield f"redis://127.0.0.1:{port}/0"
+
+
+def run_worker(
+    queues: str, *options: str, name: str = "example", pool: str = "strategies", slots: int = 1
+) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    """Run ``celery worker`` on the comma-separated *queues* during a ``with`` block."""
+    return run_program(
+        *(*CELERY, "worker", "-P", pool, "-Q", queues, "-c", str(slots), "-n", f"{name}@%h"),
+        *("-l", "INFO", "--without-mingle", "--without-gossip", *options),
+        ready=" ready.",
+    )

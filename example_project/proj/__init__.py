@@ -1,0 +1,1 @@
+"""A small Celery project that uses celery-strategies."""
