@@ -1,11 +1,11 @@
-"""Asynchronous jobs a second in one process: celery-strategies, arq, SAQ and taskiq, side by side.
+"""Compare the async throughput of one process in celery-strategies, arq, SAQ and taskiq.
 
     python3 -m venv benchmarks/.peers
     benchmarks/.peers/bin/pip install arq "saq[redis]" "taskiq<0.12" taskiq-redis
     python3 benchmarks/coroutines.py [--slots 100] [--ms 5] [--jobs 10000] [--rounds 3] [NAME ...]
 
-All jobs wait when a worker starts. The first tenth does not count. With --slots 1000 --ms 1000 --jobs 1000 it shows how
-long a thousand jobs take that wait a second each. Memory and connections are those of the worker at the end.
+All jobs are queued before the worker starts, and the first tenth is warm-up. --slots 1000 --ms 1000 --jobs 1000
+measures a thousand concurrent one-second jobs. Memory and connections are sampled at the end.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ if __name__ == "__main__":
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402
 
-TIMES, MARKS = "benchmark:times", 20  # as in peers.py
+TIMES_KEY, SAMPLES = "benchmark:times", 20  # as in peers.py
 PEERS = HERE / ".peers" / "bin"
 PUBLISH = (
     "import asyncio, sys, peers; asyncio.run(peers.publish(int(sys.argv[1]), float(sys.argv[2])))"
 )
 
 
-def commands(slots: int) -> dict[str, list[str]]:
+def build_commands(slots: int) -> dict[str, list[str]]:
     """Return the command of each tool's worker."""
     celery = [sys.executable, "-m", "celery", "-A", "peers", "worker", "-c", str(slots)]
     taskiq = ["taskiq", "worker", "peers:broker", "--workers", "1"]
@@ -51,7 +51,7 @@ def commands(slots: int) -> dict[str, list[str]]:
 
 
 def measure(name: str, slots: int, count: int, seconds: float) -> tuple[float, float, int, int]:
-    """Return jobs a second, seconds from the first end to the last, memory in MB, and connections."""
+    """Return jobs per second, seconds from the first completion to the last, memory in MB, and connections."""
     with tempfile.TemporaryDirectory() as folder:
         server = RedisServer(Path(folder))
         client: Any = server.client
@@ -69,7 +69,7 @@ def measure(name: str, slots: int, count: int, seconds: float) -> tuple[float, f
         log = Path(folder, "log")
         with log.open("w") as output:
             worker = subprocess.Popen(
-                commands(slots)[name],
+                build_commands(slots)[name],
                 cwd=HERE,
                 env=env,
                 stdout=output,
@@ -77,10 +77,10 @@ def measure(name: str, slots: int, count: int, seconds: float) -> tuple[float, f
                 start_new_session=True,
             )
         try:
-            wait_until(lambda: client.llen(TIMES) == MARKS, "all jobs have run", 120, 0.05)
-            times = sorted(map(float, client.lrange(TIMES, 0, -1)))
-            skip = MARKS // 10
-            speed = (MARKS - 1 - skip) * (count // MARKS) / max(0.001, times[-1] - times[skip])
+            wait_until(lambda: client.llen(TIMES_KEY) == SAMPLES, "all jobs have run", 120, 0.05)
+            times = sorted(map(float, client.lrange(TIMES_KEY, 0, -1)))
+            skip = SAMPLES // 10
+            speed = (SAMPLES - 1 - skip) * (count // SAMPLES) / max(0.001, times[-1] - times[skip])
             status = Path(f"/proc/{worker.pid}/status").read_text()
             memory = int(status.partition("VmRSS:")[2].split()[0]) // 1024
             connections = client.info("clients")["connected_clients"] - 1
@@ -95,7 +95,7 @@ def measure(name: str, slots: int, count: int, seconds: float) -> tuple[float, f
 
 
 def main() -> None:
-    """Measure what the command line names, and print a table."""
+    """Run the benchmarks selected on the command line and print the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -104,19 +104,21 @@ def main() -> None:
     parser.add_argument("--ms", type=float, default=5)
     parser.add_argument("--jobs", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)
-    chosen = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # End what runs, too.
-    names = chosen.names or list(commands(0))
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
+    names = args.names or list(build_commands(0))
     samples: dict[str, list[tuple[float, float, int, int]]] = {name: [] for name in names}
-    for _ in range(chosen.rounds):
+    for _ in range(args.rounds):
         for name in names:
-            samples[name].append(measure(name, chosen.slots, chosen.jobs, chosen.ms / 1000))
+            samples[name].append(measure(name, args.slots, args.jobs, args.ms / 1000))
     print(
-        f"{chosen.slots} at once, {chosen.jobs:,} jobs of {chosen.ms:g} ms, medians of {chosen.rounds} rounds"
+        f"{args.slots} at once, {args.jobs:,} jobs of {args.ms:g} ms, medians of {args.rounds} rounds"
     )
     print(f"{'':12} {'jobs/s':>8} {'from first to last end':>23} {'MB':>5} {'connections':>12}")
     for name in names:
-        speed, span, memory, connections = (median(one) for one in zip(*samples[name], strict=True))
+        speed, span, memory, connections = (
+            median(item) for item in zip(*samples[name], strict=True)
+        )
         print(f"{name:12} {speed:8,.0f} {span:21.2f} s {memory:5.0f} {connections:12.0f}")
 
 

@@ -1,9 +1,9 @@
-"""How soon an idle worker begins a job, beside stock Celery's, and what many idle workers cost Redis.
+"""Compare the wakeup latency of idle workers, and their load on Redis, with stock Celery.
 
     python3 benchmarks/idle.py [--workers 1 50] [--pool prefork] [--rounds 5] [--jobs 100]
 
-Both fleets are there at the same time, each with a Redis of its own, and get single jobs in turns. Each figure is the
-median of the rounds. Redis: what a job costs it, without what it does anyway. Connections: of a worker.
+Both fleets run at once, each with its own Redis, and are measured alternately. Figures are medians over the rounds.
+"Redis" is CPU time per job above the idle baseline. Connections are per worker.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ if __name__ == "__main__":
 
 from celery import Celery  # noqa: E402
 
-from benchmarks.speed import TIMES, Tool, tools  # noqa: E402
+from benchmarks.speed import TIMES_KEY, Tool, build_tools  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402
 
 
 class Round(NamedTuple):
-    """What some single jobs have shown: times in milliseconds, and what each cost Redis in microseconds."""
+    """One round's latency percentiles, and Redis CPU time per job."""
 
-    half: float
-    most: float
-    redis: float
+    p50_ms: float
+    p99_ms: float
+    redis_cpu_us: float
 
 
 class Fleet:
@@ -68,31 +68,31 @@ class Fleet:
         self.message: Any = json.loads(self.client.rpop("other"))  # type: ignore[arg-type]
         self.connections = round(self.client.info("clients")["connected_clients"] / count)  # type: ignore[index]
 
-    def wake(self) -> float:
+    def measure_latency(self) -> float:
         """Queue a job, and return how many milliseconds later it ran."""
         self.message["headers"]["id"] = self.message["properties"]["delivery_tag"] = str(
             uuid.uuid4()
         )
         text, start = json.dumps(self.message), time.time()
         self.client.lpush("jobs", text)
-        _, end = self.client.blpop([TIMES], 30)  # type: ignore[misc]
+        _, end = self.client.blpop([TIMES_KEY], 30)  # type: ignore[misc]
         return (float(end) - start) * 1000
 
-    def used_cpu(self) -> float:
-        """Return the microseconds that Redis has worked."""
+    def get_cpu_time(self) -> float:
+        """Return the total CPU time of Redis, in microseconds."""
         info: Any = self.client.info("cpu")
         return (info["used_cpu_user"] + info["used_cpu_sys"]) * 1e6
 
     def measure(self, jobs: int) -> Round:
-        """Queue single jobs, each when all workers sleep again."""
-        before, start = self.used_cpu(), time.monotonic()
+        """Publish *jobs* jobs one by one, letting the workers go idle in between."""
+        before, start = self.get_cpu_time(), time.monotonic()
         times = []
         for _ in range(jobs):
             time.sleep(random.uniform(0.02, 0.1))
-            times.append(self.wake())
-        busy, seconds = self.used_cpu(), time.monotonic() - start
+            times.append(self.measure_latency())
+        busy, seconds = self.get_cpu_time(), time.monotonic() - start
         time.sleep(seconds)
-        idle = self.used_cpu() - busy
+        idle = self.get_cpu_time() - busy
         return Round(
             median(times),
             quantiles(times, n=100, method="inclusive")[98],
@@ -100,7 +100,7 @@ class Fleet:
         )
 
     def close(self) -> None:
-        """End all."""
+        """Kill the workers and the server."""
         for worker in self.workers:
             os.killpg(worker.pid, signal.SIGKILL)
         for worker in self.workers:
@@ -110,12 +110,12 @@ class Fleet:
 
 def compare(pool: str, count: int, rounds: int, jobs: int) -> None:
     """Print a line for each of the two fleets."""
-    known, fleets = tools(1, "WARNING"), {}
+    tools, fleets = build_tools(1, "WARNING"), {}
     found: dict[str, list[Round]] = {"celery": [], "strategies": []}
     try:
         for name in found:
             folder = Path(tempfile.mkdtemp())
-            fleets[name] = Fleet(folder, known[f"{name} {pool}"], count)
+            fleets[name] = Fleet(folder, tools[f"{name} {pool}"], count)
         for _ in range(rounds):
             for name, fleet in fleets.items():
                 found[name].append(fleet.measure(jobs))
@@ -138,10 +138,10 @@ def main() -> None:
     parser.add_argument("--pool", default="prefork")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--jobs", type=int, default=100, help="in each round")
-    chosen = parser.parse_args()
+    args = parser.parse_args()
     print(f"{'workers':>7} {'':10} {'p50 ms':>8} {'p99 ms':>8} {'Redis µs':>8} {'connections':>12}")
-    for count in chosen.workers:
-        compare(chosen.pool, count, chosen.rounds, chosen.jobs)
+    for count in args.workers:
+        compare(args.pool, count, args.rounds, args.jobs)
 
 
 if __name__ == "__main__":

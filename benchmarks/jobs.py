@@ -9,16 +9,16 @@ import time
 import redis
 
 URL = os.environ["BENCHMARK_REDIS"]
-#: The list in which some jobs write when they ended, in seconds since 1970.
-TIMES = "benchmark:times"
+#: The Redis list to which sampled jobs append their completion time, as a Unix timestamp.
+TIMES_KEY = "benchmark:times"
 
 
 def job(seconds: float = 0, mark: bool = False) -> None:
-    """Sleep for so long. With *mark* write down when that was over."""
+    """Sleep for *seconds*. With *mark*, record the completion time."""
     if seconds:
         time.sleep(seconds)
     if mark:
-        redis.Redis.from_url(URL).rpush(TIMES, time.time())
+        redis.Redis.from_url(URL).rpush(TIMES_KEY, time.time())
 
 
 if "BENCHMARK_HUEY" in os.environ:

@@ -1,4 +1,4 @@
-"""One asynchronous job, for Celery and for other tools with an event loop. BENCHMARK_TOOL says for which."""
+"""The same async job for Celery, arq, SAQ and taskiq. BENCHMARK_TOOL selects the library."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ import redis.asyncio
 URL = os.environ["BENCHMARK_REDIS"]
 TOOL = os.environ["BENCHMARK_TOOL"]
 SLOTS = int(os.environ["BENCHMARK_SLOTS"])
-#: The list in which some jobs write when they ended, in seconds since 1970.
-TIMES, MARKS = "benchmark:times", 20
+#: The Redis list to which sampled jobs append their completion time, as a Unix timestamp.
+TIMES_KEY, SAMPLES = "benchmark:times", 20
 
 
 async def run(seconds: float, mark: bool) -> None:
-    """Wait for so long. With *mark* write down when that was over."""
+    """Sleep for *seconds*. With *mark*, record the completion time."""
     if seconds:
         await asyncio.sleep(seconds)
     if mark:
         async with redis.asyncio.from_url(URL) as client:
-            await client.rpush(TIMES, time.time())
+            await client.rpush(TIMES_KEY, time.time())
 
 
 if TOOL == "strategies":
@@ -44,7 +44,7 @@ elif TOOL == "arq":
         await run(seconds, mark)
 
     class Worker:
-        """What the command `arq` wants to know."""
+        """The worker settings for the ``arq`` command."""
 
         functions = (job,)
         max_jobs = SLOTS
@@ -53,8 +53,8 @@ elif TOOL == "arq":
 
     async def send(jobs: list[tuple[float, bool]]) -> None:
         pool = await create_pool(Worker.redis_settings)
-        for one in jobs:
-            await pool.enqueue_job("job", *one)
+        for item in jobs:
+            await pool.enqueue_job("job", *item)
 
 elif TOOL == "saq":
     from saq import Queue
@@ -79,10 +79,10 @@ elif TOOL == "taskiq":
 
     async def send(jobs: list[tuple[float, bool]]) -> None:
         await broker.startup()
-        for one in jobs:
-            await task.kiq(*one)
+        for item in jobs:
+            await task.kiq(*item)
 
 
 async def publish(count: int, seconds: float) -> None:
-    """Queue so many jobs; some of them write down when they end."""
-    await send([(seconds, number % (count // MARKS) == 0) for number in range(count)])
+    """Publish *count* jobs, of which ``SAMPLES`` record their completion time."""
+    await send([(seconds, number % (count // SAMPLES) == 0) for number in range(count)])

@@ -1,10 +1,9 @@
-"""Jobs a second: celery-strategies, stock Celery and Huey, side by side on a Redis of their own.
+"""Compare the throughput of celery-strategies, stock Celery and Huey, each on a private Redis server.
 
     python3 benchmarks/speed.py [--slots 4] [--ms 0] [--rounds 3] [--loglevel WARNING] [NAME ...]
 
-Each round starts every worker anew, one after the other. A worker is ready and idle when all jobs come at once. Some
-jobs write down when they end; the first tenth does not count. CPU is what a job costs, in microseconds, of the
-worker's processes and of Redis.
+Each round starts a fresh worker for each tool in turn, and publishes all jobs at once when the worker is idle. Sampled
+jobs record their completion time, and the first tenth is warm-up. CPU time is in microseconds per job.
 """
 
 from __future__ import annotations
@@ -34,20 +33,20 @@ import redis  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402
 
-TIMES = "benchmark:times"
-MARKS = 20
+TIMES_KEY = "benchmark:times"
+SAMPLES = 20
 POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
 
 
 class Tool(NamedTuple):
-    """Something that runs jobs: how to start its worker, and with which environment."""
+    """The command and environment variables that start a worker under test."""
 
     command: tuple[str, ...]
     env: dict[str, str]
 
 
-def tools(slots: int, level: str) -> dict[str, Tool]:
-    """Return all that can be measured, by name."""
+def build_tools(slots: int, level: str) -> dict[str, Tool]:
+    """Return the available worker configurations by name."""
     celery = (sys.executable, "-m", "celery", "-A", "jobs", "worker", "-c", str(slots), "-l", level)
     quiet = ("--without-mingle", "--without-gossip")
     found = {}
@@ -56,7 +55,7 @@ def tools(slots: int, level: str) -> dict[str, Tool]:
         ours = (*celery, *quiet, "-P", pool if pool in ("gevent", "eventlet") else "strategies")
         settings = {"strategies_pool": pool}
         found[f"strategies {pool}"] = Tool(ours, {"BENCHMARK_SETTINGS": json.dumps(settings)})
-        settings["strategies_fair_share"] = True  # A header says whose job it is.
+        settings["strategies_fair_share"] = True  # The tenant comes from a header.
         found[f"tenants {pool}"] = Tool(ours, {"BENCHMARK_SETTINGS": json.dumps(settings)})
     for kind in ("process", "thread"):
         huey = (sys.executable, "-m", "huey.bin.huey_consumer", "jobs.app", "-k", kind)
@@ -65,7 +64,7 @@ def tools(slots: int, level: str) -> dict[str, Tool]:
 
 
 def publish(server: RedisServer, tool: Tool, count: int, seconds: float) -> None:
-    """Queue so many jobs at once: copies of what the tool's own producer sends."""
+    """Push *count* copies of a message from the tool's own producer, in one command."""
     program = "import sys, jobs; [jobs.task{}(float(sys.argv[1]), mark) for mark in (False, True)]"
     call = "" if "BENCHMARK_HUEY" in tool.env else ".delay"
     queue = "huey.redis.jobs" if "BENCHMARK_HUEY" in tool.env else "jobs"
@@ -78,14 +77,14 @@ def publish(server: RedisServer, tool: Tool, count: int, seconds: float) -> None
     redis.Redis.from_url(server.url).lpush(
         queue,
         *(
-            copy(marked if number % (count // MARKS) == 0 else plain, number)
+            copy_message(marked if number % (count // SAMPLES) == 0 else plain, number)
             for number in range(count)
         ),
     )
 
 
-def copy(raw: bytes, number: int) -> bytes:
-    """Return a message with an id and a tenant of its own. Huey does not care."""
+def copy_message(raw: bytes, number: int) -> bytes:
+    """Copy a Celery message with a new ID and tenant. Huey's messages are returned unchanged."""
     if not raw.startswith(b"{"):
         return raw
     message: dict[str, Any] = json.loads(raw)
@@ -94,7 +93,7 @@ def copy(raw: bytes, number: int) -> bytes:
     return json.dumps(message).encode()
 
 
-def used_cpu(process: subprocess.Popen[bytes]) -> float:
+def get_cpu_time(process: subprocess.Popen[bytes]) -> float:
     """Return the seconds of CPU that the processes of a worker have used."""
     ticks = 0
     for folder in Path("/proc").glob("[0-9]*"):
@@ -102,17 +101,17 @@ def used_cpu(process: subprocess.Popen[bytes]) -> float:
             fields = (folder / "stat").read_text().rpartition(")")[2].split()
         except OSError:
             continue
-        if int(fields[3]) == process.pid:  # its session
+        if int(fields[3]) == process.pid:  # The session ID.
             ticks += int(fields[11]) + int(fields[12])
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def measure(tool: Tool, count: int, seconds: float) -> tuple[float, float, float]:
-    """Return jobs a second, and microseconds of CPU for each: of the worker, of Redis."""
+    """Return jobs per second, and the CPU microseconds per job of the worker and of Redis."""
     with tempfile.TemporaryDirectory() as folder:
         server = RedisServer(Path(folder))
         client = server.client
-        # What a worker says costs it as much as on a server: it goes to a file.
+        # Log to a file, so that logging costs as much as in production.
         log = Path(folder, "worker.log")
         with log.open("w") as output:
             worker = subprocess.Popen(
@@ -124,21 +123,21 @@ def measure(tool: Tool, count: int, seconds: float) -> tuple[float, float, float
                 start_new_session=True,
             )
 
-        def cpu() -> tuple[float, float]:
+        def sample_cpu() -> tuple[float, float]:
             info: Any = client.info("cpu")
-            return used_cpu(worker), info["used_cpu_user"] + info["used_cpu_sys"]
+            return get_cpu_time(worker), info["used_cpu_user"] + info["used_cpu_sys"]
 
         try:
-            publish(server, tool, MARKS, 0)  # All is imported and connected once these have run.
-            wait_until(lambda: client.llen(TIMES) == MARKS, "the worker runs jobs", 30)
-            client.delete(TIMES)
-            before = cpu()
+            publish(server, tool, SAMPLES, 0)  # Warm up imports and connections.
+            wait_until(lambda: client.llen(TIMES_KEY) == SAMPLES, "the worker runs jobs", 30)
+            client.delete(TIMES_KEY)
+            before = sample_cpu()
             publish(server, tool, count, seconds)
-            wait_until(lambda: client.llen(TIMES) == MARKS, "all jobs have run", 300, 0.05)
-            after = cpu()
-            times = sorted(map(float, client.lrange(TIMES, 0, -1)))
-            skip = MARKS // 10
-            speed = (MARKS - 1 - skip) * (count // MARKS) / (times[-1] - times[skip])
+            wait_until(lambda: client.llen(TIMES_KEY) == SAMPLES, "all jobs have run", 300, 0.05)
+            after = sample_cpu()
+            times = sorted(map(float, client.lrange(TIMES_KEY, 0, -1)))
+            skip = SAMPLES // 10
+            speed = (SAMPLES - 1 - skip) * (count // SAMPLES) / (times[-1] - times[skip])
             worker_cpu, redis_cpu = (
                 (b - a) / count * 1e6 for a, b in zip(before, after, strict=True)
             )
@@ -153,8 +152,8 @@ def measure(tool: Tool, count: int, seconds: float) -> tuple[float, float, float
 
 
 def main() -> None:
-    """Measure what the command line names, and print a table."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # End what runs, too.
+    """Run the benchmarks selected on the command line and print the results."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -166,17 +165,17 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--jobs", type=int, help="default: enough for some seconds")
     parser.add_argument("--loglevel", default="WARNING")
-    chosen = parser.parse_args()
-    known = tools(chosen.slots, chosen.loglevel)
+    args = parser.parse_args()
+    tools = build_tools(args.slots, args.loglevel)
     default = [f"{tool} {pool}" for pool in POOLS[:2] for tool in ("celery", "strategies")]
-    names = chosen.names or default
-    seconds = chosen.ms / 1000
-    count = chosen.jobs or (int(min(20_000, 5 * chosen.slots / seconds)) if seconds else 20_000)
+    names = args.names or default
+    seconds = args.ms / 1000
+    count = args.jobs or (int(min(20_000, 5 * args.slots / seconds)) if seconds else 20_000)
     samples: dict[str, list[tuple[float, float, float]]] = {name: [] for name in names}
-    for _ in range(chosen.rounds):
+    for _ in range(args.rounds):
         for name in names:
-            samples[name].append(measure(known[name], count, seconds))
-    print(f"{chosen.slots} slots, jobs of {chosen.ms:g} ms, medians of {chosen.rounds} rounds")
+            samples[name].append(measure(tools[name], count, seconds))
+    print(f"{args.slots} slots, jobs of {args.ms:g} ms, medians of {args.rounds} rounds")
     print(f"{'':20} {'jobs/s':>8} {'worker µs':>10} {'Redis µs':>9}")
     for name in names:
         speed, worker, server = (median(column) for column in zip(*samples[name], strict=True))

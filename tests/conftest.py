@@ -1,7 +1,8 @@
-"""Fixtures for all tests: a Redis server, the project's app, workers, and what their tasks have written."""
+"""Shared fixtures: a Redis server, the test project's app, workers, and the log that tasks write."""
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,12 +12,31 @@ from typing import Any
 import pytest
 from celery import Celery
 from click.testing import CliRunner
+from kombu import pools
 
 from celery_strategies.cli import strategies
 from tests.support.project import LOG, make_app
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
+from tools.environment import NO_VENV
+
+#: Markers that a test gets from the fixtures it uses, and from its directory.
+FIXTURE_MARKERS = {"browser": "system", "start_worker": "e2e", "worker": "e2e"}
+DIRECTORY_MARKERS = {"deploy": "system", "compatibility": "e2e", "faults": "e2e", "worker": "e2e"}
+
+
+def pytest_configure() -> None:
+    """Make the scripts that tests start use the environment under test instead of ``.venv``."""
+    os.environ[NO_VENV] = "1"
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Add the markers that a test's fixtures and directory imply."""
+    for fixture in FIXTURE_MARKERS.keys() & item.fixturenames:
+        item.add_marker(FIXTURE_MARKERS[fixture])
+    if marker := DIRECTORY_MARKERS.get(item.path.parent.name):
+        item.add_marker(marker)
 
 
 @pytest.fixture(scope="session")
@@ -28,10 +48,12 @@ def session_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisSer
 
 
 @pytest.fixture
-def redis(session_redis: RedisServer) -> RedisServer:
-    """A Redis server with nothing in it. Leave it running: ``start_redis`` has others."""
+def redis(session_redis: RedisServer) -> Iterator[RedisServer]:
+    """The shared Redis server, flushed. Use ``start_redis`` for a server that the test may stop."""
     session_redis.client.flushall()
-    return session_redis
+    yield session_redis
+    # Kombu's pools are global and keyed by URL, so the next test would inherit connections that this one broke.
+    pools.reset()
 
 
 @pytest.fixture
@@ -50,9 +72,9 @@ def start_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[.
 
 @pytest.fixture
 def app(redis: RedisServer) -> Iterator[Celery]:
-    """The project's app, new for each test. Workers that start later have its settings, too."""
+    """A new app of the test project. Workers started afterwards inherit its settings."""
     app = make_app(redis.url, {"broker_url": redis.url, "result_backend": redis.url})
-    app.finalize()  # From then on its configuration tells what was set.
+    app.finalize()  # Needed before ``conf.changes`` lists the settings.
     yield app
     if results := getattr(app._backend, "result_consumer", None):
         # With Celery 5.6, a result that is collected during a later test would connect again to unsubscribe.
@@ -63,7 +85,7 @@ def app(redis: RedisServer) -> Iterator[Celery]:
 
 @pytest.fixture
 def send(app: Celery) -> Callable[..., None]:
-    """Queue a job for each name of a line: ``send("a1 a2", "alerts")``."""
+    """Publish one job for each space-separated name: ``send("a1 a2", "alerts")``."""
 
     def send(
         names: str,
@@ -83,7 +105,7 @@ def send(app: Celery) -> Callable[..., None]:
 
 
 class Log:
-    """What the tasks have written, the oldest first."""
+    """The entries that tasks have written, oldest first."""
 
     def __init__(self, server: RedisServer) -> None:
         self.server = server
@@ -92,7 +114,7 @@ class Log:
         return self.server.client.lrange(LOG, 0, -1)
 
     def wait(self, count: int, timeout: float = 20) -> list[str]:
-        """Return all entries, once there are so many."""
+        """Wait for at least *count* entries, then return all of them."""
         try:
             wait_until(lambda: len(self.read()) >= count, f"{count} log entries", timeout)
         except AssertionError as error:
@@ -111,25 +133,25 @@ def start_worker(
 ) -> Iterator[Callable[..., Worker]]:
     """Start a worker: ``start_worker("alerts,reports", slots=2, pool="threads", strategies_strategy="max_len")``.
 
-    Names with an underscore are settings; they are added to those of the app. All else goes to :class:`Worker`.
+    Keywords with an underscore override the app's settings. The others are passed to :class:`Worker`.
     """
     workers = []
 
-    def start(queues: str = "jobs", *options: str, **more: Any) -> Worker:
-        names = [name for name in more if "_" in name]
-        settings = {**app.conf.changes, **{name: more.pop(name) for name in names}}
-        workers.append(Worker(tmp_path, redis.url, settings, queues, *options, **more))
+    def start(queues: str = "jobs", *options: str, **kwargs: Any) -> Worker:
+        names = [name for name in kwargs if "_" in name]
+        settings = {**app.conf.changes, **{name: kwargs.pop(name) for name in names}}
+        workers.append(Worker(tmp_path, redis.url, settings, queues, *options, **kwargs))
         return workers[-1]
 
     yield start
     for worker in workers:
         worker.close()
-        print(f"--- {worker.name}\n{worker.log()}")  # pytest shows it if the test has failed.
+        print(f"--- {worker.name}\n{worker.log()}")  # Shown only if the test fails.
 
 
 @pytest.fixture
 def command(app: Celery) -> Callable[..., str]:
-    """Call ``celery strategies`` in this process: ``command("pause jobs", exit_code=1)``. Returns what it prints."""
+    """Run ``celery strategies`` in this process and return its output: ``command("pause jobs", exit_code=1)``."""
 
     def call(line: str, exit_code: int = 0) -> str:
         result = CliRunner().invoke(strategies, shlex.split(line), obj=SimpleNamespace(app=app))

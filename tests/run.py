@@ -12,7 +12,7 @@ from pathlib import Path
 
 sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
-from tools import environment
+from tools import environment  # noqa: E402
 
 
 def main() -> None:

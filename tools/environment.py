@@ -38,6 +38,8 @@ def activate(extra: str | None = None) -> None:
         sys.exit(f"Python 3.10 or later is required; this is {sys.version.split()[0]}")
     prefix = Path(sys.prefix) if NO_VENV in os.environ else VENV
     os.environ["PATH"] = f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"
+    # Without a bytecode cache, every worker would compile Celery again when it starts.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     try:
         if NO_VENV not in os.environ:
             create_venv()
@@ -62,7 +64,7 @@ def create_venv() -> None:
         return
     # Debian and Ubuntu ship ensurepip in a separate package, python3-venv.
     run(sys.executable, "-m", "venv", "--clear", "--without-pip", VENV)
-    unpack_debian_package("python3-pip-whl", VENV / "debian")
+    unpack_debian_packages(VENV / "debian", "python3-pip-whl")
     wheel = next((VENV / "debian").rglob("pip-*.whl"))
     run(python, wheel / "pip", "install", "--no-index", wheel)
 
@@ -74,10 +76,9 @@ def install_project(extra: str | None) -> None:
     if stamp.exists() and stamp.read_text() == metadata:
         return
     report(f"Installing Python packages into {VENV}. This may take a minute.")
-    # Most modules are never imported, so compiling on first import is much faster.
-    bytecode = "--compile" if sys.dont_write_bytecode else "--no-compile"
     requirement = f"{ROOT}[{extra}]" if extra else ROOT
-    run(VENV / "bin" / "python", "-m", "pip", "install", bytecode, "--editable", requirement)
+    # Most modules are never imported, so compiling on first import is much faster.
+    run(VENV / "bin" / "python", "-m", "pip", "install", "--no-compile", "--editable", requirement)
     stamp.write_text(metadata)
 
 
@@ -110,12 +111,10 @@ def find_valkey(_directory: Path) -> list[str]:
 def install_redis_from_apt(directory: Path) -> list[str]:
     """Unpack the distribution's Redis under *directory* and return the command that starts the server."""
     root = directory / "debian"
-    unpack_debian_package("redis-server", root)
+    # The redis-server package holds only a link to a binary in redis-tools.
+    unpack_debian_packages(root, "redis-tools", "redis-server")
     libraries = os.pathsep.join(sorted({str(file.parent) for file in root.rglob("lib*.so*")}))
-    # The packaged redis-server is a link to this binary, which picks its role from its file name.
-    binary = next(root.rglob("bin/redis-check-rdb"), None) or find_program("redis-check-rdb")
-    server = shutil.copy(binary, root / "redis-server")
-    return [find_program("env"), f"LD_LIBRARY_PATH={libraries}", str(server)]
+    return [find_program("env"), f"LD_LIBRARY_PATH={libraries}", str(root / "usr/bin/redis-server")]
 
 
 def install_redis_from_conda(directory: Path) -> list[str]:
@@ -123,14 +122,14 @@ def install_redis_from_conda(directory: Path) -> list[str]:
     return [str(install_conda_packages(directory / "conda", "redis-server") / "redis-server")]
 
 
-def unpack_debian_package(package: str, directory: Path) -> None:
-    """Unpack *package*, and those of its dependencies that the system lacks, into *directory*.
+def unpack_debian_packages(directory: Path, *packages: str) -> None:
+    """Unpack *packages*, and those of their dependencies that the system lacks, into *directory*.
 
     apt gets private package lists and a private cache. It therefore needs no root, works when the system's lists are
     missing or outdated, and still verifies signatures.
     """
     apt = [find_program("apt-get"), "-qq", "-o", "Debug::NoLocking=true"]
-    report(f"Downloading {package} with apt-get and unpacking it into {directory}")
+    report(f"Downloading {' '.join(packages)} with apt-get, to unpack into {directory}")
     directory.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as state:
         for name in ("lists", "archives"):
@@ -148,7 +147,7 @@ def unpack_debian_package(package: str, directory: Path) -> None:
             run(*apt, "update")
         except InstallError:
             report("Some package sources failed. Continuing with the others.")
-        run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", package)
+        run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", *packages)
         for archive in Path(state, "archives").glob("*.deb"):
             run(find_program("dpkg-deb"), "--extract", archive, directory)
 

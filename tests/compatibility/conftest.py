@@ -1,4 +1,4 @@
-"""A stock worker and one of ours, side by side, for all tests of a class."""
+"""A stock worker and a strategies worker, shared by the tests of a class."""
 
 from __future__ import annotations
 
@@ -8,25 +8,26 @@ from typing import Any
 
 import pytest
 
+from tests.compatibility.deployment import Deployment
 from tests.compatibility.flows import FLOWS, PROCESS_FLOWS
-from tests.compatibility.side import Side
 
-#: So many flows run at once on each side.
-AT_ONCE = 12
+#: Flows that run concurrently in each deployment.
+CONCURRENT_FLOWS = 12
 
 
 class Pair:
-    """Both sides. What is called runs on both at once, with the app of its side as the current one."""
+    """A stock and a strategies deployment. Flows and scenarios run on both concurrently."""
 
     def __init__(self, make_folder: Callable[[str], Any], pool: str) -> None:
         with ThreadPoolExecutor(2) as executor:
             made = [
-                executor.submit(Side, make_folder(name), pool, stock=name == "stock")
+                executor.submit(Deployment, make_folder(name), pool, stock=name == "stock")
                 for name in ("stock", "ours")
             ]
-        self.sides = [future.result() for future in made]
+        self.deployments = [future.result() for future in made]
         self._threads = [
-            ThreadPoolExecutor(AT_ONCE, initializer=side.app.set_current) for side in self.sides
+            ThreadPoolExecutor(CONCURRENT_FLOWS, initializer=deployment.app.set_current)
+            for deployment in self.deployments
         ]
         self._flows: dict[str, list[Future[Any]]] = {}
 
@@ -35,39 +36,41 @@ class Pair:
         flows = {**FLOWS, **PROCESS_FLOWS}
         for name in names:
             self._flows[name] = self._submit(
-                lambda side, flow=flows[name]: side.story(flow().apply_async())
+                lambda deployment, flow=flows[name]: deployment.wait_for_outcome(
+                    flow().apply_async()
+                )
             )
 
-    def see_flow(self, name: str) -> tuple[Any, Any]:
-        """Return what the stock side and what ours saw of a flow."""
+    def get_flow_outcomes(self, name: str) -> tuple[Any, Any]:
+        """Return a flow's outcome on the stock worker and on the strategies worker."""
         return self._results(self._flows[name])
 
-    def see(self, scenario: Callable[[Side], Any]) -> tuple[Any, Any]:
-        """Run a scenario alone, and return what the stock side and what ours saw."""
+    def run_scenario(self, scenario: Callable[[Deployment], Any]) -> tuple[Any, Any]:
+        """Wait for all flows, then run a scenario and return both deployments' observations."""
         for futures in self._flows.values():
             for future in futures:
                 future.exception()
         return self._results(self._submit(scenario))
 
-    def _submit(self, call: Callable[[Side], Any]) -> list[Future[Any]]:
+    def _submit(self, call: Callable[[Deployment], Any]) -> list[Future[Any]]:
         return [
-            threads.submit(call, side)
-            for threads, side in zip(self._threads, self.sides, strict=True)
+            threads.submit(call, deployment)
+            for threads, deployment in zip(self._threads, self.deployments, strict=True)
         ]
 
     def _results(self, futures: list[Future[Any]]) -> tuple[Any, Any]:
         errors = [future.exception() for future in futures]
-        for name, error in zip(("stock", "our"), errors, strict=True):
+        for name, error in zip(("stock", "strategies"), errors, strict=True):
             if error is not None:
-                raise AssertionError(f"on the {name} side: {error!r}") from error
+                raise AssertionError(f"in the {name} deployment: {error!r}") from error
         stock, ours = (future.result() for future in futures)
         return stock, ours
 
     def close(self) -> None:
         for threads in self._threads:
             threads.shutdown(cancel_futures=True)
-        for side in self.sides:
-            side.close()
+        for deployment in self.deployments:
+            deployment.close()
 
 
 @pytest.fixture(scope="class")

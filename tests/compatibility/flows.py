@@ -1,6 +1,6 @@
-"""Tasks and workflows that are published and left alone. What becomes of them must be the same on both sides.
+"""Tasks and workflows whose outcome must be the same on stock and strategies workers.
 
-They all run at once: none may need a slot while it keeps one.
+All flows run concurrently, so a task must never block on another task.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 from celery import chain, chord, current_app, group
 from celery.canvas import StampingVisitor
 
-from tests.compatibility.side import s
+from tests.compatibility.deployment import s
 
 PROCESSES = ("prefork",)
 
@@ -38,34 +38,34 @@ def plus(x: int, y: int | None = None, **options: Any) -> Any:
 
 
 def linked(flow: Any, *links: Any) -> Any:
-    """Return *flow* with tasks that get its result."""
+    """Attach callbacks to *flow* and return it."""
     for link in links:
         flow.link(link)
     return flow
 
 
-def later(seconds: float, hours: int = 0) -> datetime:
-    """Return a time in so many seconds, as a clock says that is so many hours ahead."""
+def get_eta(seconds: float, hours: int = 0) -> datetime:
+    """Return the time *seconds* from now, in the time zone *hours* ahead of UTC."""
     return datetime.now(timezone(timedelta(hours=hours))) + timedelta(seconds=seconds)
 
 
-#: By name, what is published. Each is called in a thread whose current app is that of its side.
+#: Signature factories by name. Each is called with its deployment's app as the current app.
 FLOWS: dict[str, Callable[[], Any]] = {
     # Workflows
     "one task": lambda: plus(2, 3),
     "a chain": lambda: chain(plus(1, 1), plus(2), plus(3)),
     "a chain of immutable signatures": lambda: chain(plus(1, 1), plus(5, 5, immutable=True)),
-    "a chain that breaks": lambda: chain(plus(1, 1), s("wrong"), plus(1)),
+    "a chain that breaks": lambda: chain(plus(1, 1), s("raise_error"), plus(1)),
     "a group": lambda: group(plus(i, i) for i in range(4)),
     "a group in a group": lambda: group(plus(0, 0), group(plus(1, 1), plus(2, 2))),
-    "a group with a failure": lambda: group(plus(1, 1), s("wrong"), plus(2, 2)),
+    "a group with a failure": lambda: group(plus(1, 1), s("raise_error"), plus(2, 2)),
     "a group of chains": lambda: group(chain(plus(i, i), plus(10)) for i in range(2)),
     "a group after a group": lambda: chain(
         group(plus(1, 1), plus(2, 2)), group(s("total"), s("total"))
     ),
     "a chord": lambda: chord([plus(i, i) for i in range(4)], s("total")),
     "a chord of one": lambda: chord([plus(1, 1)], s("total")),
-    "a chord with a failure": lambda: chord([plus(1, 1), s("wrong")], s("total")),
+    "a chord with a failure": lambda: chord([plus(1, 1), s("raise_error")], s("total")),
     "a chord in a chain": lambda: chain(plus(1, 1), group(plus(1), plus(2)), s("total"), plus(100)),
     "a chord whose body is a chain": lambda: chord(
         [plus(i, i) for i in range(3)], chain(s("total"), plus(1))
@@ -87,37 +87,37 @@ FLOWS: dict[str, Callable[[], Any]] = {
     "a task replaced by a group": lambda: chain(s("replaced_by_group", 1), s("total")),
     "children of a task": lambda: s("has_children"),
     "links": lambda: linked(plus(1, 1), plus(10), plus(5, 5, immutable=True)),
-    "links of a failure": lambda: linked(s("wrong"), plus(10)),
-    "an errback that is a task": lambda: s("wrong").on_error(plus(1, 1, immutable=True)),
-    "stamps on a task": lambda: stamped(s("stamps_seen"), colour="red", shades=["a", "b"]),
-    "stamps on a workflow": lambda: stamped(chain(group(plus(1, 1), plus(2, 2)), s("stamps_seen"))),
-    "stamps on a callback": lambda: stamped(linked(plus(1, 1), s("stamps_seen"))),
+    "links of a failure": lambda: linked(s("raise_error"), plus(10)),
+    "an errback that is a task": lambda: s("raise_error").on_error(plus(1, 1, immutable=True)),
+    "stamps on a task": lambda: stamped(s("get_stamps"), colour="red", shades=["a", "b"]),
+    "stamps on a workflow": lambda: stamped(chain(group(plus(1, 1), plus(2, 2)), s("get_stamps"))),
+    "stamps on a callback": lambda: stamped(linked(plus(1, 1), s("get_stamps"))),
     "stamps of a retry": lambda: stamped(s("retried", 1)),
-    "headers": lambda: s("headers_seen", headers={"mine": [1, {"two": 3}]}),
+    "headers": lambda: s("get_headers", headers={"mine": [1, {"two": 3}]}),
     # Retries
     "retried and done": lambda: s("retried", 2),
     "retried once too often": lambda: s("retried", 3),
     "retried without a reason": lambda: s("retried_without_reason"),
-    "retried with other arguments": lambda: s("retried_with_others", 1),
-    "retried and still returning": lambda: s("retried_on_the_side"),
-    "retried by itself": lambda: s("retried_by_itself", 2),
-    "retried by itself once too often": lambda: s("retried_by_itself", 3),
-    "not retried for this error": lambda: s("retried_but_for"),
-    "retried with a backoff": lambda: s("retried_slower"),
-    "retried on another queue": lambda: s("retried_elsewhere"),
+    "retried with other arguments": lambda: s("retried_with_new_arguments", 1),
+    "retried and still returning": lambda: s("retried_without_throw"),
+    "retried automatically": lambda: s("autoretry", 2),
+    "retried automatically once too often": lambda: s("autoretry", 3),
+    "not retried for this error": lambda: s("autoretry_excluded"),
+    "retried with a backoff": lambda: s("autoretry_with_backoff"),
+    "retried on another queue": lambda: s("retried_on_other_queue"),
     # Results
     "a value": lambda: s("echo", 1, None, "é\u0000", [1.5, {"a": [True]}]),
-    "a failure": lambda: s("wrong", "some", "arguments"),
-    "a failure that cannot be pickled": lambda: s("oddly_wrong"),
+    "a failure": lambda: s("raise_error", "some", "arguments"),
+    "a failure that cannot be pickled": lambda: s("raise_unpicklable"),
     "too few arguments": lambda: s("two_arguments", 1),
-    "an ignored result": lambda: s("quiet"),
+    "an ignored result": lambda: s("ignore_result"),
     "an ignored result of the call": lambda: plus(1, 1, ignore_result=True),
-    "a kept error of an ignored result": lambda: s("quiet_but_for_errors"),
+    "a kept error of an ignored result": lambda: s("store_only_errors"),
     "a task that ignores itself": lambda: s("ignored"),
     "a task without events": lambda: s("without_events"),
-    "what a task sees of itself": lambda: s("request_seen"),
-    "what a task sees of every option": lambda: s(
-        "request_seen",
+    "request attributes": lambda: s("get_request"),
+    "request attributes with every option": lambda: s(
+        "get_request",
         priority=5,
         expires=600,
         time_limit=60,
@@ -126,7 +126,7 @@ FLOWS: dict[str, Callable[[], Any]] = {
         shadow="shadow",
         queue="other",
     ),
-    # What becomes of the message
+    # Acknowledgement and rejection
     "acknowledged late": lambda: s("acked_late"),
     "acknowledged late after a failure": lambda: s("fails_late"),
     "not acknowledged after a failure": lambda: s("fails_late_and_is_kept"),
@@ -134,26 +134,26 @@ FLOWS: dict[str, Callable[[], Any]] = {
     "rejected and requeued": lambda: s("rejected", True),
     "an unknown task": lambda: s("no.such.task"),
     # Time
-    "expired when it comes": lambda: s("noop", expires=-10),
+    "expired on arrival": lambda: s("noop", expires=-10),
     "not expired yet": lambda: s("noop", expires=60),
     "expired before its ETA": lambda: s("noop", countdown=0.6, expires=0.3),
-    "a countdown": lambda: s("request_seen", countdown=0.4),
+    "a countdown": lambda: s("get_request", countdown=0.4),
     "a countdown in a chain": lambda: chain(plus(1, 1), plus(1, countdown=0.3)),
-    "an ETA that is over": lambda: s("request_seen", eta=later(-3600)),
-    "an ETA of another time zone": lambda: s("noop", eta=later(0.4, hours=5)),
+    "an ETA in the past": lambda: s("get_request", eta=get_eta(-3600)),
+    "an ETA of another time zone": lambda: s("noop", eta=get_eta(0.4, hours=5)),
     "a soft limit that is caught": lambda: s("soft_caught", 0.6),
     "a soft limit that is not caught": lambda: s("soft_uncaught", 0.6),
-    "a soft limit that is kept": lambda: s("soft_uncaught", 0.0),
+    "a soft limit that is not reached": lambda: s("soft_uncaught", 0.0),
     "a soft limit of the call": lambda: s("sleep", 0.6, soft_time_limit=0.3),
     "a hard limit": lambda: s("hard_limited", 1.2),
     "a hard limit of the call": lambda: s("sleep", 1.2, time_limit=0.3),
     "a hard limit and a late acknowledgement": lambda: s("hard_limited_late", 1.5),
 }
 
-#: The same, for pools whose slots are processes of their own.
+#: Flows that apply only to the prefork pool.
 PROCESS_FLOWS: dict[str, Callable[[], Any]] = {
     "its process is killed": lambda: s("killed"),
     "its process is killed before a late acknowledgement": lambda: s("killed_late"),
     "its process is killed and it is requeued": lambda: s("killed_once"),
-    "a task that calls sys.exit()": lambda: s("leaves"),
+    "a task that calls sys.exit()": lambda: s("call_exit"),
 }

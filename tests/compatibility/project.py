@@ -1,6 +1,8 @@
-"""The project of both sides: tasks that do all that a task can do, and a record of what was heard of each.
+"""The project that both deployments run: tasks that exercise Celery's features, and a signal recorder.
 
-What a task says, and which signals were sent for it, is in Redis in lists that are named by the task's id.
+Gates and task output are files in the worker's directory, so a task that waits to be terminated does no socket I/O.
+If a greenlet is killed while its socket is readable, eventlet still delivers that wakeup, which breaks the greenlet's
+next blocking call: here, the one that records ``task_postrun``.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 import redis
@@ -19,40 +22,40 @@ from celery.worker.request import Request
 
 from tests.support.project import make_app as make_common_app
 
-#: Seconds to the next try of a task, if it says so itself. With none, the next try begins before this one's end is
-#: written.
-SOON = 0.15
+#: Retry countdown in seconds. Without one, the retry could start before the first attempt's state is stored.
+RETRY_DELAY = 0.15
 WORKER_SIGNALS = (
     *("celeryd_init", "celeryd_after_setup", "worker_init", "worker_ready"),
     *("worker_shutting_down", "worker_shutdown"),
 )
 
 
-def make_app(  # noqa: C901  # one task after the other
+def make_app(  # noqa: C901  # Each nested task counts as a branch.
     log_url: str, settings: Mapping[str, Any], *, stock: bool = False
 ) -> Celery:
-    """Return a new app with these tasks, beside those of all tests."""
+    """Return a new app with these tasks in addition to the common ones."""
     app = make_common_app(log_url, settings, stock=stock)
     client = redis.Redis.from_url(log_url, decode_responses=True)
 
     def task(**options: Any) -> Callable[[Any], Any]:
-        """Register a task by the name of its function. It gets itself as its first argument."""
+        """Register a bound task under its function's name."""
         return lambda function: app.task(
             bind=True, name=function.__name__, shared=False, **options
         )(function)
 
-    def say(task: Task, value: Any) -> None:
-        client.rpush(f"said:{task.request.id}", json.dumps(value))
+    def record(task_id: str, value: Any) -> None:
+        with Path(f"{task_id}.output").open("a") as file:
+            file.write(f"{json.dumps(value)}\n")
 
-    def runs(task: Task) -> int:
-        """Return how often this job has begun, this time included."""
+    def count_attempt(task: Task) -> int:
+        """Count this attempt and return the job's number of attempts."""
         return int(client.incr(f"runs:{task.request.id}"))  # type: ignore[arg-type]
 
-    def wait_at(gate: str) -> str:
-        """Wait until the test lets one through."""
-        end = time.monotonic() + 40
-        while not client.lpop(gate):
-            assert time.monotonic() < end, f"nobody opened {gate}"
+    def wait_for_gate(gate: str) -> str:
+        """Block until the test opens *gate*."""
+        deadline = time.monotonic() + 40
+        while not Path(gate).exists():
+            assert time.monotonic() < deadline, f"{gate} was never opened"
             time.sleep(0.02)
         return "held"
 
@@ -74,66 +77,63 @@ def make_app(  # noqa: C901  # one task after the other
         return [list(args), kwargs]
 
     @task()
-    def wrong(self: Task, *args: Any) -> None:
+    def raise_error(self: Task, *args: Any) -> None:
         raise ValueError("as asked", *args)
 
     @task()
-    def oddly_wrong(self: Task) -> None:
-        class OddError(Exception):
+    def raise_unpicklable(self: Task) -> None:
+        class UnpicklableError(Exception):
             """An exception that cannot be pickled."""
 
-        raise OddError(lambda: None)
+        raise UnpicklableError(lambda: None)
 
     @task()
     def hold(self: Task, gate: str) -> str:
         """Run until the test opens *gate*."""
-        say(self, "began")
-        return wait_at(gate)
+        record(self.request.id, "began")
+        return wait_for_gate(gate)
 
     @task(acks_late=True)
     def hold_late(self: Task, gate: str) -> str:
-        say(self, ["began", bool(self.request.delivery_info["redelivered"])])
-        return wait_at(gate)
+        record(self.request.id, ["began", bool(self.request.delivery_info["redelivered"])])
+        return wait_for_gate(gate)
 
     @task(track_started=True)
     def hold_tracked(self: Task, gate: str) -> str:
-        say(self, "began")
-        return wait_at(gate)
+        record(self.request.id, "began")
+        return wait_for_gate(gate)
 
     @task()
     def hold_half_way(self: Task, gate: str) -> str:
         self.update_state(state="HALFWAY", meta={"done": 50})
-        say(self, "began")
-        return wait_at(gate)
+        record(self.request.id, "began")
+        return wait_for_gate(gate)
 
     @task()
-    def process(self: Task) -> int:
+    def get_pid(self: Task) -> int:
         return os.getpid()
 
-    class ToldRequest(Request):
-        """Writes down what Celery's worker tells it."""
-
-        def tell(self, what: str) -> None:
-            client.rpush(f"said:{self.id}", json.dumps(what))
+    class RecordingRequest(Request):
+        """A request class that records which of its hooks are called."""
 
         def on_accepted(self, *args: Any) -> None:
-            self.tell("accepted")
+            record(self.id, "accepted")
             super().on_accepted(*args)
 
         def on_timeout(self, soft: bool, timeout: float) -> None:
-            self.tell(f"timeout soft={soft} {timeout}")
+            record(self.id, f"timeout soft={soft} {timeout}")
             super().on_timeout(soft, timeout)
 
         def on_failure(self, *args: Any, **options: Any) -> None:
-            self.tell("failure")
+            record(self.id, "failure")
             super().on_failure(*args, **options)
 
         def on_success(self, *args: Any, **options: Any) -> None:
-            self.tell("success")
+            record(self.id, "success")
             super().on_success(*args, **options)
 
-    @task(Request=ToldRequest, time_limit=0.3)
-    def has_its_own_request(self: Task, seconds: float) -> None:
+    @task(Request=RecordingRequest, time_limit=0.3)
+    def custom_request(self: Task, seconds: float) -> None:
         time.sleep(seconds)
 
     @task()
@@ -151,17 +151,17 @@ def make_app(  # noqa: C901  # one task after the other
 
     @task()
     def note(self: Task, name: str, value: Any) -> None:
-        """Write to a list that the test has named."""
+        """Append *value* to the Redis list *name*."""
         client.rpush(name, value)
 
     # Results and events
 
     @task(ignore_result=True)
-    def quiet(self: Task) -> int:
+    def ignore_result(self: Task) -> int:
         return 1
 
     @task(ignore_result=True, store_errors_even_if_ignored=True)
-    def quiet_but_for_errors(self: Task) -> None:
+    def store_only_errors(self: Task) -> None:
         raise ValueError("as asked")
 
     @task(send_events=False)
@@ -169,8 +169,8 @@ def make_app(  # noqa: C901  # one task after the other
         return 1
 
     @task()
-    def request_seen(self: Task) -> dict[str, Any]:
-        """Return all that a task can see of its own request."""
+    def get_request(self: Task) -> dict[str, Any]:
+        """Return the attributes of the task's request."""
         request = {
             name: value for name, value in vars(self.request).items() if name != "_protected"
         }
@@ -180,11 +180,11 @@ def make_app(  # noqa: C901  # one task after the other
         }
 
     @task()
-    def stamps_seen(self: Task, *args: Any) -> list[Any]:
+    def get_stamps(self: Task, *args: Any) -> list[Any]:
         return [sorted(self.request.stamped_headers), self.request.stamps]
 
     @task()
-    def headers_seen(self: Task) -> Any:
+    def get_headers(self: Task) -> Any:
         return self.request.headers
 
     @task()
@@ -194,85 +194,90 @@ def make_app(  # noqa: C901  # one task after the other
 
     # Workflows
 
-    def run(name: str, *args: Any) -> Any:
+    def signature(name: str, *args: Any) -> Any:
         return app.tasks[name].s(*args)
 
     @task()
     def replaced(self: Task, x: int) -> None:
-        raise self.replace(run("plus", x, 100))
+        raise self.replace(signature("plus", x, 100))
 
     @task()
     def replaced_by_chain(self: Task, x: int) -> None:
-        raise self.replace(chain(run("plus", x, 1), run("plus", 10)))
+        raise self.replace(chain(signature("plus", x, 1), signature("plus", 10)))
 
     @task()
     def replaced_by_group(self: Task, x: int) -> None:
-        raise self.replace(group(run("plus", x, 1), run("plus", x, 2)))
+        raise self.replace(group(signature("plus", x, 1), signature("plus", x, 2)))
 
     @task()
     def has_children(self: Task) -> int:
-        run("plus", 1, 1).delay()
-        group(run("plus", 2, 2), run("plus", 3, 3)).apply_async()
+        signature("plus", 1, 1).delay()
+        group(signature("plus", 2, 2), signature("plus", 3, 3)).apply_async()
         return 0
 
     @task()
     def joins_its_chord(self: Task) -> int:
-        self.add_to_chord(run("plus", 20, 20))
+        self.add_to_chord(signature("plus", 20, 20))
         return 1
 
     @task()
-    def hears_of_errors(
+    def record_error(
         self: Task, request: Any, exc: Any = None, traceback: Any = None, to: str = ""
     ) -> None:
-        """Write to the list *to* what an errback is given: the request, or only an id."""
+        """Append an errback's arguments to the Redis list *to*."""
         client.rpush(to, repr([type(request).__name__, repr(exc), bool(traceback)]))
 
     # Retries
 
     @task(max_retries=2)
-    def retried(self: Task, times: int, countdown: float = SOON) -> int:
-        say(self, self.request.retries)
+    def retried(self: Task, times: int, countdown: float = RETRY_DELAY) -> int:
+        record(self.request.id, self.request.retries)
         if self.request.retries < times:
             raise self.retry(countdown=countdown, exc=KeyError("again"))
         return int(self.request.retries)
 
     @task(max_retries=1)
     def retried_without_reason(self: Task) -> None:
-        raise self.retry(countdown=SOON)
+        raise self.retry(countdown=RETRY_DELAY)
 
     @task(max_retries=3)
-    def retried_with_others(self: Task, x: int, y: int = 0) -> int:
+    def retried_with_new_arguments(self: Task, x: int, y: int = 0) -> int:
         if self.request.retries < 2:
-            raise self.retry(args=[x + 1], kwargs={"y": y + 10}, countdown=SOON)
+            raise self.retry(args=[x + 1], kwargs={"y": y + 10}, countdown=RETRY_DELAY)
         return x + y
 
     @task(max_retries=2)
-    def retried_on_the_side(self: Task) -> str:
+    def retried_without_throw(self: Task) -> str:
         if not self.request.retries:
-            self.retry(countdown=SOON, throw=False)
+            self.retry(countdown=RETRY_DELAY, throw=False)
             return "first"
         return "second"
 
-    @task(autoretry_for=(ValueError,), retry_kwargs={"max_retries": 2, "countdown": SOON})
-    def retried_by_itself(self: Task, times: int) -> int:
+    @task(autoretry_for=(ValueError,), retry_kwargs={"max_retries": 2, "countdown": RETRY_DELAY})
+    def autoretry(self: Task, times: int) -> int:
         if self.request.retries < times:
             raise ValueError("as asked")
         return int(self.request.retries)
 
     @task(autoretry_for=(Exception,), dont_autoretry_for=(LookupError,), default_retry_delay=0)
-    def retried_but_for(self: Task) -> None:
+    def autoretry_excluded(self: Task) -> None:
         raise LookupError("not this one")
 
-    @task(autoretry_for=(ValueError,), retry_backoff=SOON, retry_backoff_max=1, retry_jitter=False)
-    def retried_slower(self: Task) -> int:
+    @task(
+        autoretry_for=(ValueError,),
+        retry_backoff=RETRY_DELAY,
+        retry_backoff_max=1,
+        retry_jitter=False,
+    )
+    def autoretry_with_backoff(self: Task) -> int:
         if self.request.retries < 1:
             raise ValueError("as asked")
         return int(self.request.retries)
 
     @task(max_retries=1)
-    def retried_elsewhere(self: Task) -> str:
+    def retried_on_other_queue(self: Task) -> str:
         if not self.request.retries:
-            raise self.retry(queue="other", countdown=SOON)
+            raise self.retry(queue="other", countdown=RETRY_DELAY)
         return str(self.request.delivery_info["routing_key"])
 
     # Limits
@@ -297,7 +302,7 @@ def make_app(  # noqa: C901  # one task after the other
 
     @task(time_limit=0.8, acks_late=True, acks_on_failure_or_timeout=False)
     def hard_limited_late(self: Task, seconds: float) -> str:
-        if runs(self) > 1:
+        if count_attempt(self) > 1:
             return "second time"
         time.sleep(seconds)
         return "not limited"
@@ -307,10 +312,10 @@ def make_app(  # noqa: C901  # one task after the other
         client.rpush(name, value)
 
     @task(rate_limit="10/s")
-    def rated_by_its_author(self: Task, name: str, value: Any) -> None:
+    def rated_by_decorator(self: Task, name: str, value: Any) -> None:
         client.rpush(name, value)
 
-    # What becomes of the message
+    # Acknowledgement and rejection
 
     @task(acks_late=True)
     def acked_late(self: Task) -> bool:
@@ -326,13 +331,13 @@ def make_app(  # noqa: C901  # one task after the other
 
     @task(acks_late=True)
     def rejected(self: Task, requeue: bool) -> str:
-        say(self, bool(self.request.delivery_info["redelivered"]))
-        if runs(self) == 1:
+        record(self.request.id, bool(self.request.delivery_info["redelivered"]))
+        if count_attempt(self) == 1:
             raise Reject("as asked", requeue=requeue)
         return "second time"
 
     @task()
-    def leaves(self: Task) -> None:
+    def call_exit(self: Task) -> None:
         raise SystemExit(3)
 
     @task()
@@ -345,8 +350,8 @@ def make_app(  # noqa: C901  # one task after the other
 
     @task(acks_late=True, reject_on_worker_lost=True)
     def killed_once(self: Task) -> str:
-        say(self, bool(self.request.delivery_info["redelivered"]))
-        if runs(self) == 1:
+        record(self.request.id, bool(self.request.delivery_info["redelivered"]))
+        if count_attempt(self) == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         return "second time"
 
@@ -354,15 +359,15 @@ def make_app(  # noqa: C901  # one task after the other
 
 
 def record_signals(log_url: str) -> None:
-    """Write down which signals were sent, by the id of their task. Those of the worker itself go to its log."""
+    """Record task signals in a Redis list for each task ID, and worker signals in the log."""
     client = redis.Redis.from_url(log_url, decode_responses=True)
 
     def write(name: str, task_id: str | None) -> None:
         if task_id:
             client.rpush(f"signals:{task_id}", name)
 
-    def connect(name: str, tell: Callable[..., tuple[str, str | None]]) -> None:
-        getattr(signals, name).connect(lambda **given: write(*tell(**given)), weak=False)
+    def connect(name: str, describe: Callable[..., tuple[str, str | None]]) -> None:
+        getattr(signals, name).connect(lambda **kwargs: write(*describe(**kwargs)), weak=False)
 
     connect("task_received", lambda request, **_: ("received", request.id))
     connect("task_prerun", lambda task_id, **_: ("prerun", task_id))
@@ -384,13 +389,13 @@ def record_signals(log_url: str) -> None:
     connect("task_unknown", lambda id, **_: ("unknown", id))  # noqa: A006  # as Celery names it
     connect("task_internal_error", lambda task_id, **_: ("internal error", task_id))
     for name in WORKER_SIGNALS:
-        # Not to Redis: where a signal interrupts the hub of greenlets, nothing can wait.
+        # These may fire in a signal handler on the greenlet hub, where blocking on Redis is not allowed.
         line = f"signal {name}\n".encode()
         getattr(signals, name).connect(lambda line=line, **_: os.write(2, line), weak=False)
 
 
 if "TEST_PROJECT" in os.environ:
-    given = json.loads(os.environ["TEST_PROJECT"])
-    app = make_app(**given)
+    kwargs = json.loads(os.environ["TEST_PROJECT"])
+    app = make_app(**kwargs)
     app.set_current()
-    record_signals(given["log_url"])
+    record_signals(kwargs["log_url"])

@@ -1,9 +1,9 @@
-"""Greenlets of eventlet."""
+"""Compare the eventlet pool with stock Celery's."""
 
 from __future__ import annotations
 
-from tests.compatibility.both import SameAsStock
+from tests.compatibility.base import StockComparison
 
 
-class TestEventlet(SameAsStock):
+class TestEventlet(StockComparison):
     pool = "eventlet"

@@ -1,9 +1,9 @@
-"""Greenlets of gevent."""
+"""Compare the gevent pool with stock Celery's."""
 
 from __future__ import annotations
 
-from tests.compatibility.both import SameAsStock
+from tests.compatibility.base import StockComparison
 
 
-class TestGevent(SameAsStock):
+class TestGevent(StockComparison):
     pool = "gevent"

@@ -1,9 +1,9 @@
-"""Child processes."""
+"""Compare the prefork pool with stock Celery's."""
 
 from __future__ import annotations
 
-from tests.compatibility.both import SameAsStock
+from tests.compatibility.base import StockComparison
 
 
-class TestPrefork(SameAsStock):
+class TestPrefork(StockComparison):
     pool = "prefork"

@@ -1,9 +1,9 @@
-"""The worker itself."""
+"""Compare the solo pool with stock Celery's."""
 
 from __future__ import annotations
 
-from tests.compatibility.both import SameAsStock
+from tests.compatibility.base import StockComparison
 
 
-class TestSolo(SameAsStock):
+class TestSolo(StockComparison):
     pool = "solo"

@@ -1,9 +1,9 @@
-"""Threads."""
+"""Compare the threads pool with stock Celery's."""
 
 from __future__ import annotations
 
-from tests.compatibility.both import SameAsStock
+from tests.compatibility.base import StockComparison
 
 
-class TestThreads(SameAsStock):
+class TestThreads(StockComparison):
     pool = "threads"

@@ -1,1 +1,1 @@
-"""What tests use: a Redis server, workers, and a project whose tasks write down what they do."""
+"""Test helpers: Redis servers, workers, and a project whose tasks log what they do."""

@@ -1,7 +1,7 @@
-"""The project of the tests. Its tasks write what they do to a Redis list, one entry each time.
+"""The test project. Its tasks append entries to a Redis list.
 
-Tests make its app with :func:`make_app`. Workers load this module with ``-A``, and find the same app and the same
-settings in TEST_PROJECT.
+Tests create the app with :func:`make_app`. Workers load this module with ``-A``, and get the same settings from the
+environment variable ``TEST_PROJECT``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from celery import Celery, Task
 
 LOG = "log"
 
-#: Settings of every test; a test adds its own.
+#: Default settings, which a test may override.
 SETTINGS = {
     "broker_connection_retry_on_startup": True,
     "task_default_queue": "jobs",
@@ -26,12 +26,12 @@ SETTINGS = {
 }
 
 
-def make_app(  # noqa: C901  # It is long, not complex: one function for each task.
+def make_app(  # noqa: C901  # Each nested task counts as a branch.
     log_url: str, settings: Mapping[str, Any], *, stock: bool = False
 ) -> Celery:
     """Return a new app with the tasks of the tests, which write to the Redis at *log_url*.
 
-    With *stock* it is a project that does not know our package.
+    With *stock*, celery_strategies is not imported.
     """
     if not stock:
         import celery_strategies  # noqa: F401
@@ -44,20 +44,20 @@ def make_app(  # noqa: C901  # It is long, not complex: one function for each ta
 
     @app.task(name="work", shared=False)
     def work(name: str, seconds: float = 0) -> None:
-        """Acknowledged early, as Celery does by default."""
+        """Log *name* and sleep. Acknowledged early, which is Celery's default."""
         write(name)
         time.sleep(seconds)
 
     @app.task(name="late", shared=False, acks_late=True, reject_on_worker_lost=True)
     def late(name: str, seconds: float = 0) -> None:
-        """Acknowledged when it is done, so it survives its worker."""
+        """Log the start and the end. Acknowledged late, so the job survives its worker."""
         write(name)
         time.sleep(seconds)
         write(f"{name} done")
 
     @app.task(name="die", shared=False, acks_late=True, reject_on_worker_lost=True)
     def die(name: str, times: int = 1) -> None:
-        """Kill the process that runs it, the first *times* times."""
+        """Kill the current process on the first *times* attempts."""
         write(name)
         if client.incr(f"deaths of {name}") <= times:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -68,12 +68,12 @@ def make_app(  # noqa: C901  # It is long, not complex: one function for each ta
 
     @app.task(name="stamp", shared=False)
     def stamp(name: str) -> None:
-        """Write when it has started, in seconds since 1970."""
+        """Log the start time as a Unix timestamp."""
         write(str(time.time()))
 
     @app.task(name="again", shared=False, bind=True)
     def again(self: Task, name: str, times: int) -> None:
-        """Try again so many times, a moment later."""
+        """Retry *times* times with a short countdown."""
         write(name)
         if self.request.retries < times:
             raise self.retry(countdown=0.2)

@@ -1,32 +1,51 @@
-"""Redis servers of the tests' own. They listen on 127.0.0.1 only, each on a free port."""
+"""Private Redis servers for tests. Each one listens on its own port of 127.0.0.1."""
 
 from __future__ import annotations
 
+import fcntl
+import itertools
 import os
 import signal
 import socket
 import subprocess
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import redis
 
 from tests.support.waiting import wait_until
 
+#: Below the kernel's ephemeral range, where any outgoing connection could take the port of a restarting server. So are
+#: the cluster bus ports, which are 10,000 higher.
+PORTS = range(12_000, 22_000)
+
+_candidates = itertools.cycle(PORTS)
+#: A process reserves port N by locking byte N of this file. The kernel releases the locks when the process exits.
+_lock_file = os.open(
+    Path(tempfile.gettempdir(), f"celery-strategies-ports-{os.getuid()}.lock"),
+    os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW,
+    0o600,
+)
+
 
 def free_port() -> int:
-    """Return a port that nobody listens on."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = int(free.getsockname()[1])
-    # A node of a cluster also needs the port that is 10,000 higher.
-    return port if port < 55_000 else free_port()
+    """Return an unused port, which no other test process gets while this process lives."""
+    for port in itertools.islice(_candidates, len(PORTS)):
+        with suppress(OSError), socket.socket() as probe:
+            fcntl.lockf(_lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise RuntimeError(f"no free port in {PORTS}")
 
 
 class RedisServer:
-    """A running redis-server; its program is ``REDIS_SERVER``, by default the one on PATH.
+    """A running ``redis-server``, or the program named by the environment variable ``REDIS_SERVER``.
 
-    *folder* is for its files. With *keep* it writes what it is told to disk at once, and knows it after a restart.
-    *options* are more arguments for the program.
+    Args:
+        folder: The directory for the server's data and log.
+        *options: Extra command-line arguments.
+        keep: Sync every write to disk, so that the data survives a restart.
     """
 
     def __init__(self, folder: Path, *options: str, keep: bool = False) -> None:
@@ -36,43 +55,45 @@ class RedisServer:
         self.client = redis.Redis(port=self.port, decode_responses=True)
         self.command = [
             os.environ.get("REDIS_SERVER", "redis-server"),
-            *options,  # First, since the file of a Sentinel has to be.
+            *options,  # A Sentinel's configuration file must be the first argument.
             *("--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(folder)),
             *("--save", "", "--appendonly", "yes" if keep else "no", "--appendfsync", "always"),
         ]
         self.start()
 
     def start(self) -> None:
-        """Start the program, and return when it answers."""
+        """Start the server and wait until it is ready."""
         with (self.folder / "redis.log").open("a") as log:
-            # Ctrl-C in a terminal is for the tests, not for their servers.
+            # A separate session keeps Ctrl-C from stopping the server before the tests' teardown.
             self.process = subprocess.Popen(self.command, stdout=log, start_new_session=True)
-        wait_until(self.answers, f"redis-server answers on port {self.port}")
+        wait_until(self.is_ready, f"redis-server is ready on port {self.port}")
 
-    def answers(self) -> bool:
-        """Whether it is there, and has loaded its data."""
+    def is_ready(self) -> bool:
+        """Return whether the server accepts connections and has loaded its data."""
         assert self.process.poll() is None, self.log()
         try:
+            # Probe the port first, because the client backs off after a refused connection.
+            socket.create_connection(("127.0.0.1", self.port)).close()
             return bool(self.client.ping())
-        except redis.ConnectionError:
+        except (ConnectionError, redis.ConnectionError):
             return False
 
     def stop(self, signum: int = signal.SIGTERM) -> None:
-        """End it; SIGKILL gives it no time to say anything to anybody."""
+        """Send the server a signal and wait for it to exit."""
         self.process.send_signal(signum)
         self.process.wait()
         self.client.close()
 
     def restart(self, signum: int = signal.SIGTERM) -> None:
-        """Stop and start it."""
+        """Stop the server with a signal and start it again on the same port."""
         self.stop(signum)
         self.start()
 
     def close(self) -> None:
-        """End it if it still runs, also if it was stopped with SIGSTOP."""
+        """Kill the server if it is still running or suspended."""
         if self.process.poll() is None:
             self.stop(signal.SIGKILL)
 
     def log(self) -> str:
-        """Return what it has said."""
+        """Return the server's log."""
         return (self.folder / "redis.log").read_text()

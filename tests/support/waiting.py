@@ -1,4 +1,4 @@
-"""The only way in which a test waits: for a condition, with a limit."""
+"""Polling with a timeout, which tests use instead of fixed sleeps."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ T = TypeVar("T")
 def wait_until(
     condition: Callable[[], T], description: str = "", timeout: float = 20, interval: float = 0.01
 ) -> T:
-    """Call *condition* until it returns something true, and return that.
+    """Poll *condition* every *interval* seconds and return its first truthy result.
 
-    *description* says what is waited for, if that takes longer than *timeout* seconds. A list that the condition
-    returns is shown, too.
+    Raises:
+        AssertionError: *timeout* seconds passed. The message includes *description*.
     """
-    end = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while True:
         value = condition()
         if value:
             return value
-        assert time.monotonic() < end, f"not within {timeout} s: {description or condition}"
+        assert time.monotonic() < deadline, (
+            f"timed out after {timeout} s: {description or condition}"
+        )
         time.sleep(interval)

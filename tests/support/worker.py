@@ -1,4 +1,4 @@
-"""Workers, started as a user would start them, and watched from outside."""
+"""Run ``celery worker`` as a subprocess and observe it from outside."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from typing import Any
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
-GREEN = ("gevent", "eventlet")
+GREEN_POOLS = ("gevent", "eventlet")
 
 
 def project_environment(
     log_url: str, settings: Mapping[str, Any], *, stock: bool = False
 ) -> dict[str, str]:
-    """Return the environment of a program that loads ``tests.support.project``, with *stock* without our package."""
-    # A note of Celery's own stands among the settings of an app.
+    """Return the environment variables that configure ``tests.support.project`` in a subprocess."""
+    # Celery keeps this bookkeeping entry among the settings, and it is not JSON serializable.
     settings = {name: value for name, value in settings.items() if name != "deprecated_settings"}
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
@@ -33,11 +33,20 @@ def project_environment(
 
 
 class Worker:
-    """A running ``celery worker``. It is ready when the constructor returns, unless *wait* is false.
+    """A running ``celery worker``.
 
-    *queues* are for ``-Q``; without any it reads those of the configuration.
-    *pool* is ``strategies_pool``; with *stock* it is Celery's own ``-P``. *slots* is ``-c``. *options* are more
-    arguments for the command, *env* more environment.
+    Args:
+        folder: The working directory, which also holds the worker's log.
+        log_url: The Redis server to which tasks write their entries.
+        settings: Celery settings.
+        queues: The value of ``-Q``. If empty, the worker consumes the configured queues.
+        *options: Extra command-line arguments.
+        pool: The value of ``strategies_pool``, or of ``-P`` for a stock worker.
+        slots: The value of ``-c``.
+        stock: Run a plain Celery worker.
+        project: The value of ``-A``.
+        env: Extra environment variables.
+        wait: Block until the worker is ready.
     """
 
     def __init__(
@@ -59,12 +68,12 @@ class Worker:
         self.pool = pool
         if not stock:
             settings = {"strategies_pool": pool, **settings}
-            pool = pool if pool in GREEN else "strategies"
+            pool = pool if pool in GREEN_POOLS else "strategies"
         command = [
             *(sys.executable, "-m", "celery", "-A", project, "worker", "-n", self.name),
             *("-P", pool, "-c", str(slots), "-l", "INFO"),
             *(("-Q", queues) if queues else ()),
-            # They would cost each start a second.
+            # These steps would add a second to every start.
             *("--without-mingle", "--without-gossip"),
             *options,
         ]
@@ -76,7 +85,7 @@ class Worker:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                # All processes of the worker have its name there.
+                # Descendants inherit TEST_WORKER, which is how processes() finds them.
                 env={
                     **project_environment(log_url, settings, stock=stock),
                     "TEST_WORKER": self.name,
@@ -84,16 +93,20 @@ class Worker:
                 },
             )
         if wait:
-            wait_until(self.is_ready, f"worker {self.name} is ready")
+            try:
+                wait_until(self.is_ready, f"worker {self.name} is ready")
+            except BaseException:
+                self.close()  # The caller never gets this object, so it cannot clean up.
+                raise
 
     def is_ready(self) -> bool:
-        """Whether it works."""
+        """Return whether the worker has finished starting. Fail if it has exited."""
         log = self.log()
         assert self.process.poll() is None, log
         return " ready.\n" in log
 
     def log(self) -> str:
-        """Return all that it has said."""
+        """Return the worker's output so far."""
         return self.log_file.read_text(errors="replace")
 
     def end(self, signum: int = signal.SIGTERM) -> int:
@@ -102,26 +115,28 @@ class Worker:
         return self.wait()
 
     def wait(self) -> int:
-        """Wait until the main process and all that it has started have ended, and return the exit code."""
+        """Wait for the main process and its descendants to exit, and return the exit code."""
         code = self.process.wait(30)
-        wait_until(lambda: not self.processes(), f"the helpers of worker {self.name} have ended")
+        wait_until(lambda: not self.processes(), f"all processes of {self.name} have exited")
         return code
 
     def processes(self) -> list[int]:
-        """Return the ids of its processes that live: the main process, its children, its pulse."""
+        """Return the PIDs of the worker's live processes: main process, children and sidecar."""
         mark = f"TEST_WORKER={self.name}".encode()
         found = []
         for folder in Path("/proc").glob("[0-9]*"):
             try:
                 if mark in (folder / "environ").read_bytes().split(b"\0"):
                     found.append(int(folder.name))
-            except OSError:  # It has just ended, or is another user's.
+            except OSError:  # The process just exited, or belongs to another user.
                 continue
         return found
 
     def close(self) -> None:
-        """End all its processes, whatever they do."""
-        for pid in self.processes():
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        """Kill all of the worker's processes."""
+        # Repeat, because the worker may fork between the listing and the kill.
+        while pids := self.processes():
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
         self.wait()

@@ -1,0 +1,70 @@
+"""The example prints what the README shows, serves the dashboard, and installs what it needs."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from urllib.request import urlopen
+
+import pytest
+
+from tests.support.redis_server import free_port
+from tests.support.waiting import wait_until
+from tools import environment
+from tools.environment import ROOT
+
+pytestmark = pytest.mark.e2e
+
+
+def read_documented_output() -> str:
+    pattern = r"(?s)\$ python3 example_project/run.py\n\.\.\.\n(.+?)\.\.\.\n```"
+    return re.search(pattern, (ROOT / "README.md").read_text())[1]
+
+
+def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(tmp_path):
+    port, log = free_port(), tmp_path / "output"
+    command = [sys.executable, ROOT / "example_project/run.py", "--dashboard", f"--port={port}"]
+    with log.open("w") as output, subprocess.Popen(command, stdout=output) as example:
+        try:
+            wait_until(lambda: "Dashboard: " in log.read_text() or example.poll(), timeout=100)
+            assert read_documented_output() in log.read_text()
+            with urlopen(f"http://127.0.0.1:{port}/") as response:
+                assert response.status == 200
+        finally:
+            example.send_signal(signal.SIGTERM)
+    assert example.returncode == 0
+    with pytest.raises(OSError, match="refused"):
+        urlopen(f"http://127.0.0.1:{port}/")
+
+
+@pytest.mark.system
+@pytest.mark.timeout(400)
+def test_example_runs_in_a_fresh_clone_without_redis_or_conda(tmp_path):
+    clone, programs = tmp_path / "clone", tmp_path / "bin"
+    shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "__pycache__", "*.egg-info"))
+    programs.mkdir()
+    for program in os.scandir("/usr/bin"):
+        if not re.search("redis|valkey|conda|mamba", program.name):
+            (programs / program.name).symlink_to(program.path)
+    env = {**os.environ, "PATH": str(programs), "PYTHONPATH": ""}
+    del env[environment.NO_VENV]
+
+    command = [sys.executable, "example_project/run.py"]
+    result = subprocess.run(
+        command, cwd=clone, env=env, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    assert "redis-server with apt-get" in result.stderr
+    assert read_documented_output() in result.stdout
+
+
+def test_error_lists_every_source_of_redis_that_failed(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(
+        environment.InstallError, match=r"(?s)valkey.*apt-get.*conda.*Install Redis"
+    ):
+        environment.install_redis(tmp_path)

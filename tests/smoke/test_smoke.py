@@ -1,0 +1,79 @@
+"""Smoke tests on a pytest-celery setup: a broker, a result backend and strategies workers."""
+
+from __future__ import annotations
+
+import pytest
+from celery import group
+from pytest_celery import RESULT_TIMEOUT, CeleryTestSetup, CeleryWorkerCluster
+
+
+@pytest.mark.parametrize("worker_options", [{"pool": "prefork"}, {"pool": "threads"}], ids=str)
+def test_canvas_returns_its_result(celery_setup: CeleryTestSetup):
+    assert celery_setup.ready()
+    app = celery_setup.app
+    add, xsum = app.tasks["add"], app.signature("pytest_celery.vendors.worker.tasks.xsum")
+    workflow = add.s(1, 1) | group(add.s(10), add.s(20), app=app) | xsum | add.s(100)
+    assert workflow.delay().get(timeout=RESULT_TIMEOUT) == 134
+
+
+def test_worker_replies_to_remote_control(celery_setup: CeleryTestSetup):
+    hostname = celery_setup.worker.hostname()
+    stats = celery_setup.app.control.inspect([hostname], timeout=RESULT_TIMEOUT).stats()
+    assert "strategies" in stats[hostname]
+
+
+@pytest.mark.parametrize(
+    ("worker_options", "order"),
+    [
+        pytest.param({"strategies_strategy": strategy}, order, id=strategy)
+        for strategy, order in {
+            "priority": "a1 a2 r1 e1 e2 e3",
+            "round_robin": "a1 r1 e1 a2 e2 e3",
+            "max_len": "e1 a1 e2 a2 r1 e3",
+            "min_len": "r1 a1 a2 e1 e2 e3",
+        }.items()
+    ],
+)
+def test_strategy_orders_the_backlog(celery_setup: CeleryTestSetup, send, log, order):
+    celery_setup.worker.container.service.end()
+    send("e1 e2 e3", "emails")
+    send("r1", "reports")
+    send("a1 a2", "alerts")
+    celery_setup.worker.restart()
+    assert log.wait(6) == order.split()
+
+
+def test_job_of_a_killed_worker_runs_after_the_restart(celery_setup: CeleryTestSetup, send, log):
+    send("interrupted", "jobs", "late", 3600)
+    log.wait(1)
+    celery_setup.worker.kill()
+    celery_setup.worker.restart()
+    assert log.wait(2) == ["interrupted", "interrupted"]
+
+
+def test_broker_restart_neither_loses_nor_repeats_jobs(celery_setup: CeleryTestSetup, send, log):
+    send("a b c", "jobs", "late", 0.3)
+    log.wait(1)
+    celery_setup.broker.restart()
+    send("d")
+    assert log.wait(7) == ["a", "a done", "b", "b done", "c", "c done", "d"]
+
+
+class TestSingleActiveConsumer:
+    @pytest.fixture
+    def worker_options(self):
+        return {"strategies_single_active_consumer": ["jobs"]}
+
+    @pytest.fixture
+    def celery_worker_cluster(self, create_worker_node):
+        return CeleryWorkerCluster(create_worker_node(), create_worker_node())
+
+    def test_standby_resumes_the_interrupted_job(self, celery_setup: CeleryTestSetup, send, log):
+        send("first second", "jobs", "late", 3600)
+        log.wait(1)
+        standby, active = sorted(
+            celery_setup.worker_cluster, key=lambda node: "] received" in node.logs()
+        )
+        active.kill()
+        standby.assert_log_exists("] received")
+        assert log.wait(2) == ["first", "first"]
