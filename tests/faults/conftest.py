@@ -1,11 +1,10 @@
-"""A Redis of its own for each test here, which it may stop. What the tasks write down goes to the shared one."""
+"""Fixtures for fault injection. Each test may break its own broker; tasks log to the shared Redis server."""
 
 from __future__ import annotations
 
-import os
-import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -27,41 +26,34 @@ def broker(start_redis: Callable[..., RedisServer], app: Celery) -> RedisServer:
 
 @pytest.fixture
 def proxy(broker: RedisServer) -> Iterator[Proxy]:
-    """What a worker can have as its ``broker_url``, so that the test can disturb its connections."""
+    """A proxy to use as a worker's ``broker_url``, so that the test can disrupt its connections."""
     proxy = Proxy(broker.port)
     yield proxy
     proxy.close()
 
 
-def part_of(worker: Worker, part: str) -> list[int]:
-    """Return the ids of a worker's "children", or of its "pulse"."""
-    pulses = [
-        pid
-        for pid in worker.processes()
-        if b"sidecar.main" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    ]
-    if part == "pulse":
-        return pulses
-    return [pid for pid in worker.processes() if pid not in {worker.process.pid, *pulses}]
+def get_sidecar_pids(worker: Worker) -> list[int]:
+    """Return the PID of a worker's sidecar, or an empty list while none is running."""
+    pids = []
+    for pid in worker.processes():
+        with suppress(OSError):  # The process has exited since it was listed.
+            if b"celery_strategies.sidecar" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                pids.append(pid)
+    return pids
 
 
-def kill_all(worker: Worker) -> None:
-    """End all processes of a worker at once, as the end of its container does."""
-    pids = worker.processes()
-    for pid in pids:  # First nobody can react.
-        os.kill(pid, signal.SIGSTOP)
-    for pid in pids:
-        os.kill(pid, signal.SIGKILL)
-    worker.process.wait()
+def get_child_pids(worker: Worker) -> list[int]:
+    """Return the PIDs of a prefork worker's slots."""
+    return sorted({*worker.processes()} - {worker.process.pid, *get_sidecar_pids(worker)})
 
 
-def repeated(log: list[str]) -> list[str]:
-    """Return which entries are there more than once."""
+def find_duplicates(log: list[str]) -> list[str]:
+    """Return the entries that occur more than once."""
     return sorted(entry for entry, times in Counter(log).items() if times > 1)
 
 
-def left_in(server: RedisServer) -> list[str]:
-    """Return the keys of workers and of messages that anybody holds."""
+def get_worker_keys(server: RedisServer) -> list[str]:
+    """Return the keys that record workers and unacknowledged messages."""
     return [
         key
         for key in server.client.keys("*")
@@ -70,6 +62,6 @@ def left_in(server: RedisServer) -> list[str]:
 
 
 def wait_until_done(server: RedisServer, *queues: str) -> None:
-    """Wait until no message waits, and nobody holds one."""
+    """Wait until the queues are empty and every message is acknowledged."""
     names = [*(queues or ("jobs",)), "unacked"]
     wait_until(lambda: not server.client.exists(*names), "all messages are acknowledged")

@@ -1,4 +1,4 @@
-"""The project of the tests, with tasks that tell where they run, and one that dies before it starts."""
+"""The test project, with extra tasks for fault injection."""
 
 from __future__ import annotations
 
@@ -20,34 +20,44 @@ client = redis.Redis.from_url(json.loads(os.environ["TEST_PROJECT"])["log_url"])
 
 @app.task(name="early", ignore_result=False)
 def early(name: str, seconds: float = 0) -> None:
-    """Write the process that runs it, then work. Acknowledged as it starts."""
+    """Log the PID, then sleep. Acknowledged early."""
     client.rpush(LOG, f"{name} {os.getpid()}")
     time.sleep(seconds)
 
 
 @app.task(name="ordered", acks_late=True, reject_on_worker_lost=True)
 def ordered(name: str, seconds: float = 0) -> None:
-    """Write its term and its process when it begins, and when it ends. Only the first try takes *seconds*."""
+    """Log the start, with the fencing token and PID, and the end. Only the first attempt sleeps."""
     client.rpush(LOG, f"{name} begins {fencing_term()} {os.getpid()}")
     if client.incr(f"tries of {name}") == 1:
         time.sleep(seconds)
     client.rpush(LOG, f"{name} ends")
 
 
+@app.task(name="gated", acks_late=True, reject_on_worker_lost=True)
+def gated(name: str, seconds: float = 0) -> None:
+    """Log the start, block until the test sets the key "gate", sleep, and log the end."""
+    client.rpush(LOG, name)
+    while not client.exists("gate"):
+        time.sleep(0.02)
+    time.sleep(seconds)
+    client.rpush(LOG, f"{name} done")
+
+
 @signals.task_received.connect
 def die_before_the_start(request, **_: object) -> None:
-    """Kill the process that has fetched the task "unlucky", before that starts; the first time."""
-    if request.name == "unlucky" and client.incr("deaths of unlucky") == 1:
+    """Kill the first process that receives ``crash_on_receive``, before the task starts."""
+    if request.name == "crash_on_receive" and client.incr("deaths of crash_on_receive") == 1:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-@app.task(name="unlucky")
-def unlucky(name: str) -> None:
+@app.task(name="crash_on_receive")
+def crash_on_receive(name: str) -> None:
     client.rpush(LOG, name)
 
 
 def timed(task: Any, name: str, seconds: float, retries: int = 0) -> None:
-    """Write where and when it begins and ends. Each try after the first one has a name of its own."""
+    """Log the process, thread and time of the start and the end. Retries get a numbered suffix."""
     done = task.request.retries
     where = f"{os.getpid()} {threading.get_ident()}"
     client.rpush(LOG, f"{name}{f'+{done}' if done else ''} begins {where} {time.time()}")

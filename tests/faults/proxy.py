@@ -1,4 +1,4 @@
-"""A TCP proxy in front of a Redis server, whose connections can fall silent or break."""
+"""A TCP proxy that simulates network failures in front of a Redis server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 
 
 class Proxy:
-    """Passes on what it reads, in both directions, in a thread of its own."""
+    """Forwards traffic in both directions from a background thread."""
 
     def __init__(self, server_port: int) -> None:
         self.server_port = server_port
@@ -18,19 +18,19 @@ class Proxy:
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._peers: dict[socket.socket, socket.socket] = {}
-        self._silent: set[socket.socket] = set()
+        self._blackholed: set[socket.socket] = set()
         self._lock = threading.Lock()
         self._is_open = True
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
-    def silence(self) -> None:
-        """Pass on nothing more over the connections that there are. Nobody is told; new ones work."""
+    def blackhole(self) -> None:
+        """Silently drop all traffic on the existing connections. New connections still work."""
         with self._lock:
-            self._silent.update(self._peers)
+            self._blackholed.update(self._peers)
 
     def close(self) -> None:
-        """End all connections, and the thread."""
+        """Close all connections and stop the thread."""
         self._is_open = False
         self._thread.join()
         for end in (self._listener, *self._peers):
@@ -44,7 +44,7 @@ class Proxy:
                     if key.fileobj is self._listener:
                         self._accept()
                     else:
-                        self._pass_on(key.fileobj)  # type: ignore[arg-type]
+                        self._forward(key.fileobj)  # type: ignore[arg-type]
 
     def _accept(self) -> None:
         client, _ = self._listener.accept()
@@ -53,18 +53,18 @@ class Proxy:
             self._peers[end] = peer
             self._selector.register(end, selectors.EVENT_READ)
 
-    def _pass_on(self, end: socket.socket) -> None:
+    def _forward(self, end: socket.socket) -> None:
         peer = self._peers.get(end)
-        if peer is None:  # It was closed with its peer, a moment ago.
+        if peer is None:  # Closed together with its peer earlier in this batch of events.
             return
         data = b""
         with suppress(OSError):
             data = end.recv(65536)
-            if data and end not in self._silent:
+            if data and end not in self._blackholed:
                 peer.sendall(data)
         if not data:
             for one in (end, peer):
                 self._selector.unregister(one)
                 self._peers.pop(one, None)
-                self._silent.discard(one)
+                self._blackholed.discard(one)
                 one.close()

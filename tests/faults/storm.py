@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.faults.conftest import part_of
+from tests.faults.conftest import get_child_pids, get_sidecar_pids
 from tests.support.project import LOG, make_app
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
@@ -173,12 +173,12 @@ class Storm:
             self.workers = dict.fromkeys(self.workers, time.time())
             return
         worker = self._victim(kind)
-        main, pulses = worker.process.pid, part_of(worker, "pulse")
+        main, pulses = worker.process.pid, get_sidecar_pids(worker)
         if kind == "pulse":
             pids = pulses
             self.workers[worker] = time.time()
         elif kind == "child":
-            pids = [self.chance.choice(part_of(worker, "children"))]
+            pids = [self.chance.choice(get_child_pids(worker))]
         else:
             os.kill(main, signal.SIGSTOP)  # It starts nothing more.
             pids = [pid for pid in worker.processes() if kind == "container" or pid not in pulses]

@@ -1,4 +1,4 @@
-"""What becomes of jobs when processes are killed."""
+"""Job recovery after a child, a main process, a sidecar or a whole worker is killed."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from celery.exceptions import WorkerLostError
 
 from celery_strategies.admin.dead import choose, retry
 from celery_strategies.broker.connect import open_store
-from tests.faults.conftest import kill_all, left_in, part_of, wait_until_done
+from tests.faults.conftest import get_sidecar_pids, get_worker_keys, wait_until_done
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
-#: For a worker whose tasks are all acknowledged early: there a fetch does that, too.
+#: If all tasks use early acknowledgement, the fetch also acknowledges.
 ALL_EARLY = {"task_annotations": {"*": {"acks_late": False}}}
 
 
-def dead_letters(redis):
+def get_dead_letter_reasons(redis):
     return [letter["reason"] for _, letter in redis.client.xrange("strategies:{jobs}:dead")]
 
 
@@ -45,18 +45,18 @@ def test_a_late_acknowledged_job_whose_child_is_killed_runs_again(redis, start_w
     send("b", task="late")
     assert log.wait(4) == ["a", "b", "b done", "a"]
     wait_until_done(redis)
-    assert not dead_letters(redis)
+    assert not get_dead_letter_reasons(redis)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 @pytest.mark.parametrize("settings", [{}, ALL_EARLY], ids=["mixed", "early"])
-def test_a_job_whose_process_is_killed_before_it_starts_is_the_next_one(
+def test_job_killed_before_its_start_is_requeued_at_the_head(
     redis, app, start_worker, send, log, pool, settings
 ):
     worker = start_worker(project=PROJECT, pool=pool, **settings)
-    app.send_task("unlucky", ("a",), queue="jobs")
+    app.send_task("crash_on_receive", ("a",), queue="jobs")
     send("b")
-    if pool == "threads":  # Its main process has died. The pulse has seen to the job.
+    if pool == "threads":  # The main process died, and the sidecar requeued the job.
         worker.wait()
         assert redis.client.llen("jobs") == 2
         start_worker(project=PROJECT, pool=pool, **settings)
@@ -70,23 +70,23 @@ def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_ret
     start_worker(strategies_max_deliveries=2)
     send("poison", "jobs", "die", 2)
     send("good")
-    wait_until(lambda: dead_letters(redis), "it is a dead letter")
-    assert dead_letters(redis) == ["2 processes died while they ran it"]
+    wait_until(lambda: get_dead_letter_reasons(redis), "the job is a dead letter")
+    assert get_dead_letter_reasons(redis) == ["2 processes died while they ran it"]
     assert log.read() == ["poison", "good", "poison"]
     store = open_store(app.connection())
     assert retry(store, choose(store, "jobs", ())) == 1
     assert log.wait(4)[3:] == ["poison"]
     wait_until_done(redis)
-    assert not dead_letters(redis)
+    assert not get_dead_letter_reasons(redis)
 
 
-def test_messages_that_are_broken_become_dead_letters_and_kill_nobody(
+def test_malformed_messages_become_dead_letters_without_killing_a_slot(
     redis, app, start_worker, send, log
 ):
     send("a")
-    whole = json.loads(redis.client.lindex("jobs", 0))
+    valid = json.loads(redis.client.lindex("jobs", 0))
     broken = [{"body": 5}, {"body": "x"}, {"headers": "x"}, {"properties": "x"}]
-    redis.client.rpush("jobs", "[" * 100_000, *(json.dumps(whole | part) for part in broken))
+    redis.client.rpush("jobs", "[" * 100_000, *(json.dumps(valid | part) for part in broken))
     worker = start_worker()
     assert log.wait(1) == ["a"]
     assert "Process Slot" not in worker.log()
@@ -99,7 +99,7 @@ def test_messages_that_are_broken_become_dead_letters_and_kill_nobody(
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
-def test_the_pulse_of_a_killed_main_process_ends_all_and_returns_what_ran(
+def test_sidecar_cleans_up_and_requeues_jobs_when_the_main_process_is_killed(
     redis, start_worker, send, log, pool
 ):
     slots = 1 if pool == "solo" else 3
@@ -108,24 +108,22 @@ def test_the_pulse_of_a_killed_main_process_ends_all_and_returns_what_ran(
     log.wait(slots)
     worker.process.kill()
     worker.wait()
-    assert not left_in(redis)
-    start_worker(pool=pool)  # One slot: the order is to be seen.
+    assert not get_worker_keys(redis)
+    start_worker(pool=pool)  # A single slot makes the order observable.
     assert log.wait(slots + 1)[-1] == "a"
 
 
-def test_a_worker_that_was_told_to_end_may_be_killed_often_without_harm_to_its_job(
-    redis, start_worker, send, log
-):
+def test_kills_during_shutdown_do_not_count_towards_max_deliveries(redis, start_worker, send, log):
     send("long", "jobs", "late", 60)
     for times in range(1, 4):
         worker = start_worker(strategies_max_deliveries=2)
         log.wait(times)
         worker.process.terminate()
-        wait_until(lambda log=worker.log: "Warm shutdown" in log(), "it shuts down")
+        wait_until(lambda log=worker.log: "Warm shutdown" in log(), "the shutdown has begun")
         worker.process.kill()
         worker.wait()
     assert redis.client.llen("jobs") == 1
-    assert not dead_letters(redis)
+    assert not get_dead_letter_reasons(redis)
 
 
 def test_a_job_during_which_main_processes_die_becomes_a_dead_letter(
@@ -133,35 +131,31 @@ def test_a_job_during_which_main_processes_die_becomes_a_dead_letter(
 ):
     send("long", "jobs", "late", 60)
     for times in (1, 2):
-        assert not dead_letters(redis)
+        assert not get_dead_letter_reasons(redis)
         worker = start_worker(strategies_max_deliveries=2, pool="threads")
         log.wait(times)
         worker.process.kill()
         worker.wait()
-    assert len(dead_letters(redis)) == 1
+    assert len(get_dead_letter_reasons(redis)) == 1
     assert not redis.client.exists("jobs", "unacked")
 
 
 # A whole container
 
 
-def test_others_take_over_from_a_worker_whose_processes_are_all_killed(
-    redis, start_worker, send, log
-):
-    # So long that only its closed connections can tell.
+def test_jobs_of_a_crashed_worker_are_recovered_by_another_worker(redis, start_worker, send, log):
+    # With such a long lease, only the closed connections can reveal the crash.
     killed = start_worker(slots=2, strategies_stale_after=3600)
     send("a b", "jobs", "late", 3600)
     log.wait(2)
     start_worker(strategies_stale_after=3600)
-    kill_all(killed)
+    killed.crash()
     assert log.wait(3)[2:] == ["a"]
 
 
-def test_others_take_over_from_a_worker_that_falls_silent_and_it_goes_on_when_it_wakes(
-    redis, app, start_worker, send, log
-):
+def test_frozen_worker_loses_its_job_and_resumes_when_thawed(redis, app, start_worker, send, log):
     frozen = start_worker(strategies_stale_after=2, project=PROJECT)
-    app.send_task("ordered", ("a", 8), queue="jobs")  # Only the first try takes so long.
+    app.send_task("ordered", ("a", 8), queue="jobs")  # Only the first attempt sleeps.
     log.wait(1)
     other = start_worker(strategies_stale_after=2, project=PROJECT)
     pids = frozen.processes()
@@ -171,26 +165,28 @@ def test_others_take_over_from_a_worker_that_falls_silent_and_it_goes_on_when_it
     other.end()
     for pid in pids:
         os.kill(pid, signal.SIGCONT)
-    send("b")  # It ends what it ran, and fetches again.
+    send("b")  # The thawed worker finishes its job and fetches again.
     assert log.wait(5)[3:] == ["a ends", "b"]
     wait_until_done(redis)
 
 
-# The pulse
+# The sidecar
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
-def test_a_killed_pulse_starts_again_and_no_living_job_is_repeated(
+def test_killed_sidecar_is_restarted_without_repeating_running_jobs(
     redis, start_worker, send, log, pool
 ):
     worker = start_worker(pool=pool, strategies_stale_after=2)
-    start_worker("other", strategies_stale_after=2)  # It looks for dead ones.
+    start_worker(
+        "other", strategies_stale_after=2
+    )  # This worker would recover the job if the lease expired.
     send("long", "jobs", "late", 8)
     log.wait(1)
-    (first,) = part_of(worker, "pulse")
+    (first,) = get_sidecar_pids(worker)
     os.kill(first, signal.SIGKILL)
-    (second,) = wait_until(lambda: [pid for pid in part_of(worker, "pulse") if pid != first])
+    (second,) = wait_until(lambda: [pid for pid in get_sidecar_pids(worker) if pid != first])
     os.kill(second, signal.SIGSTOP)
     send("next")
     assert log.wait(3) == ["long", "long done", "next"]
-    assert part_of(worker, "pulse") == [second]
+    assert get_sidecar_pids(worker) == [second]

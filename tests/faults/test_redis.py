@@ -1,4 +1,4 @@
-"""Workers go on by themselves, whatever happens to Redis. Nothing is lost, and nothing runs twice."""
+"""Workers recover from Redis failures without losing or repeating jobs."""
 
 from __future__ import annotations
 
@@ -10,17 +10,19 @@ from contextlib import suppress
 import pytest
 from redis.exceptions import ResponseError
 
-from tests.faults.conftest import repeated, wait_until_done
+from tests.faults.conftest import find_duplicates, wait_until_done
 from tests.support.project import make_app
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture
-def answers(app):
-    """Whether a worker answers remote control."""
+def wait_for_ping(app):
+    """Wait until a worker replies to a remote control ping."""
 
     def ping(worker, app):
-        with suppress(*app.connection().connection_errors):  # The test's own was lost, too.
+        with suppress(
+            *app.connection().connection_errors
+        ):  # The test's connection may be broken too.
             return app.control.ping([worker.name], timeout=0.5)
 
     return lambda worker, app=app: wait_until(
@@ -30,7 +32,7 @@ def answers(app):
 
 @pytest.fixture
 def jobs(send, log):
-    """Send some jobs that take a moment, and tell whether each has run once."""
+    """Publish short jobs, and check that each one runs exactly once."""
 
     class Jobs:
         sent = 0
@@ -42,16 +44,18 @@ def jobs(send, log):
 
         def wait(self):
             entries = log.wait(2 * self.sent)
-            assert not repeated(entries)
+            assert not find_duplicates(entries)
 
     return Jobs()
 
 
-# It goes away
+# Outages
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "asyncio"])
-def test_restarts_of_redis_neither_lose_nor_repeat_a_job(broker, start_worker, jobs, answers, pool):
+def test_restarts_of_redis_neither_lose_nor_repeat_a_job(
+    broker, start_worker, jobs, wait_for_ping, pool
+):
     worker = start_worker(pool=pool, slots=1 if pool == "solo" else 3)
     for signum in (signal.SIGKILL, signal.SIGTERM, signal.SIGKILL):
         jobs.send()
@@ -59,105 +63,104 @@ def test_restarts_of_redis_neither_lose_nor_repeat_a_job(broker, start_worker, j
     jobs.send()
     jobs.wait()
     wait_until_done(broker)
-    answers(worker)
+    wait_for_ping(worker)
 
 
-def test_a_task_that_asks_for_another_try_while_redis_is_away_gets_it(
-    app, broker, start_worker, log
-):
+def test_retry_during_a_redis_outage_is_not_lost(app, broker, start_worker, log):
     start_worker(project="tests.faults.project")
     app.send_task("timed", ("a", 0.5, 1), queue="jobs")
     log.wait(1)
     broker.stop()
-    time.sleep(3)  # Celery would have given up.
+    time.sleep(3)  # Longer than Celery's default publish retries.
     broker.start()
     assert [entry.split()[:2] for entry in log.wait(4)[2:]] == [["a+1", "begins"], ["a", "ends"]]
 
 
-def test_a_redis_that_has_lost_everything_learns_again_what_its_workers_read(
-    app, start_redis, start_worker, send, log, answers
+def test_worker_registers_again_after_redis_loses_its_data(
+    app, start_redis, start_worker, send, log, wait_for_ping
 ):
     broker = start_redis(keep=False)
     app.conf.update(broker_url=broker.url, strategies_fair_share=True)
-    worker = start_worker()
-    send("long", "jobs", "late", 1)
+    worker = start_worker(project="tests.faults.project")
+    app.send_task("gated", ("long", 1), ignore_result=True)
     log.wait(1)
     broker.restart()
     send("w0 w1", tenant="whale")
     send("m0", tenant="minnow")
+    log.server.client.set("gate", 1)
     assert log.wait(5) == ["long", "long done", "w0", "m0", "w1"]
     wait_until_done(broker)
-    answers(worker)
+    wait_for_ping(worker)
 
 
-def test_a_redis_that_loads_its_data_for_long_is_waited_for(
-    app, start_redis, start_worker, jobs, answers
+def test_worker_waits_while_redis_loads_its_data(
+    app, start_redis, start_worker, jobs, wait_for_ping
 ):
     broker = start_redis(
         "--key-load-delay", "5000", "--loading-process-events-interval-bytes", "1024"
     )
     app.conf.broker_url = broker.url
     broker.client.mset({f"key {n}": "x" * 100 for n in range(300)})
-    broker.client.bgrewriteaof()  # Only keys of such a file are loaded slowly.
+    broker.client.bgrewriteaof()  # The load delay applies only to a rewritten file.
     wait_until(lambda: not broker.client.info("persistence")["aof_rewrite_in_progress"])
     worker = start_worker(slots=2)
     jobs.send()
     broker.restart()
     assert float(re.findall(r"DB loaded from [^:]*: ([\d.]+)", broker.log())[-1]) > 1
     jobs.wait()
-    answers(worker)
+    wait_for_ping(worker)
 
 
-# It falls silent
+# Unresponsive servers and broken connections
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
-def test_a_redis_that_stands_still_is_waited_for(broker, start_worker, jobs, answers, pool):
+def test_worker_waits_for_a_frozen_redis(broker, start_worker, jobs, wait_for_ping, pool):
     worker = start_worker(pool=pool, slots=1 if pool == "solo" else 3)
     jobs.send()
     broker.process.send_signal(signal.SIGSTOP)
-    time.sleep(7)  # All have given up their connections. What they sent is still read, late.
+    time.sleep(
+        7
+    )  # Every connection times out. Redis still executes the pending commands afterwards.
     broker.process.send_signal(signal.SIGCONT)
     jobs.send()
     jobs.wait()
     wait_until_done(broker)
-    answers(worker)
+    wait_for_ping(worker)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
-def test_connections_that_fall_silent_are_replaced(
-    broker, proxy, start_worker, jobs, answers, pool
+def test_unresponsive_connections_are_replaced(
+    broker, proxy, start_worker, jobs, wait_for_ping, pool
 ):
     worker = start_worker(pool=pool, slots=3, broker_url=proxy.url)
     jobs.send()
-    proxy.silence()
+    proxy.blackhole()
     jobs.send()
     jobs.wait()
     wait_until_done(broker)
-    answers(worker)
+    wait_for_ping(worker)
 
 
-def test_connections_that_are_closed_are_replaced_and_do_not_add_up(
-    broker, start_worker, jobs, answers
-):
+def test_closed_connections_are_replaced_without_leaking(broker, start_worker, jobs, wait_for_ping):
     worker = start_worker(slots=3)
-    answers(worker)
+    wait_for_ping(worker)
 
-    def connections():
+    def count_connections():
         return broker.client.info("clients")["connected_clients"]
 
-    before = connections()
+    before = count_connections()
     for _ in range(10):
         jobs.send(5)
         for kind in ("normal", "pubsub"):
             broker.client.execute_command("CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes")
         time.sleep(0.5)
     jobs.wait()
-    answers(worker)
-    wait_until(lambda: connections() <= before + 1, "no connection is left over")
+    wait_for_ping(worker)
+    wait_until(lambda: count_connections() <= before + 1, "no connection is left over")
 
 
-# It refuses
+# Error replies
 
 
 def test_a_full_redis_is_drained(broker, start_worker, jobs, log):
@@ -171,11 +174,11 @@ def test_a_full_redis_is_drained(broker, start_worker, jobs, log):
     wait_until_done(broker)
 
 
-def test_a_key_in_the_place_of_a_queue_is_named_once(redis, start_worker, send, log, command):
+def test_queue_key_of_the_wrong_type_is_logged_once(redis, start_worker, send, log, command):
     problem = "the key jobs is a string, not a list: rename or delete it"
-    redis.client.set("jobs", "somebody's")
+    redis.client.set("jobs", "unrelated")
     worker = start_worker(slots=3)
-    wait_until(lambda: f"Cannot fetch jobs: {problem}" in worker.log(), "it says what is wrong")
+    wait_until(lambda: f"Cannot fetch jobs: {problem}" in worker.log(), "the error is logged")
     assert command("status", exit_code=1) == f"Error: Redis refuses: {problem}\n"
     redis.client.delete("jobs")
     send("a b c")
@@ -183,16 +186,16 @@ def test_a_key_in_the_place_of_a_queue_is_named_once(redis, start_worker, send, 
     assert worker.log().count("Cannot fetch jobs") == 1
 
 
-def test_a_key_in_the_place_of_kombus_loses_no_job(redis, start_worker, send, log):
-    redis.client.set("unacked", "somebody's")
+def test_unacked_key_of_the_wrong_type_loses_no_job(redis, start_worker, send, log):
+    redis.client.set("unacked", "unrelated")
     send("a b c")
     worker = start_worker()
-    wait_until(lambda: "the key unacked is a string" in worker.log(), "it says what is wrong")
+    wait_until(lambda: "the key unacked is a string" in worker.log(), "the error is logged")
     redis.client.delete("unacked")
     assert log.wait(3) == ["a", "b", "c"]
 
 
-def test_scripts_that_redis_has_forgotten_are_loaded_again(broker, start_worker, jobs):
+def test_scripts_are_reloaded_after_script_flush(broker, start_worker, jobs):
     start_worker(slots=2)
     for _ in range(5):
         jobs.send(5)
@@ -200,28 +203,30 @@ def test_scripts_that_redis_has_forgotten_are_loaded_again(broker, start_worker,
     jobs.wait()
 
 
-def test_after_a_fail_over_that_lost_the_last_writes_no_job_is_repeated(
-    broker, proxy, start_redis, start_worker, send, log, answers
+def test_failover_that_loses_acknowledgements_repeats_no_job(
+    app, broker, proxy, start_redis, start_worker, log, wait_for_ping
 ):
     new = start_redis()
     new.client.replicaof("127.0.0.1", broker.port)
     wait_until(lambda: new.client.info("replication")["master_link_status"] == "up")
-    worker = start_worker(slots=2, broker_url=proxy.url)
-    send("a b", "jobs", "late", 0.5)
+    worker = start_worker(slots=2, broker_url=proxy.url, project="tests.faults.project")
+    for name in "ab":
+        app.send_task("gated", (name,), ignore_result=True)
     log.wait(2)
-    wait_until(lambda: new.client.hlen("unacked") == 2, "the replica knows what runs")
+    wait_until(lambda: new.client.hlen("unacked") == 2, "the reservations are replicated")
     new.client.replicaof("NO", "ONE")
+    log.server.client.set("gate", 1)
     log.wait(4)
-    wait_until_done(broker)  # What the new primary does not know.
+    wait_until_done(broker)  # The new primary misses these acknowledgements.
 
     proxy.server_port = new.port
     broker.client.replicaof("127.0.0.1", new.port)
-    with make_app(log.server.url, {"broker_url": new.url}) as app:
-        app.tasks["late"].delay("c")
+    with make_app(log.server.url, {"broker_url": new.url}) as new_app:
+        new_app.tasks["late"].delay("c")
         assert log.wait(6)[4:] == ["c", "c done"]
         wait_until_done(new)
 
-        # Sentinel does that, too. Whoever only listens has seen nothing until then.
+        # Disconnect the clients, as Sentinel does. Subscribers would not notice the failover otherwise.
         for kind in ("normal", "pubsub"):
             broker.client.execute_command("CLIENT", "KILL", "TYPE", kind)
-        answers(worker, app)
+        wait_for_ping(worker, new_app)

@@ -1,4 +1,4 @@
-"""Tasks that are coroutine functions. They write what they do to the log of the tests."""
+"""``async def`` tasks for the pool tests."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ async def client() -> AsyncIterator[None]:
 
 
 @app.task(shared=False, bind=True, ignore_result=False)
-async def about(self: Task, x: int) -> dict[str, Any]:
-    """Say what a coroutine can see."""
+async def get_context(self: Task, x: int) -> dict[str, Any]:
+    """Return the context that is visible inside a coroutine."""
     await asyncio.sleep(0.01)
     return {
         "double": 2 * x,
@@ -65,7 +65,7 @@ async def retried(self: Task, times: int) -> int:
 
 
 @app.task(shared=False, autoretry_for=(ValueError,), default_retry_delay=0, ignore_result=False)
-async def shaky() -> int:
+async def autoretry() -> int:
     await asyncio.sleep(0)
     retries: int = current_task.request.retries
     if retries < 2:
@@ -87,7 +87,7 @@ async def fails(kind: str) -> None:
 
 @app.task(shared=False, soft_time_limit=0.5, time_limit=5, ignore_result=False)
 async def slow(seconds: float, name: str = "slow") -> str:
-    """Clean up when it is cancelled."""
+    """Sleep, and log a cancellation."""
     try:
         write(f"{name} begins")
         await asyncio.sleep(seconds)
@@ -98,14 +98,14 @@ async def slow(seconds: float, name: str = "slow") -> str:
 
 
 @app.task(shared=False, soft_time_limit=0.2, time_limit=0.6, ignore_result=False)
-async def stubborn() -> None:
-    """Do not care about its time limit."""
+async def ignore_cancellation() -> None:
+    """Keep running after the soft time limit has cancelled the coroutine."""
     end = time.monotonic() + 5
     while time.monotonic() < end:
         try:
             await asyncio.sleep(0.1)
         except asyncio.CancelledError:
-            write("stubborn")
+            write("ignore_cancellation")
 
 
 @app.task(shared=False, ignore_result=False)
@@ -115,19 +115,19 @@ async def sleep(seconds: float) -> None:
 
 @app.task(shared=False, ignore_result=False)
 def blocking(seconds: float) -> str:
-    """An ordinary task."""
+    """Sleep synchronously, and return the thread's name."""
     time.sleep(seconds)
     return threading.current_thread().name
 
 
 @app.task(shared=False)
-async def selfish(seconds: float) -> None:
+async def block_loop(seconds: float) -> None:
     """Block the event loop."""
     time.sleep(seconds)
 
 
 class Base(Task):
-    """A base class that wraps all calls, as projects have for their context."""
+    """A base class that wraps every call, as projects do to set up an application context."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         write("wrapped")
@@ -135,6 +135,6 @@ class Base(Task):
 
 
 @app.task(shared=False, base=Base, ignore_result=False)
-async def based(x: int) -> int:
+async def with_base_class(x: int) -> int:
     await asyncio.sleep(0)
     return x + 1

@@ -132,6 +132,12 @@ class Worker:
                 continue
         return found
 
+    def crash(self) -> None:
+        """Kill all processes without letting any of them react, as when a container dies."""
+        for pid in self.processes():
+            os.kill(pid, signal.SIGSTOP)
+        self.close()
+
     def close(self) -> None:
         """Kill all of the worker's processes."""
         # Repeat, because the worker may fork between the listing and the kill.

@@ -1,4 +1,4 @@
-"""How many connections to Redis a worker has: as many as docs/how-it-works.md says."""
+"""A worker opens the documented number of Redis connections."""
 
 from __future__ import annotations
 
@@ -6,34 +6,39 @@ import pytest
 
 from tests.support.waiting import wait_until
 
-#: Without those of the slots.
-WORKER = 8
-#: Slots in one process share so many.
-SHARED = 32
+#: Connections of a worker, not counting its slots.
+BASE_CONNECTIONS = 8
+#: The most connections that the slots of one process share.
+MAX_POOL_SIZE = 32
 
 
 @pytest.mark.parametrize(
     ("pool", "slots", "connections"),
     [
-        ("prefork", 3, WORKER + 3),
-        ("solo", 1, WORKER + 1),
-        ("threads", 3, WORKER + 3),
-        ("threads", 100, WORKER + SHARED),
-        ("gevent", 1000, WORKER + SHARED),
+        ("prefork", 3, BASE_CONNECTIONS + 3),
+        ("solo", 1, BASE_CONNECTIONS + 1),
+        ("threads", 3, BASE_CONNECTIONS + 3),
+        ("threads", 100, BASE_CONNECTIONS + MAX_POOL_SIZE),
+        ("gevent", 1000, BASE_CONNECTIONS + MAX_POOL_SIZE),
     ],
 )
-def test_a_worker_has_few_connections(redis, app, send, start_worker, pool, slots, connections):
-    app.conf.result_backend = None  # It has connections of its own.
-    jobs = " ".join(map(str, range(min(slots, SHARED))))
+def test_connection_count_matches_the_documentation(
+    start_redis, app, send, start_worker, pool, slots, connections
+):
+    # On the shared server, clients of earlier tests could connect or disconnect during the count.
+    redis = start_redis(keep=False)
+    app.conf.broker_url = redis.url
+    app.conf.result_backend = None  # The backend would open its own connections.
+    jobs = " ".join(map(str, range(min(slots, MAX_POOL_SIZE))))
     send(jobs, "jobs", "add", 1)  # Now the producer is connected.
     others = len(redis.client.client_list())
     start_worker(pool=pool, slots=slots)
     send(jobs, "jobs", "add", 1)
     wait_until(lambda: not redis.client.keys("jobs*") and not redis.client.exists("unacked"))
 
-    def opened():
+    def count_opened():
         return len(redis.client.client_list()) - others
 
-    # Some come with the first heartbeat.
-    wait_until(lambda: opened() >= connections, f"{connections} connections")
-    assert opened() == connections
+    # Some connections open with the first heartbeat.
+    wait_until(lambda: count_opened() >= connections, f"{connections} connections")
+    assert count_opened() == connections

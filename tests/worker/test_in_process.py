@@ -1,4 +1,4 @@
-"""A worker in a thread of the test's own process, as Celery's testing guide has it."""
+"""A worker embedded in a thread with ``celery.contrib.testing``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.worker import project_environment
 
-#: Not in pytest's process: a worker changes its signals, its log and its environment.
+#: Runs in a subprocess, because a worker changes signal handlers, logging and the environment.
 PROGRAM = """
 import sys
 from celery.contrib.testing.worker import start_worker
@@ -28,7 +28,7 @@ print("all answered")
 @pytest.mark.parametrize("pool", ["threads", "solo"])
 def test_jobs_run_while_a_test_reloads_its_worker(redis, tmp_path, pool):
     settings = {"broker_url": redis.url, "result_backend": redis.url, "strategies_pool": pool}
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM],
         env=project_environment(redis.url, settings),
         cwd=tmp_path,
@@ -37,4 +37,4 @@ def test_jobs_run_while_a_test_reloads_its_worker(redis, tmp_path, pool):
         timeout=100,
         check=False,
     )
-    assert ended.stdout == "all answered\n", ended.stderr
+    assert result.stdout == "all answered\n", result.stderr

@@ -1,4 +1,4 @@
-"""What becomes of a job, in every kind of slot. One worker of each kind does all the jobs of this module."""
+"""Job handling in every pool. One worker for each pool runs all tests of this module."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.worker import Worker
 
 @pytest.fixture(scope="module")
 def redis(tmp_path_factory):
-    """A server that is not emptied while its worker lives."""
+    """A server that is not flushed between tests, because the worker outlives them."""
     server = RedisServer(tmp_path_factory.mktemp("redis"))
     yield server
     server.close()
@@ -36,93 +36,98 @@ def redis(tmp_path_factory):
     ids="-".join,
 )
 def worker(request, redis, tmp_path_factory):
-    """A worker with one slot. If all its tasks are acknowledged early, a fetch does that, too."""
+    """A worker with one slot. If all tasks use early acknowledgement, the fetch also acknowledges."""
     pool, kind = request.param
     settings = {"broker_url": redis.url, "result_backend": redis.url}
     if kind == "early":
         settings["task_annotations"] = {"*": {"acks_late": False}}
     worker = Worker(tmp_path_factory.mktemp("worker"), redis.url, settings, "jobs", pool=pool)
     yield worker
-    worker.end()  # A killed one would count for a moment: rates are for each worker.
+    worker.end()  # A killed worker would briefly still count towards per-worker rate limits.
 
 
 @pytest.fixture(autouse=True)
-def leftovers(redis):
-    """Nothing of a job stays in Redis."""
+def assert_no_leftover_keys(redis):
+    """Check after each test that no message remains in Redis."""
     redis.client.delete(LOG)
     yield
 
-    def left():
+    def get_leftover_keys():
         return [redis.client.keys(name) for name in ("jobs*", "unacked*", "strategies:{jobs}:j*")]
 
-    wait_until(lambda: not any(left()), f"all messages are gone; there are {left()}")
+    wait_until(
+        lambda: not any(get_leftover_keys()),
+        f"all messages are gone; there are {get_leftover_keys()}",
+    )
 
 
-def test_a_job_runs_when_it_is_due_and_no_other_waits_for_it(send, log):
-    send("first")  # It connects, which may take long.
+def test_scheduled_job_runs_when_due_without_blocking_others(send, log):
+    send("first")  # Keep the connection setup out of the measurement.
     log.wait(1)
-    began = time.time()
+    start_time = time.time()
     send("later", countdown=1)
     send("now")
     assert log.wait(2) == ["first", "now"]
     assert log.wait(3) == ["first", "now", "later"]
-    assert time.time() - began >= 1
+    assert time.time() - start_time >= 1
 
 
-def test_a_rate_limit_is_kept_and_holds_up_no_other_task(send, log):
-    began = time.time()
+def test_rate_limit_is_enforced_without_blocking_other_tasks(send, log):
+    start_time = time.time()
     rated = [f"r{n}" for n in range(20)]
-    send(" ".join(rated), task="rated")  # 20 a second, and 0.1 s of it at once
+    send(" ".join(rated), task="rated")  # 20/s, with a burst of 2
     send("other")
     names = log.wait(21)
-    assert time.time() - began > 0.84
+    assert time.time() - start_time > 0.84
     assert names.index("other") < 10
     assert sorted(names) == sorted([*rated, "other"])
 
 
-def encoded(body: object) -> str:
+def encode_body(body: object) -> str:
     return base64.b64encode(json.dumps(body).encode()).decode()
 
 
-def message(**changes: object) -> str:
-    """Return a message as Kombu writes it, but for the changes."""
+def build_message(**changes: object) -> str:
+    """Return a serialized Kombu message, with *changes* applied to its top-level fields."""
     delivery = {"exchange": "", "routing_key": "jobs"}
-    whole = {
-        "body": encoded([["good"], {}, {}]),
+    message = {
+        "body": encode_body([["good"], {}, {}]),
         "content-encoding": "utf-8",
         "content-type": "application/json",
         "headers": {"task": "work", "id": "1", "lang": "py"},
         "properties": {"body_encoding": "base64", "delivery_info": delivery, "delivery_tag": "1"},
     }
-    return json.dumps({**whole, **changes})
+    return json.dumps({**message, **changes})
 
 
-BAD = {
-    "no JSON": "no JSON",
-    "no object": "[1]",
+INVALID_MESSAGES = {
+    "invalid JSON": "no JSON",
+    "not an object": "[1]",
     "no properties": "{}",
-    "an unknown task": message(headers={"task": "nobody.knows.me", "id": "1"}),
-    "a body that is none": message(body=encoded("text")),
-    "a body that is no base64": message(body="%%%"),
-    "a body that is no JSON": message(body=base64.b64encode(b"{[").decode()),
-    "an unknown content type": message(**{"content-type": "application/x-unheard-of"}),
-    "pickle, which is not accepted": message(**{"content-type": "application/x-python-serialize"}),
+    "an unknown task": build_message(headers={"task": "no.such.task", "id": "1"}),
+    "a body of the wrong type": build_message(body=encode_body("text")),
+    "a body that is not base64": build_message(body="%%%"),
+    "a body that is not JSON": build_message(body=base64.b64encode(b"{[").decode()),
+    "an unknown content type": build_message(**{"content-type": "application/x-unheard-of"}),
+    "pickle, which is not accepted": build_message(
+        **{"content-type": "application/x-python-serialize"}
+    ),
 }
 
 
 def test_a_bad_message_becomes_a_dead_letter_and_the_next_job_runs(redis, send, log):
     redis.client.delete("strategies:{jobs}:dead")
-    for bad in BAD.values():
+    for bad in INVALID_MESSAGES.values():
         redis.client.lpush("jobs", bad)
     send("next")
     assert log.wait(1) == ["next"]
     dead = redis.client.xrange("strategies:{jobs}:dead")
-    assert [letter["message"] for _, letter in dead] == list(BAD.values())
+    assert [letter["message"] for _, letter in dead] == list(INVALID_MESSAGES.values())
     assert all(letter["reason"] for _, letter in dead)
 
 
 @pytest.mark.parametrize("headers", [None, [], {}])
-def test_a_message_of_the_first_task_protocol_runs(redis, log, headers):
+def test_task_protocol_1_is_supported(redis, log, headers):
     body = {"task": "work", "id": "1", "args": ["old"], "kwargs": {}}
-    redis.client.lpush("jobs", message(body=encoded(body), headers=headers))
+    redis.client.lpush("jobs", build_message(body=encode_body(body), headers=headers))
     assert log.wait(1) == ["old"]

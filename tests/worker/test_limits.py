@@ -1,4 +1,4 @@
-"""Limits over several workers and queues, as people write them."""
+"""Limits across several workers and queues."""
 
 from __future__ import annotations
 
@@ -14,29 +14,36 @@ POOLS = ("prefork", "threads")
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_a_limit_holds_over_workers_and_queues(app, send, start_worker, log, pool):
+def test_concurrency_limit_applies_across_workers_and_queues(app, send, start_worker, log, pool):
     app.conf.strategies_limits = {"tasks": {"late": {"to": 2}}}
     for _ in range(2):
         start_worker("jobs,alerts", slots=2, pool=pool)
     for name in "abcdef":
         send(name, "jobs" if name in "ace" else "alerts", "late", 0.05)
-    running, most = set(), 0
+    running, peak = set(), 0
     for entry in log.wait(12):
         name, _, done = entry.partition(" ")
         (running.discard if done else running.add)(name)
-        most = max(most, len(running))
-    assert most == 2
+        peak = max(peak, len(running))
+    assert peak == 2
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_a_rate_holds_over_workers_and_is_used(app, send, start_worker, log, pool):
+def test_rate_limit_applies_across_workers_and_is_reached(
+    app, send, start_worker, log, command, pool
+):
     app.conf.strategies_limits = {"tasks": {"stamp": {"rate": "50/s"}}}
     for _ in range(2):
         start_worker("jobs,alerts", slots=2, pool=pool)
+    # Build the backlog first, so that the producer's speed is not measured.
+    command("pause jobs")
+    command("pause alerts")
     for queue in itertools.islice(itertools.cycle(["jobs", "alerts"]), 150):
         send("a", queue, "stamp")
+    command("resume jobs")
+    command("resume alerts")
     times = sorted(float(entry) for entry in log.wait(150))
-    # 0.1 s of it may come at once. A slot that missed its turn would sleep for 10 s.
+    # The burst is worth 0.1 s. A slot that missed its wakeup would sleep for 10 s.
     assert 2.8 < times[-1] - times[0] < 6
 
 
@@ -77,8 +84,8 @@ def test_a_retry_keeps_the_order_of_its_group(app, start_worker, log):
     assert entries.index("b1") < entries.index("a2")
 
 
-def test_the_next_one_starts_at_once(app, send, start_worker, log):
-    """Nobody has to poll: the end of a job calls the next one, in whatever worker."""
+def test_throttled_job_starts_as_soon_as_capacity_is_released(app, send, start_worker, log):
+    """A finishing job wakes a slot in any worker, without polling."""
     app.conf.strategies_limits = {"tasks": {"stamp": {"to": 1}}}
     for _ in range(3):
         start_worker("jobs", pool="threads")
@@ -88,13 +95,13 @@ def test_the_next_one_starts_at_once(app, send, start_worker, log):
     assert time.monotonic() - start < 10
 
 
-def test_a_limit_holds_while_threads_hear_of_a_change(app, send, start_worker, log):
+def test_limit_is_enforced_while_threads_apply_control_commands(app, send, start_worker, log):
     app.conf.strategies_limits = {"tasks": {"late": {"to": 1}}}
     start_worker("jobs", slots=8, pool="threads")
     for number in range(100):
         send(f"job{number}", task="late")
         if number % 10 == 0:
-            app.control.rate_limit("rated", "20/s")  # All slots look at their tasks anew.
+            app.control.rate_limit("rated", "20/s")  # Makes every slot reload its task settings.
     entries = log.wait(200)
-    # One ends before the next begins.
+    # Each job finishes before the next one starts.
     assert [f"{entry} done" for entry in entries[::2]] == entries[1::2]

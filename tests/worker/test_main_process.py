@@ -1,4 +1,4 @@
-"""What the main process of a worker does for its slots, and leaves alone."""
+"""Responsibilities of a worker's main process."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.waiting import wait_until
 
-#: A project whose worker has a step of its own, as liveness checks have: it writes down that it lives.
-STEP = """
+#: A project with a custom bootstep that logs on a timer, like a liveness check.
+PROJECT_WITH_BOOTSTEP = """
 from celery import bootsteps
 from tests.support.project import app, redis, LOG
 
@@ -32,21 +32,21 @@ def test_a_worker_that_starts_after_a_revoke_runs_no_revoked_job(
     first = start_worker()
     jobs = [app.tasks["work"].apply_async([f"revoked {n}"], countdown=4) for n in range(3)]
     app.control.revoke([job.id for job in jobs])
-    wait_until(lambda: redis.client.zcard("strategies:revoked") == 3, "the worker has heard it")
+    wait_until(lambda: redis.client.zcard("strategies:revoked") == 3, "the revokes are stored")
     first.end()
     send("last", countdown=4)
     start_worker()
     assert log.wait(1) == ["last"]
 
 
-def test_a_solo_worker_holds_one_job_whatever_its_options_say(redis, start_worker, send, log):
+def test_solo_worker_reserves_one_job_regardless_of_concurrency(redis, start_worker, send, log):
     send("first second third", "jobs", "late", 60)
     start_worker("jobs", "--autoscale=10,3", pool="solo", slots=10)
     assert log.wait(1) == ["first"]
     assert (redis.client.hlen("unacked"), redis.client.llen("jobs")) == (1, 2)
 
 
-def test_each_new_queue_is_a_short_note_in_the_log(app, start_worker, send, log):
+def test_adding_a_queue_logs_a_short_message(app, start_worker, send, log):
     worker = start_worker()
     before = len(worker.log())
     for number in range(50):
@@ -57,12 +57,15 @@ def test_each_new_queue_is_a_short_note_in_the_log(app, start_worker, send, log)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
-def test_timers_of_other_steps_go_on_after_a_lost_connection(
+def test_timers_of_custom_bootsteps_survive_a_lost_connection(
     redis, start_worker, tmp_path, log, pool
 ):
-    (tmp_path / "with_step.py").write_text(STEP)
+    (tmp_path / "with_step.py").write_text(PROJECT_WITH_BOOTSTEP)
     worker = start_worker(project="with_step", pool=pool)
     log.wait(2)
     redis.client.execute_command("CLIENT", "KILL", "SKIPME", "yes")
-    wait_until(lambda: "onnect" in worker.log().partition(" ready.")[2], "it has noticed")
+    wait_until(
+        lambda: "onnect" in worker.log().partition(" ready.")[2],
+        "the worker logs the lost connection",
+    )
     log.wait(len(log.read()) + 20)

@@ -1,6 +1,6 @@
-"""Which job a free slot gets: strategies, ranks, priorities, tenants.
+"""Job order: strategies, ranks, priorities and tenants.
 
-All kinds of slots ask Redis in the same way, so one kind each is enough.
+All pools share the fetch script, so each case runs in only one or two of them.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ def test_the_strategy_picks_the_next_queue(start_worker, backlog, log, strategy,
     assert log.wait(9) == order.split()
 
 
-def test_ranks_go_before_the_order_of_the_list(start_worker, backlog, log):
+def test_ranks_override_the_order_of_the_queues_option(start_worker, backlog, log):
     ranks = {"reports": 1, "emails": 1}
     start_worker("alerts,reports,emails", strategies_ranks=ranks)
     assert log.wait(9) == ["r1", "r2", "r3", "r4", "e1", "e2", "e3", "a1", "a2"]
 
 
-def test_the_command_line_wins_over_the_settings(start_worker, backlog, log):
+def test_command_line_overrides_the_settings(start_worker, backlog, log):
     start_worker(
         "alerts,reports,emails",
         *("--strategy", "priority", "--rank", "emails=0", "--rank", "reports=5"),

@@ -19,7 +19,7 @@ def valkey(start_redis, app):
 
 @pytest.fixture
 def managed(start_redis, app, tmp_path):
-    """TLS, a user with a password, and none of the commands that hosts keep for themselves."""
+    """Imitate a managed service: TLS, an ACL user, and no administrative commands."""
     port, pem, key = free_port(), tmp_path / "server.pem", tmp_path / "server.key"
     request = f"openssl req -x509 -newkey rsa:2048 -nodes -out {pem} -keyout {key} -subj /CN=tests"
     address = ("-addext", "subjectAltName=IP:127.0.0.1")
@@ -43,7 +43,7 @@ def one_shard(start_redis, app):
 
 @pytest.fixture
 def sentinel(start_redis, app, tmp_path):
-    """Returns the primary, and the Sentinel that watches it."""
+    """Start a primary, a replica and a Sentinel. Return the primary and the Sentinel."""
     primary = start_redis("--repl-diskless-sync-delay", "0")
     start_redis("--replicaof", "127.0.0.1", str(primary.port))
     wait_until(
@@ -60,10 +60,10 @@ def sentinel(start_redis, app, tmp_path):
     return primary, watcher
 
 
-@pytest.mark.parametrize("server", ["valkey", "managed", "one_shard", "sentinel"])
-def test_jobs_take_turns_and_commands_steer_them(
-    server, request, app, send, start_worker, log, command
-):
+@pytest.mark.parametrize(
+    "server", ["valkey", pytest.param("managed", marks=pytest.mark.system), "one_shard", "sentinel"]
+)
+def test_fair_share_and_admin_commands_work(server, request, app, send, start_worker, log, command):
     request.getfixturevalue(server)
     app.conf.strategies_fair_share = True
     send("a1 a2", tenant="a")
@@ -104,7 +104,7 @@ def test_a_worker_follows_its_sentinel_to_the_new_primary(sentinel, send, start_
     assert log.wait(2) == ["before", "after"]
 
 
-def test_valkey_with_tls_is_told_what_to_write(start_worker):
+def test_valkeys_scheme_is_refused_with_a_hint(start_worker):
     worker = start_worker(broker_url="valkeys://127.0.0.1:1/0", wait=False)
     assert worker.wait() == 1
     assert "rediss:// (for TLS)" in worker.log()

@@ -1,37 +1,28 @@
-"""Stock workers read the same queues as ours: nothing is lost, and nothing runs twice."""
+"""Stock and strategies workers share queues without losing or repeating jobs."""
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 
 import pytest
 
 from tests.support.waiting import wait_until
 
-#: Stock workers take back what somebody has held for longer, in seconds. They look when they start.
-VISIBLE = 3
-OPTIONS = {"broker_transport_options": {"visibility_timeout": VISIBLE}}
-
-
-def kill(worker):
-    """End all processes of a worker at once, as the end of its machine would."""
-    for pid in worker.processes():
-        os.kill(pid, signal.SIGKILL)
-    worker.wait()
+#: At startup, a stock worker restores messages that have been unacknowledged for this many seconds.
+VISIBILITY_TIMEOUT = 3
+OPTIONS = {"broker_transport_options": {"visibility_timeout": VISIBILITY_TIMEOUT}}
 
 
 def wait_until_visible(redis):
-    """Wait until a stock worker that starts would take something back."""
+    """Wait until an unacknowledged message has exceeded the visibility timeout."""
 
     def is_visible():
-        return redis.client.zcount("unacked_index", 0, time.time() - VISIBLE)
+        return redis.client.zcount("unacked_index", 0, time.time() - VISIBILITY_TIMEOUT)
 
     wait_until(is_visible, "a message has been held for long enough")
 
 
-def test_both_kinds_share_a_queue_and_each_job_runs_once(send, start_worker, log):
+def test_stock_and_strategies_workers_share_a_queue(send, start_worker, log):
     start_worker(stock=True)
     start_worker()
     names = [str(n) for n in range(60)]
@@ -39,28 +30,28 @@ def test_both_kinds_share_a_queue_and_each_job_runs_once(send, start_worker, log
     assert sorted(log.wait(60), key=int) == names
 
 
-def test_a_stock_worker_takes_back_what_dead_ones_held_but_not_what_ours_runs(
-    redis, send, start_worker, log
-):
+def test_stock_worker_restores_abandoned_jobs_but_not_running_ones(redis, send, start_worker, log):
     send("long", "jobs", "late", 8)
     start_worker(**OPTIONS)
     log.wait(1)
     send("abandoned", "jobs", "late", 60)
     dead = start_worker(stock=True, **OPTIONS)
     log.wait(2)
-    kill(dead)
+    dead.crash()
     wait_until_visible(redis)
     start_worker(stock=True, slots=2, **OPTIONS)
     assert sorted(log.wait(4)) == ["abandoned", "abandoned", "long", "long done"]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_a_stock_worker_takes_back_what_our_last_worker_held(redis, send, start_worker, log, pool):
+def test_stock_worker_restores_jobs_of_the_last_strategies_worker(
+    redis, send, start_worker, log, pool
+):
     send("first", task="late")
     send("abandoned", "jobs", "late", 60)
     ours = start_worker(pool=pool, **OPTIONS)
     log.wait(3)
-    kill(ours)
+    ours.crash()
     wait_until_visible(redis)
     start_worker(stock=True, **OPTIONS)
     assert log.wait(4) == ["first", "first done", "abandoned", "abandoned"]

@@ -1,4 +1,4 @@
-"""Idle slots hear of what there is to do: at once, and not all of them."""
+"""A new job wakes an idle slot immediately, without waking all of them."""
 
 from __future__ import annotations
 
@@ -19,34 +19,34 @@ from tests.support.waiting import wait_until
 
 
 class PlainSlot(Slot):
-    """A slot that only notes what it gets."""
+    """A slot that records and acknowledges each message."""
 
-    def __init__(self, shared, number, stores, got):
+    def __init__(self, shared, number, stores, fetched):
         super().__init__(shared, number, stores)
-        self.got = got
+        self.fetched = fetched
 
     def handle(self, reservation):
-        self.got.put(reservation.message)
+        self.fetched.put(reservation.message)
         self.acknowledge()
 
 
 class Workers:
-    """Workers without Celery, whose slots are threads of this process. What they have fetched is in *got*."""
+    """Workers without Celery, whose slots are threads of this process and put messages into ``fetched``."""
 
     def __init__(self, url, count, slots):
-        self.got = SimpleQueue()
+        self.fetched = SimpleQueue()
         self.shared = [Shared(Connection(url), Settings(), slots=slots) for _ in range(count)]
         self.threads = []
         for shared in self.shared:
             shared.read([(Queue("jobs"), {})])
             stores = Stores(shared.connection, slots)
             for number in range(slots):
-                slot = PlainSlot(shared, number, stores, self.got)
+                slot = PlainSlot(shared, number, stores, self.fetched)
                 self.threads.append(threading.Thread(target=slot.run))
                 self.threads[-1].start()
         wait_until(lambda: all(shared.table.watched[0] for shared in self.shared), "all are idle")
 
-    def fetches(self):
+    def count_fetches(self):
         return sum(sum(shared.table.calls.tolist()) for shared in self.shared)
 
     def close(self):
@@ -76,31 +76,29 @@ def start_workers(redis):
 @pytest.mark.parametrize("slots", [1, 4])
 def test_no_wake_up_is_ever_lost(redis, start_workers, slots):
     workers = start_workers(1, slots)
-    chance = random.Random(slots)
+    rng = random.Random(slots)
     for n in range(1500):
-        many = chance.choice([1, 1, 1, 2, 5])
-        redis.client.lpush("jobs", *[f"{n}"] * many)
-        for _ in range(many):
-            # Who was not woken would look by itself after ten seconds.
-            assert workers.got.get(timeout=5) == f"{n}".encode()
-        time.sleep(chance.choice([0, 0, 0.0002, 0.001]))
+        batch_size = rng.choice([1, 1, 1, 2, 5])
+        redis.client.lpush("jobs", *[f"{n}"] * batch_size)
+        for _ in range(batch_size):
+            # A slot that missed its wakeup would poll only after ten seconds.
+            assert workers.fetched.get(timeout=5) == f"{n}".encode()
+        time.sleep(rng.choice([0, 0, 0.0002, 0.001]))
     with pytest.raises(Empty):
-        workers.got.get(timeout=0.01)
+        workers.fetched.get(timeout=0.01)
 
 
 def test_one_job_wakes_few_of_many_idle_workers(redis, start_workers):
     workers = start_workers(12, 1)
-    before = workers.fetches()
+    before = workers.count_fetches()
     for n in range(100):
         redis.client.lpush("jobs", n)
-        workers.got.get(timeout=5)
+        workers.fetched.get(timeout=5)
         time.sleep(0.02)
-    assert workers.fetches() - before < 100 * 12 / 2
+    assert workers.count_fetches() - before < 100 * 12 / 2
 
 
-def test_a_server_that_tells_nobody_about_changes_is_asked(
-    app, start_redis, start_worker, send, log
-):
+def test_worker_polls_a_server_without_client_tracking(app, start_redis, start_worker, send, log):
     broker = start_redis("--rename-command", "CLIENT", "")
     app.conf.broker_url = broker.url
     start_worker(slots=2)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
@@ -41,23 +40,23 @@ def start_project(app, start_worker):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "asyncio"])
-def test_they_run_like_any_other_task(start_project, log, pool):
+def test_async_tasks_behave_like_synchronous_ones(start_project, log, pool):
     project = start_project(pool)
-    result = project.send("about", 3)
-    said = result.get(timeout=10)
-    client = said.pop("client")
+    result = project.send("get_context", 3)
+    context = result.get(timeout=10)
+    client = context.pop("client")
     assert client.startswith("client of ")
-    assert said == {
+    assert context == {
         "double": 6,
         "id": result.id,
-        "current": f"{PROJECT}.about",
+        "current": f"{PROJECT}.get_context",
         "tracing": result.id,
         "same loop": True,
         "called": 9,
     }
     assert project.call("retried", 2) == 2
-    assert project.call("shaky") == 2
-    assert project.call("based", 1) == 2
+    assert project.call("autoretry") == 2
+    assert project.call("with_base_class", 1) == 2
     assert log.read().count("wrapped") == 1
     with pytest.raises(ValueError, match="wrong"):
         project.call("fails", "wrong")
@@ -77,18 +76,18 @@ def test_they_run_like_any_other_task(start_project, log, pool):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "asyncio"])
-def test_time_limits_cancel_them_then_give_up(start_project, log, pool):
+def test_soft_limit_cancels_and_hard_limit_abandons_an_async_task(start_project, log, pool):
     project = start_project(pool)
     with pytest.raises(SoftTimeLimitExceeded):
         project.call("slow", 10)
     assert log.wait(2) == ["slow begins", "slow is cancelled"]
     with pytest.raises(TimeLimitExceeded):
-        project.call("stubborn")
+        project.call("ignore_cancellation")
     assert project.call("blocking", 0)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "asyncio"])
-def test_a_revoke_ends_one_that_runs(start_project, log, pool):
+def test_revoke_terminates_a_running_async_task(start_project, log, pool):
     project = start_project(pool)
     result = project.send("sleep", 30)
     wait_until(lambda: result.id in str(project.app.control.inspect(timeout=0.5).active()))
@@ -98,22 +97,27 @@ def test_a_revoke_ends_one_that_runs(start_project, log, pool):
     assert project.call("blocking", 0)
 
 
-def test_a_thousand_wait_at_once_beside_an_ordinary_task(start_project, app):
+def test_a_thousand_async_tasks_run_concurrently_with_a_synchronous_one(
+    start_project, app, redis, command
+):
     project = start_project("asyncio", slots=1000)
+    # Only the worker is timed. Publishing and reading 1,000 results takes the client longer.
+    command("pause jobs")
     blocking = project.send("blocking", 2)
     signature = app.signature(f"{PROJECT}.sleep", (1,))
-    start = time.monotonic()
     results = [signature.apply_async() for _ in range(1000)]
+    command("resume jobs")
+    keys = [app.backend.get_key_for_task(result.id) for result in results]
+    # Run serially, these tasks would take 1,000 s.
+    wait_until(lambda: redis.client.exists(*keys) == 1000, "all results", timeout=20, interval=0.1)
     for result in results:
         result.get(timeout=20)
-    # One after the other that would take 1,000 s.
-    assert time.monotonic() - start < 20
     assert blocking.get(timeout=10).startswith("Task")
 
 
-def test_who_blocks_the_event_loop_is_named(start_project):
+def test_task_that_blocks_the_event_loop_is_logged(start_project):
     project = start_project("asyncio")
-    result = project.send("selfish", 1.5)
-    named = f"selfish[{result.id}] blocks the event loop:"
-    wait_until(lambda: named in project.worker.log(), "the warning")
+    result = project.send("block_loop", 1.5)
+    warning = f"block_loop[{result.id}] blocks the event loop:"
+    wait_until(lambda: warning in project.worker.log(), "the warning")
     assert "time.sleep(seconds)" in project.worker.log()
