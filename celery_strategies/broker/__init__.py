@@ -1,5 +1,4 @@
-"""Redis: the names of keys, the connection, and one typed method for each script in ``lua/``.
+"""Everything that knows Redis: key names, connections, Lua scripts and read-only queries.
 
-Whatever changes the state of a queue is one script here, so it happens as a whole or not at all. Nothing here knows
-Celery, and nothing remembers anything between two calls.
+Each change to a queue is one script, so the change is atomic. No other package sends Redis commands.
 """

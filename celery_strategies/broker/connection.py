@@ -1,7 +1,7 @@
-"""A connection to Redis that costs little per call, can write without waiting, and can hear what Redis says by itself.
+"""Low-overhead connections to Redis.
 
-Slots call Redis once for each job. redis-py's client would take longer for that than Redis does, so this uses the layer
-below it: a connection, its parser, and nothing of its own protocol.
+A slot calls Redis for every job, and redis-py's client takes longer for a call than Redis does. These classes use the
+layer below the client: a redis-py connection and its parser.
 """
 
 from __future__ import annotations
@@ -10,146 +10,199 @@ import select
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeAlias
 
 from hiredis import pack_command
+from redis.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
+from celery_strategies.broker import upstream
 
-class LostError(ConnectionError):
-    """The connection is gone. Whether the call arrived is unknown; all scripts may be called again."""
+Argument: TypeAlias = str | bytes | int | float
+Command: TypeAlias = tuple[Argument, ...]
+#: A RESP3 reply. The shape depends on the command.
+Reply: TypeAlias = Any
+Connector: TypeAlias = Callable[[], AbstractConnection]
 
 
-class Link:
-    """One connection; threads take turns. The replies to what was told are read with the next call.
+class ConnectionLost(ConnectionError):  # noqa: N818  # Named like Kombu's and Celery's errors.
+    """The connection to Redis failed. The command may or may not have run."""
 
-    The first call connects, and so does the next one after a loss. *connect* returns a new connection of redis-py:
-    asked each time, it may find that another server is the primary now.
+
+#: What any call to Redis may raise.
+REDIS_ERRORS = (ConnectionLost, ResponseError)
+
+
+class RedisConnection:
+    """A thread-safe connection that connects on first use, and again after a failure.
+
+    Args:
+        connect: Returns a new, open redis-py connection. Called for each attempt, so that a failover is followed.
     """
 
-    def __init__(self, connect: Callable[[], Any]) -> None:
+    def __init__(self, connect: Connector) -> None:
         self._connect = connect
-        self.connection: Any = None
-        self._unread = 0
-        self._turn = threading.Lock()
-        #: Whether it sends all again over a new connection if the old one has ended: for rare calls.
-        self.repeats = False
-        #: The channel that it is subscribed to, only so that others can see that: as long as this process lives.
-        self.channel = ""
+        self._raw: AbstractConnection | None = None
+        self._pending_replies = 0
+        self._lock = threading.Lock()
+        #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
+        self.retry_stale = False
+        #: A channel to subscribe to, so that other workers can see that this process is connected.
+        self.presence_channel: str | None = None
 
-    def tell(self, *commands: tuple[Any, ...]) -> None:
-        """Have Redis do something, without waiting for the reply. What is lost with the connection is lost."""
-        # If it is lost, the next call connects again, and says what is wrong.
-        with self._turn, suppress(LostError):
-            self._write(commands)
+    def execute(self, *command: Argument) -> Reply:
+        """Run one command and return its reply.
 
-    def ask(self, *commands: tuple[Any, ...]) -> list[Any]:
-        """Return the replies to all commands; an error of Redis is returned in its place. Raises LostError."""
-        with self._turn:
-            if self.repeats and self.connection is not None:
-                with suppress(LostError):
-                    return self._ask(commands)
-            return self._ask(commands)
-
-    def _ask(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
-        self._write(commands)
-        replies = []
-        try:
-            while self._unread:
-                try:
-                    replies.append(self.read())
-                except ResponseError as error:
-                    replies.append(error)
-                self._unread -= 1
-        except Exception as error:
-            self.close()
-            raise LostError(str(error) or type(error).__name__) from error
-        if any(
-            isinstance(reply, ResponseError) and "read only replica" in str(reply)
-            for reply in replies
-        ):
-            self.close()  # It leads to a server that is no primary any more.
-        return replies[-len(commands) :]
-
-    def read(self) -> Any:
-        """Return the next reply, as soon as it is there."""
-        return self.connection.read_response()
-
-    def call(self, *command: Any) -> Any:
-        """Return the reply to a command. Raises LostError, and ResponseError for what Redis refuses."""
-        reply = self.ask(command)[0]
+        Raises:
+            ConnectionLost: The connection failed.
+            ResponseError: Redis refused the command.
+        """
+        reply = self.pipeline(command)[0]
         if isinstance(reply, ResponseError):
             raise reply
         return reply
 
-    def close(self) -> None:
-        """Disconnect. The next call connects again."""
-        self._unread = 0
-        if self.connection is not None:
-            self.connection.disconnect()
-            self.connection = None
+    def pipeline(self, *commands: Command) -> list[Reply]:
+        """Run commands in one round trip.
 
-    def _write(self, commands: Sequence[tuple[Any, ...]]) -> None:
+        Returns:
+            One reply for each command. The reply to a refused command is a ``ResponseError``.
+
+        Raises:
+            ConnectionLost: The connection failed.
+        """
+        with self._lock:
+            if self.retry_stale and self._raw is not None:
+                with suppress(ConnectionLost):
+                    return self._round_trip(commands)
+            return self._round_trip(commands)
+
+    def send_nowait(self, *commands: Command) -> None:
+        """Send commands without waiting for their replies, which the next call discards.
+
+        The commands are dropped if the connection fails.
+        """
+        with self._lock, suppress(ConnectionLost):
+            self._send(commands)
+
+    def close(self) -> None:
+        """Disconnect. The next call reconnects."""
+        self._pending_replies = 0
+        if self._raw is not None:
+            self._raw.disconnect()
+            self._raw = None
+
+    def _round_trip(self, commands: Sequence[Command]) -> list[Reply]:
+        """Send commands, read all pending replies, and return the replies to these commands."""
+        raw = self._send(commands)
+        replies = []
+        try:
+            while self._pending_replies:
+                try:
+                    replies.append(self._read_reply(raw))
+                except ResponseError as error:
+                    replies.append(error)
+                self._pending_replies -= 1
+        except Exception as error:
+            raise self._close_after(error) from error
+        if any(
+            isinstance(reply, ResponseError) and "read only replica" in str(reply)
+            for reply in replies
+        ):
+            self.close()  # The server was demoted. Reconnecting finds the new primary.
+        return replies[-len(commands) :]
+
+    def _read_reply(self, raw: AbstractConnection) -> Reply:
+        """Block until the next reply arrives, and return it."""
+        return raw.read_response()
+
+    def _send(self, commands: Sequence[Command]) -> AbstractConnection:
+        """Write commands to the socket, connecting first if necessary, and return the connection used."""
         data = b"".join([pack_command(command) for command in commands])
         try:
-            if self.connection is None:
-                self._open()
-            self._unread += len(commands)
-            self.connection.send_packed_command([data], check_health=False)
+            raw = self._raw = self._raw or self._open()
+            self._pending_replies += len(commands)
+            raw.send_packed_command([data], check_health=False)
         except Exception as error:
-            self.close()
-            raise LostError(str(error) or type(error).__name__) from error
+            raise self._close_after(error) from error
+        return raw
 
-    def _open(self) -> None:
-        self.connection = self._connect()
-        if self.channel:
-            # Redis confirms it as a message of its own, not with a reply.
-            self.connection.send_command("SUBSCRIBE", self.channel)
+    def _open(self) -> AbstractConnection:
+        """Return a new redis-py connection that is ready for use."""
+        raw = self._connect()
+        if self.presence_channel:
+            # RESP3 confirms a subscription with a push message, so no reply is pending.
+            raw.send_command("SUBSCRIBE", self.presence_channel)
+        return raw
+
+    def _close_after(self, error: Exception) -> ConnectionLost:
+        """Disconnect after an I/O error, and return the exception to raise."""
+        self.close()
+        return ConnectionLost(str(error) or type(error).__name__)
 
 
-class Listener(Link):
-    """A link that also hears what Redis says by itself: that a watched key has changed."""
+class TrackingConnection(RedisConnection):
+    """A connection that Redis notifies when tracked keys change (``CLIENT TRACKING``)."""
 
-    _heard = False
+    _invalidated = False
 
-    def _open(self) -> None:
-        super()._open()
-        self._heard = False
-        self.connection._parser.set_invalidation_push_handler(self._on_invalidation)
+    def enable_tracking(self) -> bool:
+        """Turn on tracking until the next reconnect. Return False if refused, as by some proxies."""
+        [reply] = self.pipeline(("CLIENT", "TRACKING", "ON", "OPTIN"))
+        return not isinstance(reply, ResponseError)
 
-    def _on_invalidation(self, push: Any) -> None:
-        self._heard = True
+    def track(self, lists: Sequence[str], counters: Sequence[str]) -> tuple[bool, list[bytes | None]]:
+        """Ask Redis to report the next change to each of these keys.
 
-    def watch(self, lists: list[str], values: list[str]) -> tuple[int, list[bytes | None]]:
-        """Have :meth:`listen` return True once one of these keys changes.
-
-        Returns how many of *lists* exist now, and what is in *values*.
+        Returns:
+            Whether any of the lists has messages, and the values of the counters.
         """
-        # CACHING holds for the next command only, and not for what a script reads.
+        # CACHING applies to the next command only, and not to keys that a script reads.
         caching = ("CLIENT", "CACHING", "YES")
-        _, count, _, found = self.ask(caching, ("EXISTS", *lists), caching, ("MGET", *values))
-        for reply in (count, found):
+        _, count, _, values = self.pipeline(
+            caching, ("EXISTS", *lists), caching, ("MGET", *counters)
+        )
+        for reply in (count, values):
             if isinstance(reply, ResponseError):
                 raise reply
-        return count, found
+        return count > 0, values
 
-    def listen(self, seconds: float, *others: int) -> bool:
-        """Wait until a watched key has changed, and return whether one has.
+    def read_counters(self, counters: Sequence[str]) -> list[bytes | None]:
+        """Return the values of counters without tracking them."""
+        return self.execute("MGET", *counters)
 
-        Ends after *seconds*, or as soon as there is something to read from one of the files *others*.
+    def wait_for_invalidation(self, timeout: float, interrupt_fds: Sequence[int] = ()) -> bool:
+        """Wait until a tracked key changes, and return whether one did.
+
+        Args:
+            timeout: The longest wait, in seconds.
+            interrupt_fds: File descriptors that end the wait when they become readable.
+
+        Raises:
+            ConnectionLost: The connection failed.
         """
+        raw = self._raw
+        if raw is None:
+            raise ConnectionLost("not connected")
         try:
-            # It may have come with the last reply, and lie in the parser already.
-            if not self._heard and not self.connection.can_read(0):
+            # An invalidation may have arrived with the last reply, and be in the parser's buffer.
+            if not self._invalidated and not raw.can_read(0):
                 poll = select.poll()
-                poll.register(self.connection._sock, select.POLLIN)
-                for other in others:
-                    poll.register(other, select.POLLIN)
-                poll.poll(max(0, seconds * 1000))
-            while self.connection.can_read(0):
-                self.connection.read_response(push_request=True)
+                for fd in (upstream.get_fileno(raw), *interrupt_fds):
+                    poll.register(fd, select.POLLIN)
+                poll.poll(max(0, timeout * 1000))
+            while raw.can_read(0):
+                raw.read_response(push_request=True)
         except Exception as error:
-            self.close()
-            raise LostError(str(error) or type(error).__name__) from error
-        heard, self._heard = self._heard, False
-        return heard
+            raise self._close_after(error) from error
+        invalidated, self._invalidated = self._invalidated, False
+        return invalidated
+
+    def _open(self) -> AbstractConnection:
+        raw = super()._open()
+        self._invalidated = False
+        upstream.set_invalidation_handler(raw, self._on_invalidation)
+        return raw
+
+    def _on_invalidation(self, push: object) -> None:
+        self._invalidated = True

@@ -1,51 +1,21 @@
-"""Own the names of keys, as Python needs them. The scripts have the same names in ``lua/_common.lua``."""
+"""The names of all Redis keys. ``lua/lib/keys.lua`` has the same names; ``docs/architecture.md`` describes them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import lru_cache
-from typing import NamedTuple
+from collections.abc import Iterable
 
-#: What Kombu puts between the name of a queue and a priority other than 0.
+from celery_strategies.broker.models import LimitId, QueueSpec, SubqueueId
+
+#: Kombu's separator between a queue name and a priority, and between the parts of a binding.
 SEPARATOR = "\x06\x16"
 
 
-class Queue(NamedTuple):
-    """A queue as a worker reads it.
-
-    ``priorities`` are the digits of Kombu's priority steps, the most urgent first: there is a list for each.
-    """
-
-    name: str
-    priorities: str = "0369"
-
-
-class Limit(NamedTuple):
-    """So many jobs at once, one job in so many milliseconds, or both."""
-
-    name: str
-    most: int | None = None
-    every: float = 0
-    #: How many may start at once after a quiet time.
-    burst: int = 1
-    #: The rate is that of one worker: all that read the job's queue have so many times more, together.
-    per_worker: bool = False
-    #: A job that has run for so many milliseconds does not count any more; 0: it always does.
-    duration: float = 0
-
-
-@lru_cache(maxsize=256)
-def lists_of(prefix: str, queues: Sequence[Queue]) -> tuple[str, ...]:
-    """Return Kombu's lists of *queues*: queue by queue, the most urgent priority first."""
-    return tuple(
-        prefix + queue.name + ("" if priority == "0" else SEPARATOR + priority)
-        for queue in queues
-        for priority in queue.priorities
-    )
-
-
 class Keys:
-    """Name the keys under a prefix (Kombu's ``global_keyprefix``)."""
+    """Build key names.
+
+    Args:
+        prefix: Kombu's ``global_keyprefix`` transport option.
+    """
 
     def __init__(self, prefix: str = "") -> None:
         self.prefix = prefix
@@ -58,22 +28,53 @@ class Keys:
         self.revoked = f"{self.root}revoked"
         self.subscriptions = f"{self.root}subscriptions"
 
-    def worker(self, worker: str) -> str:
-        """Name the hash of a worker's reservations."""
-        return f"{self.root}worker:{worker}"
+    def kombu_list(self, queue: str, priority: int = 0) -> str:
+        """Return the key of the list to which Kombu publishes messages of a priority."""
+        return f"{self.prefix}{queue}{SEPARATOR}{priority}" if priority else self.prefix + queue
 
-    def alive(self, worker: str) -> str:
-        """Name the channel whose subscriber shows that a worker lives."""
-        return f"{self.root}alive:{worker}"
+    def kombu_lists(self, queues: Iterable[QueueSpec]) -> list[str]:
+        """Return the keys of Kombu's lists, queue by queue, highest priority first."""
+        return [
+            self.kombu_list(queue.name, priority)
+            for queue in queues
+            for priority in queue.priorities
+        ]
 
-    def of_queue(self, queue: str, what: str) -> str:
-        """Name a key of a queue: ``state``, ``delayed``, ``dead``, ``keys:0``, ``jobs:0:acme``."""
-        return f"{self.root}{{{queue}}}:{what}"
+    def worker(self, worker_id: str) -> str:
+        """Return the key of the hash with a worker's description and reservations."""
+        return f"{self.root}worker:{worker_id}"
 
-    def limit(self, name: str) -> str:
-        """Name the hash of a limit."""
-        return f"{self.root}limit:{name}"
+    def presence_channel(self, worker_id: str) -> str:
+        """Return the Pub/Sub channel to which a worker subscribes while connected."""
+        return f"{self.root}presence:{worker_id}"
 
-    def line(self, name: str) -> str:
-        """Name the set of queues in which jobs wait for a limit."""
-        return f"{self.root}line:{name}"
+    def limit(self, limit: LimitId) -> str:
+        """Return the key of the hash with a limit's rule, rate state and pause."""
+        return f"{self.root}limit:{limit.encode()}"
+
+    def state(self, queue: str) -> str:
+        """Return the key of the hash with a queue's fair share state and lock."""
+        return self._queue_key(queue, "state")
+
+    def subqueues(self, queue: str, priority: int) -> str:
+        """Return the key of the sorted set of non-empty subqueues, scored by virtual finish time."""
+        return self._queue_key(queue, f"subqueues:{priority}")
+
+    def jobs(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
+        """Return the key of the list with a subqueue's messages."""
+        return self._queue_key(queue, f"jobs:{priority}:{subqueue.encode()}")
+
+    def scheduled(self, queue: str) -> str:
+        """Return the key of the sorted set of messages that wait for their ETA."""
+        return self._queue_key(queue, "scheduled")
+
+    def dead(self, queue: str) -> str:
+        """Return the key of a queue's dead letter stream."""
+        return self._queue_key(queue, "dead")
+
+    def wakeup(self, queue: str) -> str:
+        """Return the key of the counter that scripts increment to wake idle workers."""
+        return self._queue_key(queue, "wakeup")
+
+    def _queue_key(self, queue: str, suffix: str) -> str:
+        return f"{self.root}{{{queue}}}:{suffix}"

@@ -1,333 +1,407 @@
-"""What a worker and its slots ask of Redis: one method for each script. Times are in milliseconds.
-
-Every method may be called again after a :class:`~celery_strategies.broker.connection.LostError`: a call that had arrived
-does no harm twice.
-"""
+"""The operations of workers and operators on Redis: one typed method for each script in ``lua/``."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import math
-import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from functools import lru_cache
 
 from redis.exceptions import NoScriptError, ResponseError
 
-from celery_strategies.broker.connection import Link
-from celery_strategies.broker.keys import Keys, Limit, Queue, lists_of
+from celery_strategies.broker.connection import Argument, RedisConnection, Reply
+from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    DeliveryTag,
+    Envelope,
+    HeartbeatReply,
+    JobProgress,
+    LimitId,
+    LockState,
+    QueueOptions,
+    QueueSpec,
+    RecoveredJobs,
+    RequeueReason,
+    Reservation,
+    StaleWorker,
+    SubqueueId,
+    TaskLimit,
+    WorkerInfo,
+    parse_scheduled_entry,
+    serialize_rule,
+)
+from celery_strategies.broker.scripts import load_script
+from celery_strategies.settings import LimitRule, Strategy
 
 logger = logging.getLogger(__name__)
 
-_LUA = Path(__file__).parent / "lua"
-
-
-def _read(name: str) -> str:
-    """Return the text of a script. The line ``-- include: limits`` in it stands for ``_limits.lua``."""
-    text = (_LUA / f"{name}.lua").read_text()
-    return re.sub(r"(?m)^ *-- include: (\w+)$", lambda part: _read(f"_{part[1]}"), text)
-
-
-SCRIPTS = {path.stem: _read(path.stem) for path in sorted(_LUA.glob("[a-z]*.lua"))}
-HASHES = {name: hashlib.sha1(text.encode()).hexdigest() for name, text in SCRIPTS.items()}
-
-#: Where a message can go that a slot holds: see ``lua/move.lua``.
-Where = Literal["done", "back", "last", "lost", "retried", "delayed", "dead"]
-#: Who sets a limit.
-Who = Literal["people", "code", "nobody"]
-
-
-class Reservation(NamedTuple):
-    """The one message that a slot holds."""
-
-    tag: str
-    queue: str
-    #: As it was published; None if somebody else has taken it back.
-    message: bytes | None
-    #: The term of the lock, if the queue has a single active consumer.
-    term: int | None
-    #: The limit of its task for which it has waited, and which has room for it now.
-    limit: str
-
-    @property
-    def number(self) -> int:
-        """When it was fetched, in microseconds: unique within its slot."""
-        return int(self.tag.rpartition(":")[2])
-
 
 class Store:
-    """Redis, as one connection reaches it."""
+    """Run operations over one Redis connection.
 
-    def __init__(self, link: Link, prefix: str = "") -> None:
-        self.link = link
+    Any method may raise ``ConnectionLost``, or ``ResponseError`` if Redis refuses the call. The scripts are safe to
+    repeat after either error. A method that ends a reservation returns False if the reservation had already ended.
+
+    Args:
+        connection: The connection to use.
+        prefix: Kombu's ``global_keyprefix`` transport option.
+    """
+
+    def __init__(self, connection: RedisConnection, prefix: str = "") -> None:
+        self.connection = connection
         self.keys = Keys(prefix)
 
-    def _run(self, script: str, *arguments: Any, keys: Sequence[str] = ()) -> Any:
-        command = ("EVALSHA", HASHES[script], len(keys), *keys, self.keys.prefix, *arguments)
+    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
+        """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
+        script = load_script(name)
+        argv = ["" if argument is None else argument for argument in arguments]
+        command = ("EVALSHA", script.sha1, len(keys), *keys, self.keys.prefix, *argv)
         try:
-            return self.link.call(*command)
+            return self.connection.execute(*command)
         except NoScriptError:
-            self.link.call("SCRIPT", "LOAD", SCRIPTS[script])
-            return self.link.call(*command)
+            self.connection.execute("SCRIPT", "LOAD", script.source)
+            return self.connection.execute(*command)
 
-    def why(self, error: ResponseError, queues: Iterable[Queue]) -> str:
-        """Return what is wrong if Redis refuses a call that has to do with *queues*."""
+    def close(self) -> None:
+        """Disconnect. The next call reconnects."""
+        self.connection.close()
+
+    def describe_error(self, error: ResponseError, queues: Iterable[QueueSpec]) -> str:
+        """Return a readable cause of a refused call. For WRONGTYPE, find the offending key among those of *queues*."""
         if "WRONGTYPE" in str(error):
-            wanted = dict.fromkeys(lists_of(self.keys.prefix, tuple(queues)), "list")
-            wanted |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
-            for name, kind in wanted.items():
-                found = self.link.call("TYPE", name).decode()
-                if found not in (kind, "none"):
-                    return f"the key {name} is a {found}, not a {kind}: rename or delete it"
+            expected_types = dict.fromkeys(self.keys.kombu_lists(queues), "list")
+            expected_types |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
+            for key, expected in expected_types.items():
+                actual = self.connection.execute("TYPE", key).decode()
+                if actual not in (expected, "none"):
+                    return f"the key {key} is a {actual}, not a {expected}: rename or delete it"
         return str(error).rstrip(".")
 
-    # A slot
+    # Reservations
 
     def fetch(
         self,
-        worker: str,
+        worker_id: str,
         slot: int,
-        done: str,
-        strategy: str,
-        queues: Sequence[Queue],
-        call: int = 0,
-        early: bool = False,
+        queues: Sequence[QueueSpec],
+        strategy: Strategy = "priority",
+        *,
+        ack: DeliveryTag | None = None,
+        sequence: int = 0,
+        ack_on_fetch: bool = False,
     ) -> Reservation | None:
-        """Acknowledge the message *done* and return the slot's next one; None if nothing may run.
+        """Ack a slot's previous message and reserve its next one.
 
-        *call* numbers the calls of a slot and never falls. With *early* the new message is acknowledged, too.
+        Args:
+            worker_id: A worker that has sent a heartbeat.
+            slot: The index of the slot within the worker.
+            queues: The queues to fetch from, in rank order.
+            strategy: How to choose among the queues.
+            ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
+            sequence: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
+            ack_on_fetch: Whether the new message counts as acked early.
+
+        Returns:
+            The slot's reservation, or None if no job may run.
         """
-        found = self._run(
-            "fetch",
-            worker,
-            slot,
-            done,
-            strategy,
-            call,
-            int(early),
-            *(part for queue in queues for part in queue),
-            keys=lists_of(self.keys.prefix, tuple(queues)),
-        )
-        if not found:
+        lists, queue_arguments = _encode_queues(self.keys.prefix, tuple(queues))
+        acked = ack.encode() if ack else None
+        arguments = (worker_id, slot, acked, strategy, sequence, int(ack_on_fetch))
+        reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
+        if not reply:
             return None
-        tag, queue, message, term, limit = found
+        tag, queue, message, fencing_token, subqueue = reply
         return Reservation(
-            tag.decode(),
+            DeliveryTag.parse(tag.decode()),
             queue.decode(),
             message,
-            int(term) if term else None,
-            limit.decode() if limit else "",
+            int(fencing_token) if fencing_token else None,
+            SubqueueId.parse(subqueue.decode(errors="replace")).limit if subqueue else None,
         )
 
-    def acknowledge_early(self, tag: str) -> None:
-        """Have a message never come back, without waiting. The slot holds it until it has done it."""
-        self.link.tell(("ZREM", self.keys.unacked_index, tag))
+    def acquire_limits(self, tag: DeliveryTag, limits: Iterable[TaskLimit]) -> bool:
+        """Acquire all of a reserved job's task limits, or none.
 
-    def move(self, worker: str, slot: int, tag: str, where: Where, detail: object = "") -> bool:
-        """End a reservation by putting its message where ``move.lua`` says; False if the slot does not hold it."""
-        moved = self._run("move", worker, slot, tag, where, detail)
-        if isinstance(moved, list):
-            queue, reason = (part.decode(errors="replace") for part in moved)
-            logger.error(
-                "A job of queue %s is a dead letter now: %s. `celery strategies dead-letters %s` shows it",
-                *(queue, reason, queue),
-            )
-        return bool(moved)
-
-    def enter(self, worker: str, slot: int, tag: str, limits: Iterable[Limit]) -> bool:
-        """Return whether a job has room in all its limits. If not, it waits in Redis, and the slot is free."""
-        flat = [
-            part
+        Returns:
+            True if the job may start. Otherwise the reservation has ended, and the job is throttled in Redis.
+        """
+        requests = [
+            {
+                "id": LimitId.for_task(limit.name).encode(),
+                "rule": serialize_rule(limit.rule),
+                "per_worker": limit.per_worker,
+                "duration_ms": limit.duration_ms,
+            }
             for limit in limits
-            for part in (*_rule(limit), int(limit.per_worker), int(limit.duration))
         ]
-        return bool(self._run("enter", worker, slot, tag, *flat) == b"")
+        return bool(self.run_script("acquire_limits", tag.encode(), json.dumps(requests)))
 
-    def rewrite(self, tag: str, queue: str, message: Mapping[str, Any]) -> None:
-        """Replace a held message by one that says the same, and that Kombu's own recovery would not lose."""
-        self.link.tell(("HSET", self.keys.unacked, tag, json.dumps([message, "", queue])))
+    def ack_early(self, tag: DeliveryTag) -> None:
+        """Prevent redelivery of a starting job, without waiting for a reply. The slot keeps the reservation."""
+        self.connection.send_nowait(("ZREM", self.keys.unacked_index, tag.encode()))
 
-    # A worker
+    def ack(self, tag: DeliveryTag, *, retried: bool = False) -> bool:
+        """End a reservation and delete its message. With *retried*, the job's group waits for the published retry."""
+        return bool(self.run_script("ack", tag.encode(), int(retried)))
 
-    def beat(
-        self,
-        worker: str,
-        *,
-        silent: float = 10_000,
-        about: Mapping[str, Any] | None = None,
-        stopping: bool = False,
-        priority: int = 0,
-        polling: float = 1000,
-        queues: Sequence[str] = (),
-        locked: Sequence[str] = (),
-    ) -> dict[str, str]:
-        """Say that a worker lives, and return those that seem dead, with their last beats.
+    def requeue(self, tag: DeliveryTag, reason: RequeueReason, max_deliveries: int = 0) -> bool:
+        """End a reservation and return its message to the queue.
 
-        They do after *silent* ms, or sooner if nobody listens for them. A queue that a living worker of higher consumer
-        *priority* reads is left to that: this one looks there once in three times *polling* ms. *locked* are the queues
-        with a single active consumer whose locks it keeps, if it has them.
+        Args:
+            tag: The reservation.
+            reason: Decides whether the message goes to the front or the back.
+            max_deliveries: The number of crashes that makes the message a dead letter instead; 0 for unlimited.
         """
-        found = self._run(
-            "beat",
-            worker,
-            int(silent),
-            json.dumps(about or {}),
-            int(stopping),
-            priority,
-            polling,
-            len(queues),
-            *queues,
-            *locked,
-        )
-        texts = [text.decode() for text in found]
-        return dict(zip(texts[::2], texts[1::2], strict=True))
+        reply = self.run_script("requeue", tag.encode(), reason.value, max_deliveries)
+        _log_dead_letter(reply)
+        return bool(reply)
 
-    def leave(
-        self,
-        worker: str,
-        beat: str = "",
-        deaths: int | None = None,
-        jobs: Mapping[str, str] | None = None,
-    ) -> tuple[int, int]:
-        """End a worker, and return how many of its messages went back, and how many became dead letters.
+    def schedule(self, tag: DeliveryTag, delay_ms: int) -> bool:
+        """End a reservation and make its message available again after a delay."""
+        return bool(self.run_script("schedule", tag.encode(), delay_ms))
 
-        *beat* is its last one, if others say that it is dead: (-1, 0) if it has beaten since. *deaths* is None if it
-        was told to end, else after how many deaths a message is a dead letter (0: never). *jobs* says by tag which
-        messages are "done" and which "ran" when it ended: no other had begun. None: nobody knows, so all ran.
-        """
-        known = "" if jobs is None else json.dumps(jobs)
-        returned, dead, has_more = self._run(
-            "leave", worker, beat, "" if deaths is None else deaths, known
-        )
-        if has_more:
-            # Another worker may do the rest at the same time.
-            more, letters = self.leave(worker, beat, deaths, jobs)
-            return returned + max(0, more), dead + letters
-        return returned, dead
+    def dead_letter(self, tag: DeliveryTag, reason: str) -> bool:
+        """End a reservation, keep its message as a dead letter, and log the reason."""
+        reply = self.run_script("dead_letter", tag.encode(), reason)
+        _log_dead_letter(reply)
+        return bool(reply)
 
-    def reservations(self, worker: str) -> dict[int, dict[str, Any]]:
-        """Return what a worker's slots hold, as ``_common.lua`` describes it."""
-        fields = self.link.call("HGETALL", self.keys.worker(worker))
-        return {int(slot): json.loads(text) for slot, text in fields.items() if slot.isdigit()}
+    def replace_reserved_message(self, tag: DeliveryTag, queue: str, envelope: Envelope) -> None:
+        """Overwrite a message in Kombu's ``unacked`` hash, without waiting for a reply."""
+        record = json.dumps([envelope, "", queue], separators=(",", ": "))
+        self.connection.send_nowait(("HSET", self.keys.unacked, tag.encode(), record))
 
-    def message(self, tag: str) -> tuple[dict[str, Any] | None, bool]:
-        """Return a message that a slot holds, decoded, and whether it was acknowledged already."""
-        record, score = self.link.ask(
-            ("HGET", self.keys.unacked, tag), ("ZSCORE", self.keys.unacked_index, tag)
+    def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
+        """Return a reserved message (None if the reservation has ended), and whether it was acked early."""
+        record, score = self.connection.pipeline(
+            ("HGET", self.keys.unacked, tag.encode()),
+            ("ZSCORE", self.keys.unacked_index, tag.encode()),
         )
         return (json.loads(record)[0] if record else None), score is None
 
-    def revoke(self, tasks: Iterable[str], until: float) -> None:
-        """Remember that tasks are revoked, for workers that start later. *until* is in seconds since 1970."""
-        self.link.call(
-            "ZADD", self.keys.revoked, *(part for task in tasks for part in (until, task))
+    # Workers
+
+    def heartbeat(
+        self,
+        worker_id: str,
+        info: WorkerInfo,
+        *,
+        stale_after_ms: float = 10_000,
+        renew_locks: bool = False,
+    ) -> HeartbeatReply:
+        """Register a worker, or renew its lease.
+
+        Args:
+            worker_id: Unique for each start of a worker.
+            info: The worker's current description.
+            stale_after_ms: How long another connected worker may miss heartbeats before it is reported as stale.
+            renew_locks: Whether to renew the single active consumer locks that the worker holds.
+        """
+        stale, held, standby = self.run_script(
+            "heartbeat", worker_id, info.encode(), int(stale_after_ms), int(renew_locks)
         )
-        self.link.call("EXPIREAT", self.keys.revoked, math.ceil(until))
+        return HeartbeatReply(
+            [StaleWorker(id_.decode(), name.decode(), int(at)) for id_, name, at in stale],
+            LockState(
+                {queue.decode(): int(token) for queue, token in held},
+                tuple(queue.decode() for queue in standby),
+            ),
+        )
 
-    def revoked(self) -> list[str]:
-        """Return the ids of revoked tasks."""
-        self.link.call("ZREMRANGEBYSCORE", self.keys.revoked, "-inf", time.time())
-        return [task.decode() for task in self.link.call("ZRANGE", self.keys.revoked, 0, -1)]
+    def unregister(
+        self,
+        worker_id: str,
+        *,
+        last_heartbeat_ms: int | None = None,
+        max_deliveries: int | None = None,
+        progress: Mapping[DeliveryTag, JobProgress] | None = None,
+    ) -> RecoveredJobs | None:
+        """Remove a stopped or dead worker, and requeue the jobs that it had not acked.
 
-    def due(self, queues: Iterable[str]) -> int:
-        """Let run what may run by now; return in how many ms there is something to do again, -1 = never."""
-        return int(self._run("due", *queues))
+        Args:
+            worker_id: The worker to remove.
+            last_heartbeat_ms: If given, do nothing unless this is still the time of the worker's last heartbeat.
+            max_deliveries: For a crashed worker, the number of crashes that makes a job a dead letter (0 for
+                unlimited). None for a shutdown, which counts against no job.
+            progress: How far each job got; a missing job had not started. None if unknown: all count as started.
 
-    def assign(self, worker: str, queue: Queue, most: int = 100) -> int:
-        """Move some of a backlog to its tenants; return how many, 0 or less if there is nothing to do."""
-        return int(self._run("assign", worker, *queue, most))
-
-    def recount(self, interval: int = 10_000) -> int:
-        """Correct the counts of running jobs, at most once in *interval* ms; return how many were wrong."""
-        return int(self._run("recount", interval))
-
-    # A queue
-
-    def set_queue(self, queue: str, **options: Any) -> None:
-        """Say what is special about a queue: see ``set_queue.lua``. None = nothing."""
-        flat = [part for name, value in options.items() for part in (name, json.dumps(value))]
-        if self._run("set_queue", queue, *flat):
-            self._recall(queue)
-
-    def set_limit(self, limit: Limit, queue: str = "", who: Who = "code") -> None:
-        """Change the rule of a limit, for those who wait, too.
-
-        With a *queue*, the limit's name is a tenant of it, ``*`` (every tenant without a rule of its own), or "" (the
-        queue itself). *who* says it: "people" win over "code", until "nobody" does.
+        Returns:
+            The number of recovered jobs, or None if the worker is unknown or has sent another heartbeat.
         """
-        self._run("set_limit", queue, *_rule(limit), "" if who == "nobody" else who)
-        if queue:
-            while self.recount(0):  # It counts what runs already.
-                pass
-        if queue and limit.name == "*":
-            self._recall(queue)
+        known = None
+        if progress is not None:
+            known = json.dumps({tag.encode(): state.value for tag, state in progress.items()})
+        batches = []
+        arguments = (worker_id, last_heartbeat_ms, max_deliveries, known)
+        while batch := self.run_script("unregister", *arguments):
+            batches.append(batch)
+        return RecoveredJobs(*map(sum, zip(*batches, strict=True))) if batches else None
 
-    def _recall(self, queue: str) -> None:
-        """Let run whoever may by now. If this ends half-way, the others go on once one of their jobs has ended."""
-        for priority in range(10):
+    def release_locks(self, worker_id: str, queues: Iterable[str]) -> list[str]:
+        """Release a worker's single active consumer locks, and return the queues whose lock it held."""
+        return [queue.decode() for queue in self.run_script("release_locks", worker_id, *queues)]
+
+    def add_revoked(self, task_ids: Iterable[str], expires_at: float) -> None:
+        """Record revoked tasks until *expires_at* (Unix time in seconds), for workers that start later."""
+        members: list[Argument] = []
+        for task_id in task_ids:
+            members += (expires_at, task_id)
+        self.connection.execute("ZADD", self.keys.revoked, *members)
+        self.connection.execute("EXPIREAT", self.keys.revoked, math.ceil(expires_at))
+
+    def get_revoked(self) -> list[str]:
+        """Delete expired revokes, and return the task ids of the others."""
+        self.connection.execute("ZREMRANGEBYSCORE", self.keys.revoked, "-inf", time.time())
+        return [id_.decode() for id_ in self.connection.execute("ZRANGE", self.keys.revoked, 0, -1)]
+
+    def publish_event(self, topic: str, message: str) -> None:
+        """Publish a Celery event to a Pub/Sub channel, without waiting for a reply."""
+        self.connection.send_nowait(("PUBLISH", topic, message))
+
+    def enqueue_broadcast(self, queue: str, envelope: Envelope, ttl: int) -> None:
+        """Add a broadcast message to a worker's private queue, which expires after *ttl* seconds."""
+        key = self.keys.kombu_list(queue)
+        self.connection.execute("LPUSH", key, json.dumps(envelope))
+        self.connection.execute("EXPIRE", key, ttl)
+
+    # Periodic maintenance
+
+    def promote_scheduled(self, queues: Iterable[str]) -> int | None:
+        """Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
+
+        Returns:
+            Milliseconds until the next such time, or None if nothing is scheduled.
+        """
+        return self.run_script("promote_scheduled", *queues)
+
+    def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 100) -> int | None:
+        """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
+
+        Returns:
+            The number of messages moved, or None if another worker is classifying this queue.
+        """
+        return self.run_script("classify", worker_id, queue.name, batch_size, *queue.priorities)
+
+    def reconcile_running(self, interval_ms: int = 10_000) -> int:
+        """Recompute each limit's running count from the reservations, and return how many counts were wrong.
+
+        Does nothing if any worker did so in the last *interval_ms*.
+        """
+        return self.run_script("reconcile_running", interval_ms)
+
+    # Queues and limits
+
+    def set_queue_options(self, queue: str, options: QueueOptions) -> None:
+        """Replace the configured options of a queue. Pauses and overrides stay."""
+        if self.run_script("set_queue_options", queue, options.encode()):
+            self._unblock_tenants(queue)
+
+    def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
+        """Change the rule of a task limit, unless an operator has overridden it."""
+        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
+
+    def override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
+        """Set a rule that takes precedence over code and settings. None clears the override."""
+        encoded = json.dumps(serialize_rule(rule or LimitRule()))
+        self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
+        if limit.queue is not None:
+            while self.reconcile_running(0):  # Jobs that are already running count, too.
+                pass
+            if limit.scope == "tenants":
+                self._unblock_tenants(limit.queue)
+
+    def _unblock_tenants(self, queue: str) -> None:
+        """Re-evaluate every blocked tenant of a queue, after a change to a rule that applies to many."""
+        for priority in ALL_PRIORITIES:
             cursor = b"0"
-            while (cursor := self._run("recall", queue, priority, cursor)) != b"0":
+            while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
                 pass
 
-    def pause(self, queue: str, tenant: str, until: float | None) -> None:
-        """Fetch nothing from a queue, or of its *tenant* if it is not "", until then (ms since 1970).
+    def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
+        """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
+        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms)
 
-        None = fetch again.
+    def resume(self, queue: str, tenant: str | None = None) -> None:
+        """End the pause of a tenant, or with None of a queue."""
+        self.run_script("resume", _get_pause_target(queue, tenant).encode())
+
+    def set_weight(self, queue: str, tenant: str | None, weight: float | None) -> None:
+        """Override a tenant's weight, also for waiting jobs. With None, the message headers decide again."""
+        self.run_script("set_weight", queue, SubqueueId(tenant).encode(), weight)
+
+    def get_scheduled(self, queue: str) -> list[Envelope]:
+        """Return the messages that wait for their ETA, earliest first."""
+        entries = self.connection.execute("ZRANGE", self.keys.scheduled(queue), 0, -1)
+        return [json.loads(parse_scheduled_entry(entry)) for entry in entries]
+
+    def get_backlog(self, queue: QueueSpec) -> int:
+        """Return the number of waiting, scheduled, throttled and paused jobs in a queue."""
+        counts = self.connection.pipeline(
+            ("HGET", self.keys.state(queue.name), "size"),
+            ("ZCARD", self.keys.scheduled(queue.name)),
+            *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
+        )
+        return sum(int(count or 0) for count in counts)
+
+    def rollback(self, queue: str, batch_size: int = 100) -> int | None:
+        """Move a batch of classified and scheduled messages back to Kombu's lists, where stock workers find them.
+
+        Returns:
+            The number of messages moved, or None if a strategies worker still consumes the queue.
         """
-        self._run("pause", queue, tenant, "" if until is None else until)
+        return self.run_script("rollback", queue, batch_size)
 
-    def set_weight(self, queue: str, tenant: str, weight: float | None) -> None:
-        """Set the weight of a tenant, for what waits already, too; None = that of its messages."""
-        self._run("set_weight", queue, tenant, "" if weight is None else weight)
+    def purge(self, queue: str, batch_size: int = 25) -> int:
+        """Delete a queue's backlog, *batch_size* subqueues at a time, and return the number of jobs deleted."""
+        total = 0
+        while deleted := self.run_script("purge", queue, batch_size):
+            total += deleted
+        return total
 
-    def delayed(self, queue: str) -> list[dict[str, Any]]:
-        """Return the messages that wait for their ETA, decoded."""
-        members = self.link.call("ZRANGE", self.keys.of_queue(queue, "delayed"), 0, -1)
-        return [json.loads(member.split(b" ", 2)[2]) for member in members]
+    def purge_subqueues(self, queue: str, subqueues: Iterable[SubqueueId]) -> int:
+        """Delete subqueues in all priorities of a queue, and return the number of jobs deleted."""
+        return self.run_script("purge_subqueues", queue, *(each.encode() for each in subqueues))
 
-    def depth(self, queue: Queue) -> int:
-        """Return how many messages of a queue wait, whatever for."""
-        lengths = [("LLEN", name) for name in lists_of(self.keys.prefix, (queue,))]
-        size = ("HGET", self.keys.of_queue(queue.name, "state"), "size")
-        delayed = ("ZCARD", self.keys.of_queue(queue.name, "delayed"))
-        return sum(int(count or 0) for count in self.link.ask(size, delayed, *lengths))
+    def retry_dead_letter(self, queue: str, entry_id: str) -> bool:
+        """Move a dead letter to the back of its queue. Return False if the stream has no such entry."""
+        return bool(self.run_script("retry_dead_letter", queue, entry_id))
 
-    def rollback(self, queue: str, most: int = 100) -> int:
-        """Give some messages back to Kombu's lists; return how many, -1 while a worker of ours reads the queue."""
-        return int(self._run("rollback", queue, most))
+    def reindex_subqueues(
+        self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False
+    ) -> int:
+        """Restore the index entries of (priority, subqueue) pairs, and return how many entries were missing."""
+        pairs: list[Argument] = []
+        for priority, subqueue in subqueues:
+            pairs += (priority, subqueue.encode())
+        return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
 
-    def purge(self, queue: str, most: int = 25) -> int:
-        """Delete what waits in a queue, and return how many messages that were."""
-        deleted = 0
-        while some := int(self._run("purge", queue, most)):
-            deleted += some
-        return deleted
-
-    def purge_tenant(self, queue: str, tenant: str, limits: Iterable[str] = ()) -> int:
-        """Delete a tenant's jobs, also those that wait for *limits*; return how many that were."""
-        return int(self._run("purge_tenant", queue, tenant, *limits))
-
-    def retry(self, queue: str, letter: str) -> bool:
-        """Put a dead letter back into its queue; return False if it is gone."""
-        return bool(self._run("retry", queue, letter))
-
-    def repair(self, queue: str, places: Iterable[tuple[int, str]], write: bool = True) -> int:
-        """Find jobs again that no fetch would find, and return at how many places: see ``repair.lua``.
-
-        Without *write* only look.
-        """
-        flat = [part for place in places for part in place]
-        return int(self._run("repair", queue, int(write) or "", *flat))
-
-    def count(self, queue: str) -> int:
-        """Count anew what waits, and return how many jobs that was wrong by: see ``count.lua``."""
-        return int(self._run("count", queue))
+    def reconcile_size(self, queue: str) -> int:
+        """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""
+        return self.run_script("reconcile_size", queue)
 
 
-def _rule(limit: Limit) -> tuple[Any, ...]:
-    burst = limit.burst if limit.burst > 1 else ""
-    return limit.name, "" if limit.most is None else limit.most, limit.every or "", burst
+@lru_cache(maxsize=256)
+def _encode_queues(prefix: str, queues: tuple[QueueSpec, ...]) -> tuple[list[str], list[str]]:
+    """Return the KEYS and the trailing ARGV that describe *queues* to ``fetch.lua``."""
+    arguments: list[str] = []
+    for queue in queues:
+        arguments += (queue.name, "".join(map(str, queue.priorities)))
+    return Keys(prefix).kombu_lists(queues), arguments
+
+
+def _get_pause_target(queue: str, tenant: str | None) -> LimitId:
+    """Return the limit that stores the pause of a tenant, or with None of a queue."""
+    return LimitId.for_queue(queue) if tenant is None else LimitId.for_tenant(queue, tenant)
+
+
+def _log_dead_letter(reply: int | list[bytes]) -> None:
+    """Log the dead letter that a script reports as ``[queue, reason]``, if any."""
+    if isinstance(reply, list):
+        queue, reason = (part.decode(errors="replace") for part in reply)
+        logger.error(
+            "A job of queue %s became a dead letter: %s. See `celery strategies dead-letters %s`",
+            *(queue, reason, queue),
+        )

@@ -1,149 +1,150 @@
--- Acknowledge what a slot has done, and give it its next message.
--- KEYS: Kombu's lists of all queues that the slot reads, queue by queue, the most urgent priority first
--- ARGV: prefix, worker, slot, done (tag of the message that it has done, or ''), strategy, call (number of this call, which
---   never falls), early (1 = all its tasks are acknowledged as they start, so this call does it), then for each queue:
---   name, priorities ('0369')
--- Returns {tag, queue, message, term, limit (of its own, for which it has waited)}, or {} if nothing may run. The message is false
--- if somebody else has it.
--- Safe to repeat: a slot that does not name what it holds is given that again. A call that a broken connection delivers late
--- is refused (LATE), and so is one of a worker that does not beat (UNKNOWN).
--- include: common
-local worker, slot, done, strategy, number, early = ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7] == '1'
-local FIRST_QUEUE = 8
+-- Ack a slot's previous message and reserve its next one.
+-- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first
+-- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, ack on fetch (0 or 1), then
+--   for each queue in rank order: name, priorities (digits, such as '0369')
+-- Returns: {delivery tag, queue, message, fencing token, subqueue}, or nil if no job may run
+-- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number
+-- Safe to repeat: a reservation that the call does not ack is returned again.
+--
+-- `dequeue`, `limits`, `locks` and `settlement` are required only for queues with options, because loading them takes
+-- as long as a whole fetch from a plain queue.
+local clock = require('clock')
+local keys = require('keys')
+local reservations = require('reservations')
 
-local me = worker_key(worker)
-local held, last_call, alive, turn, left = unpack(call('HMGET', me, slot, slot .. ':call', 'alive', 'turn', 'left'))
-if not alive then
-  return redis.error_reply('UNKNOWN worker: it has to beat first')
-elseif tonumber(number) < tonumber(last_call or 0) then
+local worker_id, slot, acked_tag, strategy, sequence, ack_on_fetch = unpack(ARGV, 2, 7)
+local FIRST_QUEUE_ARGUMENT = 8
+
+local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
+local held, last_sequence, registered, last_position, standby =
+  unpack(redis.call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby'))
+if not registered then
+  return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
+elseif tonumber(sequence) < tonumber(last_sequence or 0) then
   return redis.error_reply('LATE call: this slot has called again since')
 end
-local function waited_for(reservation)
-  return reservation.place and reservation.place:match('\n(.*)$') or false
+
+-- Return the script's reply for a reservation. Absent values are false, because nil would truncate the array.
+local function build_reply(reservation, message)
+  local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
+  return { reservation.tag, reservation.queue, message, fencing_token, subqueue }
 end
 
-local reservation = held and cjson.decode(held) or nil
-if reservation and reservation.tag ~= done then
-  call('HSET', me, slot .. ':call', number)
-  return {reservation.tag, reservation.queue, message_of(reservation), reservation.term or false, waited_for(reservation)}
+local previous = held and cjson.decode(held)
+if previous and previous.tag ~= acked_tag then
+  redis.call('HSET', worker_key, sequence_field, sequence)
+  return build_reply(previous, reservations.get_message(previous))
 end
 
--- What only queues with tenants, limits, a lock or a pause need is defined only for them: that takes as long as a whole fetch
--- from a plain queue.
-local special
-local function need_special()
-  if not special then
-    -- include: tenants
-    -- include: limits
-    -- include: places
-    special = {free = free, fetch = fetch_special, call_changed = call_changed, finish = finish}
-  end
-  return special
+local uses_limits = previous and (previous.limits or previous.fencing_token or previous.share_by_time)
+if uses_limits then
+  require('settlement').release(previous, true)
+  require('limits').unblock_changed()
+else
+  -- Even with nothing to ack: if these keys cannot be written, the call must fail before a message leaves its queue.
+  reservations.delete_message(acked_tag)
 end
 
--- Even if nothing is done: if these keys cannot be written, the call must fail before a message leaves its queue.
-call('HDEL', UNACKED, done)
-call('ZREM', UNACKED_INDEX, done)
-if reservation and (reservation.limits or reservation.term or reservation.timed) then
-  call('HDEL', me, slot)
-  need_special().free(reservation)
-  special.call_changed()
+-- The lists of the queue at position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1].
+local queue_names, priorities, first_key = {}, {}, { 1 }
+for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
+  local position = #queue_names + 1
+  queue_names[position], priorities[position] = ARGV[i], ARGV[i + 1]
+  first_key[position + 1] = first_key[position] + #ARGV[i + 1]
 end
+local encoded_options = #queue_names > 0 and redis.call('HMGET', keys.queues, unpack(queue_names)) or {}
 
--- The lists of queue i are KEYS[first[i]] to KEYS[first[i + 1] - 1].
-local queues, first = {}, {1}
-for i = FIRST_QUEUE, #ARGV, 2 do
-  queues[#queues + 1] = ARGV[i]
-  first[#first + 1] = first[#first] + #ARGV[i + 1]
-end
-local options = #queues > 0 and call('HMGET', QUEUES, unpack(queues)) or {}
+standby = standby and cjson.decode(standby)
+local is_standby_poll = false
 
--- A queue that a worker of higher consumer priority reads is left to it, but for a look now and then: see beat.lua.
-local looks = false
-local function is_left(queue)
-  if not left or not left:find('\n' .. queue .. '\n', 1, true) then
+-- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each backoff period,
+-- a fetch polls such queues anyway.
+local function is_backing_off(queue)
+  if not standby or not standby.queues[queue] then
     return false
   end
-  looks = looks or now >= tonumber(call('HGET', me, 'next_look') or 0)
-  return not looks
+  is_standby_poll = is_standby_poll or clock.now_ms >= tonumber(redis.call('HGET', worker_key, 'next_poll') or 0)
+  return not is_standby_poll
 end
 
--- Fetch from queue i, its most urgent priority first. Nil if nothing in it may run.
-local function fetch_from(i)
-  local priorities = ARGV[FIRST_QUEUE - 1 + 2 * i]
-  if is_left(queues[i]) then
+-- Pop the next job of the queue at a position, highest priority first. Returns the message and a partial reservation,
+-- or nil if no job of the queue may run.
+local function pop_queue(position)
+  local queue, digits = queue_names[position], priorities[position]
+  if is_backing_off(queue) then
     return nil
-  elseif options[i] then
-    local lists = {unpack(KEYS, first[i], first[i + 1] - 1)}
-    return need_special().fetch(worker, queues[i], priorities, lists, cjson.decode(options[i]))
+  elseif encoded_options[position] then
+    uses_limits = true
+    local lists = { unpack(KEYS, first_key[position], first_key[position + 1] - 1) }
+    return require('dequeue').pop(worker_id, queue, digits, lists, cjson.decode(encoded_options[position]))
   end
-  for k = 1, #priorities do
-    local raw = call('RPOP', KEYS[first[i] + k - 1])
-    if raw then
-      return raw, {priority = priorities:sub(k, k)}
+  for i = 1, #digits do
+    local message = redis.call('RPOP', KEYS[first_key[position] + i - 1])
+    if message then
+      return message, { priority = digits:sub(i, i) }
     end
   end
 end
 
--- The queue to try next, by strategy; nil if there is none left. Another one is tried only if nothing in the last may run.
-local lengths = {}
-if strategy == 'max_len' or strategy == 'min_len' then
-  for i, queue in ipairs(queues) do
-    lengths[i] = options[i] and tonumber(call('HGET', key_of(queue, 'state'), 'size') or 0) or 0
-    for k = first[i], first[i + 1] - 1 do
-      lengths[i] = lengths[i] + call('LLEN', KEYS[k])
+-- Return the number of jobs in Kombu's lists and the subqueues of the queue at a position.
+local function get_length(position)
+  local classified = encoded_options[position] and redis.call('HGET', keys.state(queue_names[position]), 'size')
+  local length = tonumber(classified or 0)
+  for i = first_key[position], first_key[position + 1] - 1 do
+    length = length + redis.call('LLEN', KEYS[i])
+  end
+  return length
+end
+
+-- Return the positions of the queues in the order in which the strategy tries them. Rank breaks ties.
+local function order_queues()
+  local order = {}
+  if strategy == 'priority' or strategy == 'round_robin' then
+    local offset = strategy == 'round_robin' and tonumber(last_position or 0) or 0
+    for i = 1, #queue_names do
+      order[i] = (offset + i - 1) % #queue_names + 1
+    end
+    return order
+  end
+  local sort_keys, sign = {}, strategy == 'max_len' and -1 or 1
+  for position = 1, #queue_names do
+    local length = get_length(position)
+    if length > 0 then
+      order[#order + 1], sort_keys[position] = position, sign * length
+    end
+  end
+  table.sort(order, function(a, b)
+    return sort_keys[a] < sort_keys[b] or sort_keys[a] == sort_keys[b] and a < b
+  end)
+  return order
+end
+
+-- Reserve a job from the first queue, in strategy order, that has one which may run. Returns the reply, or nil.
+local function reserve_next()
+  for _, position in ipairs(order_queues()) do
+    local message, reservation = pop_queue(position)
+    if message then
+      reservation.queue, reservation.tag = queue_names[position], reservations.build_tag(worker_id, slot)
+      reservation.acked = ack_on_fetch == '1' or nil
+      reservations.store_message(reservation, message)
+      redis.call('HSET', worker_key, slot, cjson.encode(reservation), sequence_field, sequence, 'round_robin', position)
+      if reservation.fencing_token then
+        require('locks').acquire(worker_id, reservation)
+      end
+      return build_reply(reservation, message)
     end
   end
 end
 
-local function choose(try)
-  if strategy == 'priority' then
-    return try
-  elseif strategy == 'round_robin' then
-    return (tonumber(turn or 0) + try - 1) % #queues + 1
-  end
-  local best, sign = nil, strategy == 'max_len' and 1 or -1
-  for i = 1, #queues do
-    if lengths[i] > 0 and (not best or sign * lengths[i] > sign * lengths[best]) then
-      best = i
-    end
-  end
-  lengths[best or 0] = 0
-  return best
+local reply = reserve_next()
+if not reply then
+  redis.call('HDEL', worker_key, slot)
+  redis.call('HSET', worker_key, sequence_field, sequence)
 end
-
-local raw, new
-for try = 1, #queues do
-  local i = choose(try)
-  if not i then
-    break
-  end
-  raw, new = fetch_from(i)
-  if raw then
-    new.queue, new.tag, new.early = queues[i], worker .. ':' .. slot .. ':' .. ticket, early or nil
-    turn = i
-    break
-  end
+if is_standby_poll then
+  redis.call('HSET', worker_key, 'next_poll', clock.now_ms + standby.backoff_ms)
 end
-
-if raw then
-  call('HSET', UNACKED, new.tag, '[' .. raw .. record_end(new.queue))
-  if not early then
-    call('ZADD', UNACKED_INDEX, time[1], new.tag) -- Whole seconds: Redis takes longer for fractions than for all else here.
-  end
-  call('HSET', me, slot, cjson.encode(new), slot .. ':call', number, 'turn', turn)
-  if new.term then
-    -- For 2 s from now nobody else gets the lock.
-    call('HSET', key_of(new.queue, 'state'), 'busy', new.tag, 'lock', worker, 'term', new.term, 'renewed', now)
-  end
-else
-  call('HDEL', me, slot)
-  call('HSET', me, slot .. ':call', number)
+if uses_limits then
+  require('limits').finish()
 end
-if looks then
-  call('HSET', me, 'next_look', now + 3 * left:match('^[^\n]*'))
-end
-if special then
-  special.finish()
-end
-return raw and {new.tag, new.queue, raw, new.term or false, waited_for(new)} or {}
+return reply

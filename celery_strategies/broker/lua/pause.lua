@@ -1,17 +1,14 @@
--- Fetch nothing from a queue, or of one of its tenants, until some time. Jobs that run go on.
--- ARGV: prefix, queue, tenant ('' = the whole queue), until (ms since 1970; '' = fetch again)
--- include: common
--- include: tenants
--- include: limits
--- include: rules
-local queue, tenant, ends = ARGV[2], ARGV[3], ARGV[4]
-local options, name = options_of(queue) or {}, limit_in(queue, tenant)
-options.limited = true
-call('HSET', QUEUES, queue, cjson.encode(options))
-if ends == '' then
-  resume(name)
-else
-  pause_until(name, ends)
-end
-finish()
-return 1
+-- Stop fetching the jobs of a queue or a tenant until some time. Running jobs continue.
+-- ARGV: prefix, limit id of the queue or tenant, end of the pause (Unix time in ms)
+-- Returns: nil
+-- Safe to repeat: the call only overwrites state.
+local ids = require('ids')
+local limit_rules = require('limit_rules')
+local limits = require('limits')
+local queues = require('queues')
+
+local limit_id, until_ms = ARGV[2], ARGV[3]
+local _, queue = ids.parse_limit(limit_id)
+queues.enable_limits(queue)
+limit_rules.pause(limit_id, until_ms)
+limits.finish()

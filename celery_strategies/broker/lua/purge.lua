@@ -1,19 +1,23 @@
--- Delete the messages of a queue that nobody works on, delayed ones too, a few tenants at a time.
--- ARGV: prefix, queue, most (tenants at once)
--- Returns how many messages it deleted; call it until that is 0
--- include: common
--- include: tenants
--- include: limits
--- include: rules
-local queue, most, deleted = ARGV[2], tonumber(ARGV[3]), call('ZCARD', key_of(ARGV[2], 'delayed'))
-call('UNLINK', key_of(queue, 'delayed'))
+-- Delete a queue's new and scheduled messages, and a batch of its subqueues. Running jobs and dead letters stay.
+-- ARGV: prefix, queue, batch size (subqueues)
+-- Returns: the number of messages deleted
+-- Safe to repeat: call it until it returns 0.
+local cleanup = require('cleanup')
+local keys = require('keys')
+local limits = require('limits')
+
+local queue, remaining = ARGV[2], tonumber(ARGV[3])
+local deleted = redis.call('ZCARD', keys.scheduled(queue))
+redis.call('UNLINK', keys.scheduled(queue))
 for priority = 0, 9 do
-  local list = list_of(queue, priority)
-  deleted = deleted + call('LLEN', list)
-  call('UNLINK', list)
-  for _, place in ipairs(most > 0 and call('ZRANGE', index_of(queue, priority), 0, most - 1) or {}) do
-    deleted, most = deleted + delete_place(queue, priority, place), most - 1
+  local list = keys.kombu_list(queue, priority)
+  deleted = deleted + redis.call('LLEN', list)
+  redis.call('UNLINK', list)
+  local subqueues = remaining > 0 and redis.call('ZRANGE', keys.subqueues(queue, priority), 0, remaining - 1) or {}
+  for _, subqueue in ipairs(subqueues) do
+    deleted = deleted + cleanup.delete_subqueue(queue, priority, subqueue)
   end
+  remaining = remaining - #subqueues
 end
-finish()
+limits.finish()
 return deleted

@@ -1,45 +1,42 @@
--- Give a queue's messages back to Kombu's lists for stock workers, a few at a time, in the order in which they would run.
--- ARGV: prefix, queue, most
--- Returns how many it moved; call it until that is 0. -1 = a worker of ours reads the queue, and would take them again
--- First take the options `tenant` and `limits` away, see set_queue.lua.
--- include: common
--- include: tenants
--- include: limits
--- include: rules
-local queue, most, moved = ARGV[2], tonumber(ARGV[3]), 0
-if call('ZCARD', readers_of(queue)) > 0 then
-  return -1
+-- Move a batch of classified and scheduled messages back to Kombu's lists for stock workers, in fair share order.
+-- The caller first removes the tenant header and the limits from the queue's options.
+-- ARGV: prefix, queue, batch size
+-- Returns: the number of messages moved, or nil if a strategies worker still consumes the queue
+-- Safe to repeat: call it until it returns 0.
+local cleanup = require('cleanup')
+local fair_share = require('fair_share')
+local keys = require('keys')
+local scheduled = require('scheduled')
+
+local queue, batch_size, moved = ARGV[2], tonumber(ARGV[3]), 0
+if redis.call('ZCARD', keys.consumers(queue)) > 0 then
+  return nil
 end
 for priority = 0, 9 do
-  local index = index_of(queue, priority)
-  -- Pauses and limits do not hold for stock workers.
-  for _, place in ipairs(call('ZRANGEBYSCORE', index, 'inf', 'inf', 'LIMIT', 0, most)) do
-    leave_lines(queue, priority, place)
-    admit(queue, priority, place)
+  local index = keys.subqueues(queue, priority)
+  -- Pauses and limits do not apply to stock workers.
+  local blocked = redis.call('ZRANGEBYSCORE', index, fair_share.BLOCKED, fair_share.BLOCKED, 'LIMIT', 0, batch_size)
+  for _, subqueue in ipairs(blocked) do
+    cleanup.remove_from_wait_lists(queue, priority, subqueue)
+    fair_share.activate(queue, priority, subqueue)
   end
-  while moved < most do
-    local place, tag = unpack(call('ZRANGE', index, 0, 0, 'WITHSCORES'))
-    if not place then
+  while moved < batch_size do
+    local subqueue, finish_time = fair_share.peek(queue, priority)
+    if not subqueue then
       break
     end
-    local jobs, served, step = jobs_of(queue, priority, place), share_of(queue, priority, place)
-    if call('LMOVE', jobs, list_of(queue, priority), 'RIGHT', 'LEFT') then
-      call('HINCRBY', key_of(queue, 'state'), 'size', -1)
-      call('HSET', key_of(queue, 'state'), 'time:' .. priority, math.max(served, tag - tag % TIE))
+    local list = keys.jobs(queue, priority, subqueue)
+    local virtual_time, cost = fair_share.get_time_and_cost(queue, priority, subqueue)
+    if redis.call('LMOVE', list, keys.kombu_list(queue, priority), 'RIGHT', 'LEFT') then
+      fair_share.adjust_size(queue, -1)
+      fair_share.advance_time(queue, priority, virtual_time, finish_time)
       moved = moved + 1
     end
-    if call('EXISTS', jobs) == 1 then
-      call('ZADD', index, tag + step, place)
+    if redis.call('EXISTS', list) == 1 then
+      redis.call('ZADD', index, finish_time + cost, subqueue)
     else
-      forget(queue, priority, place)
+      fair_share.remove(queue, priority, subqueue)
     end
   end
 end
-local delayed = key_of(queue, 'delayed')
-for _, member in ipairs(moved < most and call('ZRANGE', delayed, 0, most - moved - 1) or {}) do
-  local priority, raw = member:match('^%S+ (%d) (.*)$')
-  call('LPUSH', list_of(queue, priority), raw)
-  call('ZREM', delayed, member)
-  moved = moved + 1
-end
-return moved
+return moved + scheduled.promote(queue, '+inf', batch_size - moved)

@@ -1,22 +1,21 @@
--- Set the weight of a tenant, for what waits already, too.
--- ARGV: prefix, queue, tenant, weight ('' = that of its messages)
--- include: common
--- include: tenants
-local queue, tenant, weight = ARGV[2], ARGV[3], ARGV[4]
-local state, before = key_of(queue, 'state'), {}
+-- Override a tenant's weight, and recompute the virtual finish times of its waiting jobs.
+-- ARGV: prefix, queue, tenant, weight (optional; without it, the message headers decide again)
+-- Returns: nil
+-- Safe to repeat: an unchanged weight changes no finish time.
+local fair_share = require('fair_share')
+local keys = require('keys')
+
+local queue, tenant, weight = ARGV[2], ARGV[3], tonumber(ARGV[4])
+local old_costs = {}
 for priority = 0, 9 do
-  before[priority] = select(2, share_of(queue, priority, tenant))
+  old_costs[priority] = select(2, fair_share.get_time_and_cost(queue, priority, tenant))
 end
-if weight == '' then
-  call('HDEL', state, 'fixed:' .. tenant)
+if weight then
+  redis.call('HSET', keys.state(queue), 'weight_override:' .. tenant, weight)
 else
-  call('HSET', state, 'fixed:' .. tenant, weight)
+  redis.call('HDEL', keys.state(queue), 'weight_override:' .. tenant)
 end
 for priority = 0, 9 do
-  local tag = call('ZSCORE', index_of(queue, priority), tenant)
-  if tag and tag ~= 'inf' then
-    local _, step = share_of(queue, priority, tenant)
-    call('ZADD', index_of(queue, priority), tag - before[priority] + step, tenant)
-  end
+  local _, cost = fair_share.get_time_and_cost(queue, priority, tenant)
+  redis.call('ZADD', keys.subqueues(queue, priority), 'XX', 'INCR', cost - old_costs[priority], tenant)
 end
-return 1

@@ -1,0 +1,71 @@
+-- Acquire all task limits of a reserved job, or none. If one has no capacity, end the reservation and throttle the job.
+-- The given rules replace the stored ones, unless an operator has overridden those.
+-- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms}; see TaskLimit in models.py)
+-- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
+-- Safe to repeat: a limit that the reservation already holds is not acquired again.
+local clock = require('clock')
+local ids = require('ids')
+local keys = require('keys')
+local limit_rules = require('limit_rules')
+local limits = require('limits')
+local reservations = require('reservations')
+local settlement = require('settlement')
+
+local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
+if not reservation then
+  return 0
+end
+local queue, priority = reservation.queue, reservation.priority
+local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
+
+-- Return whether this job must queue behind jobs that already wait for a limit. A job that has waited for one of its
+-- limits skips the wait lists of the others; otherwise two limits could pass jobs back and forth forever.
+local function has_earlier_waiters(limit_id)
+  if throttled_by then
+    return false
+  end
+  return redis.call('EXISTS', keys.blocked_queues(limit_id)) == 1
+    or redis.call('ZSCORE', keys.subqueues(queue, priority), ids.throttled_subqueue(tenant, limit_id))
+end
+
+local held, requested, to_acquire, expiry = {}, {}, {}, {}
+for _, limit_id in ipairs(reservation.limits or {}) do
+  held[limit_id] = true
+end
+for _, request in ipairs(requests) do
+  local workers = request.per_worker and redis.call('ZCARD', keys.consumers(queue)) or 1
+  request.rule.workers = workers > 1 and workers or nil
+  limit_rules.set(request.id, request.rule, 'default')
+  requested[request.id] = true
+  if not held[request.id] then
+    local state = limits.get_state(request.id)
+    if not state.has_capacity or has_earlier_waiters(request.id) then
+      local message = reservations.get_message(reservation)
+      if message then
+        settlement.throttle(reservation, message, request.id)
+      end
+      settlement.release(reservation, false)
+      limits.finish()
+      return 0
+    end
+    table.insert(to_acquire, { id = request.id, state = state })
+  end
+  expiry[request.id] = request.duration_ms > 0 and clock.now_ms + request.duration_ms or nil
+end
+
+if throttled_by and not requested[throttled_by] then
+  limit_rules.set(throttled_by, {}, 'default') -- The limit was removed from the code.
+end
+if #to_acquire > 0 or next(expiry) then
+  reservation.limits = reservation.limits or {}
+  for _, limit in ipairs(to_acquire) do
+    limits.acquire(limit.id, limit.state)
+    table.insert(reservation.limits, limit.id)
+  end
+  reservation.limit_expiry = next(expiry) and expiry or nil
+  -- If the job is requeued, it goes before the jobs that wait for this limit.
+  reservation.subqueue = ids.throttled_subqueue(tenant, throttled_by or to_acquire[1].id)
+  reservations.save(reservation)
+end
+limits.finish()
+return 1

@@ -1,0 +1,20 @@
+-- End a reservation and keep its message as a dead letter.
+-- ARGV: prefix, delivery tag, reason
+-- Returns: {queue, reason}; 1 if the message was already acked; 0 if the reservation had ended
+-- Safe to repeat: the second call finds no reservation.
+local dead_letters = require('dead_letters')
+local limits = require('limits')
+local reservations = require('reservations')
+local settlement = require('settlement')
+
+local reservation, reason = reservations.find(ARGV[2]), ARGV[3]
+if not reservation then
+  return 0
+end
+local message = reservations.get_message(reservation)
+if message then
+  dead_letters.add(reservation, message, reason)
+end
+settlement.release(reservation, true)
+limits.finish()
+return message and { reservation.queue, reason } or 1

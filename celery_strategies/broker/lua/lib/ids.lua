@@ -1,0 +1,54 @@
+-- Build and parse the identifiers of limits and subqueues. models.py has the Python side.
+-- The separator is a line break, which tenant names cannot contain.
+local ids = {
+  -- The tenant of jobs without a tenant header.
+  NO_TENANT = '',
+  -- A hash field that cannot collide with a tenant name.
+  ALL_TENANTS = '\n',
+}
+
+-- Return the id of the limit on a whole queue.
+function ids.queue_limit(queue)
+  return 'queue:' .. queue
+end
+
+-- Return the id of the limit on one tenant or group of a queue.
+function ids.tenant_limit(queue, tenant)
+  return 'tenant:' .. queue .. '\n' .. tenant
+end
+
+-- Return a limit id's scope ('task', 'queue', 'tenant' or 'tenants'), then its queue and its tenant if it has them.
+function ids.parse_limit(limit_id)
+  local scope, target = limit_id:match('^(%a+):(.*)$')
+  if scope == 'tenant' then
+    return scope, target:match('^(.*)\n([^\n]*)$')
+  end
+  return scope, scope ~= 'task' and target or nil
+end
+
+-- Return the id of the subqueue for a tenant's jobs that a task limit throttles. The id of the subqueue for the
+-- tenant's other jobs is the tenant name.
+function ids.throttled_subqueue(tenant, limit_id)
+  return tenant .. '\n' .. limit_id
+end
+
+-- Return a subqueue's tenant and, for a throttled subqueue, the task limit id. A nil subqueue has NO_TENANT.
+function ids.parse_subqueue(subqueue)
+  if not subqueue then
+    return ids.NO_TENANT, nil
+  end
+  local tenant, limit_id = subqueue:match('^([^\n]*)\n(.*)$')
+  return tenant or subqueue, limit_id
+end
+
+-- Return the wait list member for a subqueue in a priority.
+function ids.waiter(priority, subqueue)
+  return priority .. subqueue
+end
+
+-- Return the priority and the subqueue of a wait list member.
+function ids.parse_waiter(waiter)
+  return waiter:sub(1, 1), waiter:sub(2)
+end
+
+return ids

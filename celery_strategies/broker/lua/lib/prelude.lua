@@ -1,0 +1,19 @@
+-- scripts.py puts this file before every script, followed by one entry in `loaders` for each module that the script
+-- needs. ARGV[1] of every script is Kombu's global_keyprefix.
+-- luacheck: ignore loaders require
+
+-- Redis checks maxmemory only at a script's first write, and always allows DEL, so workers can drain a full server. On
+-- a replica, or in a migrating cluster slot, this line fails before the script has changed anything.
+redis.call('DEL', ARGV[1] .. 'strategies:nothing')
+
+local loaders, loaded = {}, {}
+
+-- Return a module of lib/, running its file on first use. Module state lasts for one script call.
+local function require(name)
+  local module = loaded[name]
+  if not module then
+    module = loaders[name]()
+    loaded[name] = module
+  end
+  return module
+end

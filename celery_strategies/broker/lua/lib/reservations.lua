@@ -1,0 +1,79 @@
+-- A reservation records the one message that a slot holds. It is a JSON object in the worker's hash, under the slot's
+-- index:
+--   tag, queue, priority
+--   subqueue       where the message waited; absent if it came straight from Kombu's list
+--   limits         ids of the limits that count the job as running
+--   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
+--   share_by_time  true if the tenant is charged for the job's run time
+--   fencing_token  set if the queue has a single active consumer
+--   acked          true if the fetch acked the message
+-- The message itself is in Kombu's `unacked` hash, in Kombu's format, so that stock workers can restore it.
+local clock = require('clock')
+local keys = require('keys')
+
+local reservations = {}
+
+-- Return a new delivery tag for a slot.
+function reservations.build_tag(worker_id, slot)
+  return worker_id .. ':' .. slot .. ':' .. clock.now_us
+end
+
+-- Return the worker id, the slot and the fetch time (microseconds) of a delivery tag.
+function reservations.parse_tag(tag)
+  local worker_id, slot, fetched_at_us = tag:match('^(.*):(%d+):(%d+)$')
+  return worker_id, slot, tonumber(fetched_at_us)
+end
+
+-- Return the reservation with this delivery tag, or nil if it has ended.
+function reservations.find(tag)
+  local worker_id, slot = reservations.parse_tag(tag)
+  local encoded = redis.call('HGET', keys.worker(worker_id), slot)
+  local reservation = encoded and cjson.decode(encoded)
+  return reservation and reservation.tag == tag and reservation or nil
+end
+
+-- Return all reservations of a worker, in no particular order.
+function reservations.list(worker_id)
+  local fields, found = redis.call('HGETALL', keys.worker(worker_id)), {}
+  for i = 1, #fields, 2 do
+    if fields[i]:find('^%d+$') then
+      found[#found + 1] = cjson.decode(fields[i + 1])
+    end
+  end
+  return found
+end
+
+-- Store a changed reservation.
+function reservations.save(reservation)
+  local worker_id, slot = reservations.parse_tag(reservation.tag)
+  redis.call('HSET', keys.worker(worker_id), slot, cjson.encode(reservation))
+end
+
+-- Return the text that follows the message in Kombu's `unacked` record, the JSON array [message, exchange, queue].
+local function record_suffix(queue)
+  return ',"",' .. cjson.encode(queue) .. ']'
+end
+
+-- Add the message of a new reservation to Kombu's `unacked` hash and, unless the fetch acks it, to the index.
+function reservations.store_message(reservation, message)
+  redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
+  if not reservation.acked then
+    -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
+    redis.call('ZADD', keys.unacked_index, clock.now_seconds, reservation.tag)
+  end
+end
+
+-- Return a reservation's message byte for byte, or false if the slot acked it early or a stock worker restored it.
+function reservations.get_message(reservation)
+  local record = (reservation.acked or redis.call('ZSCORE', keys.unacked_index, reservation.tag))
+    and redis.call('HGET', keys.unacked, reservation.tag)
+  return record and record:sub(2, -#record_suffix(reservation.queue) - 1)
+end
+
+-- Remove a message from Kombu's `unacked` hash and index.
+function reservations.delete_message(tag)
+  redis.call('HDEL', keys.unacked, tag)
+  redis.call('ZREM', keys.unacked_index, tag)
+end
+
+return reservations

@@ -1,0 +1,18 @@
+-- Recompute the number of jobs in a queue's subqueues, which the max_len and min_len strategies use. This takes some
+-- milliseconds for each 10,000 tenants, so only the repair command calls it.
+-- ARGV: prefix, queue
+-- Returns: by how many jobs the counter was wrong
+-- Safe to repeat: the counter depends only on the subqueues.
+local keys = require('keys')
+
+local queue, actual = ARGV[2], 0
+for priority = 0, 9 do
+  for _, subqueue in ipairs(redis.call('ZRANGE', keys.subqueues(queue, priority), 0, -1)) do
+    actual = actual + redis.call('LLEN', keys.jobs(queue, priority, subqueue))
+  end
+end
+local stored = tonumber(redis.call('HGET', keys.state(queue), 'size') or 0)
+if stored ~= actual then
+  redis.call('HSET', keys.state(queue), 'size', actual)
+end
+return math.abs(actual - stored)

@@ -1,0 +1,312 @@
+"""Values that Python and the Lua scripts exchange, each with its one encoder and parser.
+
+``lua/lib/ids.lua`` has the Lua side of the identifier encodings.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from enum import Enum
+from typing import Any, Literal, NamedTuple, TypeAlias, cast
+
+from celery_strategies.settings import ALL_TENANTS, DEFAULT_PRIORITY_STEPS, LimitRule, Strategy
+
+#: Every priority that Kombu supports, highest first.
+ALL_PRIORITIES = tuple(range(10))
+#: Separates the parts of an identifier. Tenant names cannot contain it.
+_ID_SEPARATOR = "\n"
+
+#: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
+Envelope: TypeAlias = dict[str, Any]
+#: What a limit applies to. ``tenants`` is the rule for each tenant of a queue that has no rule of its own.
+LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants"]
+
+
+class QueueSpec(NamedTuple):
+    """A queue, and the priorities whose lists a worker consumes, highest first."""
+
+    name: str
+    priorities: tuple[int, ...] = DEFAULT_PRIORITY_STEPS
+
+
+class DeliveryTag(NamedTuple):
+    """Identify one delivery of a message to one slot."""
+
+    worker_id: str
+    slot: int
+    #: Unix time of the fetch in microseconds, by the Redis clock.
+    fetched_at_us: int
+
+    def encode(self) -> str:
+        """Return the tag as stored in Kombu's ``unacked`` hash."""
+        return f"{self.worker_id}:{self.slot}:{self.fetched_at_us}"
+
+    @classmethod
+    def parse(cls, text: str) -> DeliveryTag:
+        """Parse the result of :meth:`encode`.
+
+        Raises:
+            ValueError: The tag has another format, as those of stock workers do.
+        """
+        worker_id, slot, fetched_at_us = text.rsplit(":", 2)
+        return cls(worker_id, int(slot), int(fetched_at_us))
+
+
+class LimitId(NamedTuple):
+    """Identify a limit. Build one with a ``for_*`` class method."""
+
+    scope: LimitScope
+    #: None for a task limit, which spans all queues.
+    queue: str | None = None
+    #: The name of the task limit or of the tenant.
+    name: str | None = None
+
+    @classmethod
+    def for_task(cls, name: str) -> LimitId:
+        """Identify a limit that ``@limit``, ``rate_limit`` or the settings put on tasks."""
+        return cls("task", name=name)
+
+    @classmethod
+    def for_queue(cls, queue: str) -> LimitId:
+        """Identify the limit of a whole queue."""
+        return cls("queue", queue)
+
+    @classmethod
+    def for_tenant(cls, queue: str, tenant: str) -> LimitId:
+        """Identify the limit of one tenant or group in a queue."""
+        return cls("tenant", queue, tenant)
+
+    @classmethod
+    def for_selection(cls, queue: str, tenant: str | None) -> LimitId:
+        """Identify the limit that a user selected: of the queue (None), of every tenant (``*``), or of one."""
+        if tenant is None:
+            return cls.for_queue(queue)
+        return cls("tenants", queue) if tenant == ALL_TENANTS else cls.for_tenant(queue, tenant)
+
+    def encode(self) -> str:
+        """Return the identifier as used in Redis, such as ``task:crm`` or ``queue:emails``."""
+        parts = [part for part in (self.queue, self.name) if part is not None]
+        return f"{self.scope}:{_ID_SEPARATOR.join(parts)}"
+
+    @classmethod
+    def parse(cls, text: str) -> LimitId:
+        """Parse the result of :meth:`encode`."""
+        scope, _, target = text.partition(":")
+        if scope == "task":
+            return cls.for_task(target)
+        if scope == "tenant":
+            return cls.for_tenant(*target.rsplit(_ID_SEPARATOR, 1))
+        return cls(cast("LimitScope", scope), target)
+
+
+class SubqueueId(NamedTuple):
+    """Identify a subqueue: a FIFO list of one tenant's jobs within one priority of a queue."""
+
+    #: None for jobs without a tenant.
+    tenant: str | None = None
+    #: The task limit that throttles these jobs. Throttled jobs have their own subqueue so that they block no others.
+    limit: LimitId | None = None
+
+    def encode(self) -> str:
+        """Return the identifier as used in Redis."""
+        tenant = self.tenant or ""
+        return tenant + _ID_SEPARATOR + self.limit.encode() if self.limit else tenant
+
+    @classmethod
+    def parse(cls, text: str) -> SubqueueId:
+        """Parse the result of :meth:`encode`."""
+        tenant, _, limit = text.partition(_ID_SEPARATOR)
+        return cls(tenant or None, LimitId.parse(limit) if limit else None)
+
+
+class TaskLimit(NamedTuple):
+    """A limit that a job must acquire before it starts."""
+
+    name: str
+    rule: LimitRule
+    #: Whether the rate is multiplied by the number of the queue's consumers, as for Celery's ``rate_limit``.
+    per_worker: bool = False
+    #: The run time after which a job stops counting toward the concurrency; 0 for never.
+    duration_ms: float = 0
+
+
+def serialize_rule(rule: LimitRule) -> dict[str, float]:
+    """Return the fields of a rule that differ from their defaults, as the scripts expect them."""
+    defaults = LimitRule._field_defaults
+    return {name: value for name, value in rule._asdict().items() if value != defaults[name]}
+
+
+@dataclass(frozen=True)
+class QueueOptions:
+    """How jobs are fetched from a queue. Stored in Redis, so that all workers apply the same options."""
+
+    #: The header that names a job's tenant or group. None turns fair share off.
+    tenant_header: str | None = None
+    weight_header: str | None = None
+    #: Whether tenants share run time rather than the number of jobs.
+    share_by_time: bool = False
+    #: Whether tenants are FIFO groups, whose jobs keep their order across retries.
+    ordered: bool = False
+    #: Whether the queue has a single active consumer, which runs one job at a time.
+    single_active: bool = False
+    queue_limit: LimitRule | None = None
+    tenant_limits: Mapping[str, LimitRule] = field(default_factory=dict)
+    #: The rule for each tenant that is not in ``tenant_limits``.
+    tenant_default_limit: LimitRule | None = None
+    #: An operator's replacement for ``tenant_default_limit``. Only scripts set this field.
+    tenant_default_override: LimitRule | None = None
+    #: Whether the queue or a tenant has ever had a limit or a pause. Only scripts set this field.
+    has_limits: bool = False
+
+    def encode(self) -> str:
+        """Return the options that are set, as JSON."""
+        options = {
+            name: serialize_rule(value) if isinstance(value, LimitRule) else value
+            for name, value in vars(self).items()
+        }
+        options["tenant_limits"] = {
+            tenant: serialize_rule(rule) for tenant, rule in self.tenant_limits.items()
+        }
+        return json.dumps({name: value for name, value in options.items() if value}, sort_keys=True)
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> QueueOptions:
+        """Parse options as stored in Redis."""
+        options = _parse_known_fields(cls, text)
+        for name in ("queue_limit", "tenant_default_limit", "tenant_default_override"):
+            if name in options:
+                options[name] = LimitRule(**options[name])
+        options["tenant_limits"] = {
+            tenant: LimitRule(**rule) for tenant, rule in options.get("tenant_limits", {}).items()
+        }
+        return cls(**options)
+
+
+class Reservation(NamedTuple):
+    """The one message that a slot holds, as a fetch returns it."""
+
+    tag: DeliveryTag
+    queue: str
+    #: The message as published; None if it was acked early, or restored by a stock worker.
+    message: bytes | None
+    #: Set if the queue has a single active consumer.
+    fencing_token: int | None
+    #: The task limit that the job waited for, and that the fetch has acquired.
+    throttled_by: LimitId | None
+
+
+class ReservationRecord(NamedTuple):
+    """A reservation as stored in its worker's hash. See ``lua/lib/reservations.lua``."""
+
+    tag: DeliveryTag
+    queue: str
+    tenant: str | None
+    #: The limits that count the job as running.
+    limits: tuple[LimitId, ...]
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> ReservationRecord:
+        """Parse the value of a slot's field."""
+        record = json.loads(text)
+        return cls(
+            DeliveryTag.parse(record["tag"]),
+            record["queue"],
+            SubqueueId.parse(record.get("subqueue", "")).tenant,
+            tuple(map(LimitId.parse, record.get("limits", ()))),
+        )
+
+
+def parse_scheduled_entry(entry: bytes) -> bytes:
+    """Return the message in a member of a queue's ``scheduled`` set."""
+    _tag, _priority, message = entry.split(b" ", 2)
+    return message
+
+
+class RequeueReason(Enum):
+    """Why a reserved message returns to its queue. The reason decides the position: see ``lua/requeue.lua``."""
+
+    NOT_STARTED = "not_started"
+    REJECTED = "rejected"
+    CRASHED = "crashed"
+
+
+class JobProgress(Enum):
+    """How far a slot got with a reserved job."""
+
+    NOT_STARTED = "not_started"
+    STARTED = "started"
+    FINISHED = "finished"
+
+
+@dataclass(frozen=True)
+class WorkerInfo:
+    """The description that a worker sends with each heartbeat."""
+
+    name: str
+    pid: int = 0
+    #: None for a Kombu consumer.
+    pool: str | None = None
+    strategy: Strategy = "priority"
+    consumer_priority: int = 0
+    #: The duration of the worker's lease, in seconds.
+    stale_after: float = 10
+    #: In seconds. A standby worker polls once in three intervals.
+    polling_interval: float = 1
+    #: In rank order.
+    queues: tuple[str, ...] = ()
+    slots: int = 0
+    #: False until a slot has started to fetch.
+    ready: bool = False
+    #: Whether a shutdown has begun.
+    stopping: bool = False
+
+    def encode(self) -> str:
+        """Return the description as JSON."""
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> WorkerInfo:
+        """Parse the result of :meth:`encode`."""
+        info = _parse_known_fields(cls, text)
+        info["queues"] = tuple(info.get("queues", ()))
+        return cls(**info)
+
+
+@dataclass(frozen=True)
+class LockState:
+    """The single active consumer locks that a worker holds, and the queues on which the worker is a standby."""
+
+    #: Fencing tokens by queue name.
+    held: Mapping[str, int] = field(default_factory=dict)
+    standby: tuple[str, ...] = ()
+
+
+class StaleWorker(NamedTuple):
+    """A worker whose lease has expired."""
+
+    worker_id: str
+    name: str
+    #: Unix time in milliseconds, by the Redis clock.
+    last_heartbeat_ms: int
+
+
+class HeartbeatReply(NamedTuple):
+    """What a worker learns from a heartbeat."""
+
+    stale_workers: list[StaleWorker]
+    locks: LockState
+
+
+class RecoveredJobs(NamedTuple):
+    """How many of an unregistered worker's jobs were requeued, and how many became dead letters."""
+
+    requeued: int
+    dead_letters: int
+
+
+def _parse_known_fields(cls: type[QueueOptions | WorkerInfo], text: str | bytes) -> dict[str, Any]:
+    """Parse a JSON object, without the fields that a newer version has added during a rolling deploy."""
+    stored = json.loads(text)
+    return {known.name: stored[known.name] for known in fields(cls) if known.name in stored}

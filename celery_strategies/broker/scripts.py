@@ -1,0 +1,43 @@
+"""Load the Lua scripts. Redis has no ``require``, so each script is bundled with the modules that it requires."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+LUA_DIRECTORY = Path(__file__).parent / "lua"
+SCRIPT_NAMES = tuple(sorted(path.stem for path in LUA_DIRECTORY.glob("*.lua")))
+
+
+class Script(NamedTuple):
+    """A bundled script, and the digest by which Redis caches it."""
+
+    source: str
+    sha1: str
+
+
+@cache
+def load_script(name: str) -> Script:
+    """Return ``lua/<name>.lua``, preceded by the prelude and by every module that it needs."""
+    body = read_source(name)
+    modules: dict[str, str] = {}
+    _collect_modules(body, modules)
+    loaders = [f"loaders.{module} = function()\n{text}end\n" for module, text in modules.items()]
+    source = "".join([read_source("lib/prelude"), *loaders, body])
+    return Script(source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
+
+
+def read_source(name: str) -> str:
+    """Return the text of ``lua/<name>.lua``."""
+    return (LUA_DIRECTORY / f"{name}.lua").read_text(encoding="utf-8")
+
+
+def _collect_modules(source: str, modules: dict[str, str]) -> None:
+    """Add the text of each module that *source* requires, directly or indirectly, to *modules*."""
+    for name in re.findall(r"require\('(\w+)'\)", source):
+        if name not in modules:
+            modules[name] = read_source(f"lib/{name}")
+            _collect_modules(modules[name], modules)
