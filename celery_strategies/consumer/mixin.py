@@ -1,97 +1,121 @@
-"""A slot for programs without Celery: Kombu's consumer mixin, which fetches as Celery's slots do.
+"""A Kombu consumer mixin with strategies and fair share, for programs that do not use Celery.
 
-Kombu connects, declares the queues, and connects again. It reads none of them: the slot fetches.
+Kombu connects, declares the queues and reconnects. A slot fetches the messages. Kombu's private names that this needs
+are pinned by ``tests/worker/test_upstream.py``.
 """
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
-from contextlib import nullcontext
-from typing import Any
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, cast
 
 from kombu import Connection, Consumer
 from kombu.exceptions import OperationalError
 from kombu.mixins import ConsumerMixin
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connect import Stores, check_broker
-from celery_strategies.broker.connection import LostError
-from celery_strategies.consumer.context import Shared
-from celery_strategies.consumer.messages import MessageSlot
-from celery_strategies.consumer.queues import describe
+from celery_strategies.broker.connect import StorePool, validate_broker
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import RequeueReason
+from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.messages import MessageSlot, get_owner
+from celery_strategies.consumer.queues import resolve_queues
 from celery_strategies.errors import invalid_setting, truncate_line
-from celery_strategies.ipc.table import RUNNING
-from celery_strategies.settings import Settings, load_settings
+from celery_strategies.ipc.table import Phase
+from celery_strategies.settings import load_settings
 
-#: The settings that can be attributes of a program, by their short names.
-ATTRIBUTES = (
+#: The settings that a consumer may define as attributes, without their ``strategies_`` prefix.
+SETTING_ATTRIBUTES = (
     *("strategy", "ranks", "priority_levels", "polling_interval", "consumer_priority"),
     *("fair_share", "fair_share_by", "fair_key_header", "fair_weight_header", "limits"),
     *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
 )
 
 
-class ProgramSlot(MessageSlot):
-    """A slot that gives each message to the Kombu consumer of its queue."""
+class ConsumerSlot(MessageSlot):
+    """A slot that passes each message to the Kombu consumer of its queue."""
 
-    def __init__(self, shared: Shared, stores: Stores) -> None:
-        super().__init__(shared, 0, stores)
-        #: By the names of their queues.
+    def __init__(self, context: WorkerContext, stores: StorePool) -> None:
+        super().__init__(context, 0, stores)
+        #: By queue name.
         self.consumers: dict[str, Consumer] = {}
 
     def receive(self, message: Message) -> None:
-        # If the process dies from here on, that counts against the message.
-        self.table.phase[self.number] = RUNNING
+        """Run the consumer's callbacks. An exception counts as a crash of the message, and propagates."""
+        self.table.phases[self.index] = Phase.RUNNING
         consumer: Any = self.consumers[self.reservation.queue]
         if consumer.no_ack:
             message.ack()
         try:
             consumer._receive_callback(message)
-        except LostError:
+        except ConnectionLost:
             raise
         except Exception:
-            # It must not hold up the others for ever. After some errors it is a dead letter.
-            self.move("lost", self.shared.settings.max_deliveries)
+            self.requeue(RequeueReason.CRASHED)
             raise
 
 
 class StrategyConsumerMixin(ConsumerMixin):
-    """Kombu's :class:`~kombu.mixins.ConsumerMixin`, by strategy, rank, priority and tenant.
+    """Kombu's `ConsumerMixin`, consuming by strategy, rank, priority and tenant.
 
-    Set ``connection``, define ``get_consumers``, call ``run``, set ``should_stop``: just as in Kombu.
-    The setting ``strategies_ranks`` is the attribute ``ranks``, and so are the others.
+    As with Kombu's mixin, set `connection`, define `get_consumers()`, call `run()`, and set `should_stop` to finish.
+    Settings are attributes without the `strategies_` prefix. The consumer handles one message at a time. A message
+    that the callbacks neither ack nor reject is redelivered.
 
-    It handles one message at a time. One that its callbacks neither acknowledge nor reject is
-    delivered again.
+    Example:
+        ```python
+        class Mailer(StrategyConsumerMixin):
+            connection = Connection("redis://localhost")
+            strategy = "round_robin"
+            fair_share = True  # Tenants are named by the fair_key header.
+
+            def get_consumers(self, Consumer, channel):
+                return [Consumer([Queue("alerts"), Queue("emails")], callbacks=[self.send])]
+
+            def send(self, body, message):
+                print(body)
+                message.ack()
+
+        Mailer().run()
+        ```
     """
 
     connection: Connection
-    _slot: ProgramSlot | None = None
+    _slot: ConsumerSlot | None = None
     _should_stop = False
 
     @property
     def should_stop(self) -> bool:
-        """Whether ``run`` is to return. Other threads and signal handlers may set it."""
+        """Whether `run()` returns after the current message. Other threads and signal handlers may set this."""
         return self._should_stop
 
     @should_stop.setter
     def should_stop(self, value: bool) -> None:
         self._should_stop = value
         if self._slot is not None:
-            self._slot.table.stopping[0] = value
-            self._slot.shared.idle.ring()
+            self._slot.table.worker.stopping = value
+            self._slot.context.slot_wakeup.notify()
 
-    def run(self, _tokens: int = 1, **options: Any) -> None:
-        """Handle messages until ``should_stop``, over as many connections as it takes.
+    def run(self, _tokens: int = 1, **options: object) -> None:
+        """Handle messages until `should_stop` is set, reconnecting as needed.
 
-        Raises ImproperlyConfigured for a wrong attribute, and for a broker that is not Redis.
+        Args:
+            _tokens: How much of Kombu's restart limit each connection attempt uses.
+            **options: Passed to `consume()`.
+
+        Raises:
+            ImproperlyConfigured: An attribute is invalid, the broker is not Redis, or an exchange is a fanout.
         """
-        check_broker(self.connection)
-        about = {"name": f"{type(self).__name__}@{socket.gethostname()}"}
-        shared = Shared(self.connection, self._settings(), slots=1, about=about)
-        shared.tend_always()
-        self._slot = ProgramSlot(shared, Stores(self.connection, 1))
+        validate_broker(self.connection)
+        settings = load_settings(
+            {f"strategies_{name}": getattr(self, name, None) for name in SETTING_ATTRIBUTES}
+        )
+        name = f"{type(self).__name__}@{socket.gethostname()}"
+        context = WorkerContext(self.connection, settings, name=name, max_slots=1)
+        context.start_supervisor_thread()
+        self._slot = ConsumerSlot(context, StorePool(self.connection, 1))
         try:
             super().run(_tokens, **options)
         except OperationalError:
@@ -99,43 +123,52 @@ class StrategyConsumerMixin(ConsumerMixin):
                 raise
         finally:
             self._slot = None
-            shared.leave()
+            context.close()
 
-    def consume(  # type: ignore[override]  # Kombu's is a generator, too, whatever its types say.
-        self, limit: None = None, safety_interval: float = 1, **options: Any
+    def consume(  # type: ignore[override]  # Kombu's method is a generator too, despite its stub.
+        self, limit: None = None, safety_interval: float = 1, **options: object
     ) -> Iterator[None]:
-        """Handle messages over one connection. Called by ``run``."""
-        slot: Any = self._slot
-        context: Any = self.consumer_context(**options)
-        with context as (_, channel, consumers):
+        """Handle messages over one connection. Called by `run()`.
+
+        Args:
+            limit: Not supported.
+            safety_interval: The longest time between two calls of `on_iteration()` while idle, in seconds.
+            **options: Passed to `on_consume_ready()`.
+
+        Yields:
+            After each fetch.
+        """
+        slot = self._slot
+        assert slot is not None, "call run(), not consume()"
+        consumer_context: Any = self.consumer_context(**options)
+        with consumer_context as (_, channel, consumers):
             queues = [queue for consumer in consumers for queue in consumer.queues]
             for queue in queues:
                 if queue.exchange.type == "fanout":
-                    rule = "is no list in Redis: read it with kombu.mixins.ConsumerMixin"
+                    rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
-            slot.shared.read(describe(queues, slot.shared.settings, channel.priority_steps))
+            context = slot.context
+            context.set_queues(resolve_queues(queues, context.settings, channel.priority_steps))
             while not self.should_stop:
                 self.on_iteration()
-                if not slot.step():
-                    slot.wait(safety_interval)
+                if not slot.run_once():
+                    slot.wait_for_work(safety_interval)
                 yield
 
     def on_connection_error(self, exc: Exception, interval: int) -> None:
+        """Log a failed connection attempt, and stop retrying if `should_stop` is set."""
         super().on_connection_error(exc, interval)
         if self.should_stop:
-            raise exc  # Kombu would try again until Redis is back.
+            raise exc
 
     def on_decode_error(self, message: Any, exc: Exception) -> None:
-        """Make a dead letter of a message whose body cannot be decoded. Kombu would drop it."""
-        message.channel.slot.unusable = f"cannot be decoded: {truncate_line(repr(exc))}"
+        """Keep a message whose body cannot be decoded as a dead letter. Kombu would drop it."""
+        slot = cast("ConsumerSlot", get_owner(message))
+        slot.dead_letter_reason = f"cannot be decoded: {truncate_line(repr(exc))}"
         message.reject()
 
-    def _consume_from(self, *consumers: Consumer) -> Any:
+    def _consume_from(self, *consumers: Consumer) -> AbstractContextManager[tuple[Consumer, ...]]:
+        """Override Kombu's hook so that the consumers do not start reading from their queues."""
         return nullcontext(consumers)
-
-    def _settings(self) -> Settings:
-        return load_settings(
-            {f"strategies_{name}": getattr(self, name, None) for name in ATTRIBUTES}
-        )

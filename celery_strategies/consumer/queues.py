@@ -1,63 +1,57 @@
-"""What the settings of a worker say of the queues that it reads."""
+"""Translate a worker's settings and Kombu queues into the queues and options that the broker needs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
-import kombu
+from kombu import Queue
 
-from celery_strategies.broker.keys import Queue
+from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.settings import LimitRule, Settings
 
 
-def describe(
-    queues: Iterable[kombu.Queue], settings: Settings, priority_steps: Iterable[int]
-) -> list[tuple[Queue, dict[str, Any]]]:
-    """Return queues as :meth:`Shared.read` wants them: by rank, and in the order of *queues*.
+def resolve_queues(
+    queues: Iterable[Queue], settings: Settings, priority_steps: Sequence[int]
+) -> dict[QueueSpec, QueueOptions]:
+    """Return the options of each queue, ordered by rank. Queues of equal rank keep their order.
 
-    *priority_steps* are those of the Kombu channel.
+    Args:
+        queues: The queues to consume.
+        settings: The worker's settings.
+        priority_steps: The priorities for which the Kombu channel has lists.
     """
-    by_rank = sorted(queues, key=lambda queue: settings.ranks.get(queue.name, float("inf")))
-    return [
-        (
-            Queue(
-                queue.name, "".join(map(str, settings.get_priority_steps(queue, priority_steps)))
-            ),
-            options_of(queue, settings),
-        )
-        for queue in by_rank
-    ]
+    resolved = {}
+    for queue in sorted(queues, key=lambda queue: settings.ranks.get(queue.name, math.inf)):
+        spec = QueueSpec(queue.name, settings.get_priority_steps(queue, priority_steps))
+        resolved[spec] = build_queue_options(queue, settings)
+    return resolved
 
 
-def _encode(rule: LimitRule) -> dict[str, float]:
-    fields = {
-        "most": rule.concurrency,
-        "every": rule.interval_ms,
-        "burst": rule.interval_ms and rule.burst,
-    }
-    return {name: value for name, value in fields.items() if value}
-
-
-def options_of(queue: kombu.Queue, settings: Settings) -> dict[str, Any]:
-    """Return what is special about a queue, as ``set_queue.lua`` has it."""
-    is_single = queue.name in settings.single_active_consumer or bool(
-        (queue.queue_arguments or {}).get("x-single-active-consumer")
+def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
+    """Return the fair share, limit and ordering options that the settings give a queue."""
+    limits, share_by_time = settings.limits, settings.fair_share_by == "time"
+    options = QueueOptions(
+        single_active=queue.name in settings.single_active_consumer
+        or bool((queue.queue_arguments or {}).get("x-single-active-consumer")),
+        queue_limit=limits.queues.get(queue.name),
     )
-    rules = {**settings.limits.tenants, "*": settings.limits.tenant_default}
-    tenant, weight = None, None
-    limits = {name: _encode(rule) for name, rule in rules.items() if rule}
     if settings.group_mode:
-        tenant, limits = settings.group_key_header, {"*": {"most": 1}}
-    elif settings.fair_share or limits:
-        tenant, weight = settings.fair_key_header, settings.fair_weight_header
-    if queue.name in settings.limits.queues:
-        limits[""] = _encode(settings.limits.queues[queue.name])
-    return {
-        "tenant": tenant,
-        "weight": weight,
-        "by_time": (tenant and settings.fair_share_by == "time") or None,
-        "limits": limits or None,
-        "ordered": bool(settings.group_mode) or None,
-        "single": is_single or None,
-    }
+        return replace(
+            options,
+            tenant_header=settings.group_key_header,
+            share_by_time=share_by_time,
+            ordered=True,
+            tenant_default_limit=LimitRule(concurrency=1),
+        )
+    if settings.fair_share or limits.tenants or limits.tenant_default:
+        return replace(
+            options,
+            tenant_header=settings.fair_key_header,
+            weight_header=settings.fair_weight_header,
+            share_by_time=share_by_time,
+            tenant_limits=dict(limits.tenants),
+            tenant_default_limit=limits.tenant_default,
+        )
+    return options

@@ -1,163 +1,163 @@
-"""The loop of a slot: fetch a message, which acknowledges the last one, and run it.
-
-Knows nothing of Celery. All kinds of slots have this loop; they differ in how they start and end.
-"""
+"""The slot loop: fetch a message, which acks the previous one, and handle it. Every pool runs this loop."""
 
 from __future__ import annotations
 
 import logging
 import os
 import time
+from abc import ABC, abstractmethod
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from redis.exceptions import ResponseError
 
-from celery_strategies.broker.connection import LostError
-from celery_strategies.broker.store import Reservation, Where
-from celery_strategies.ipc.table import ENDED, FETCHED, IDLE
-
-if TYPE_CHECKING:
-    from celery_strategies.broker.connect import Stores
-    from celery_strategies.consumer.context import Shared
+from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.models import DeliveryTag, Reservation
+from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.ipc.control_log import ControlCommand
+from celery_strategies.ipc.table import Phase
 
 logger = logging.getLogger(__name__)
 
-#: No slot sleeps longer than this without a fetch, in seconds. That heals whatever was missed.
-LONGEST_SLEEP = 10
-#: Seconds between two tries while Redis does not answer, or waits for the worker's pulse.
-RETRY = 0.1
+#: Seconds after which an idle slot fetches without being woken, in case a wakeup was lost.
+MAX_IDLE_WAIT = 10
+#: Seconds between two attempts while Redis is unreachable or refuses the fetch.
+RETRY_DELAY = 0.1
 
 
-class Slot:
-    """One unit of concurrency. It holds at most one message, and Redis knows which.
+class Slot(ABC):
+    """One unit of concurrency. A slot holds at most one message, and Redis records which.
 
-    A subclass says in :meth:`handle` how to run a message.
+    Args:
+        context: The state shared by the worker's slots.
+        index: The slot's row in the slot table.
+        stores: The connections of this process.
     """
 
-    #: What it has fetched last.
+    #: The result of the last successful fetch.
     reservation: Reservation
 
-    def __init__(self, shared: Shared, number: int, stores: Stores) -> None:
-        self.shared, self.table, self.number, self.stores = shared, shared.table, number, stores
-        self._open = True
-        #: The message that the next fetch acknowledges, by its tag, and the last one that a fetch has acknowledged.
-        self.done = self._acknowledged = ""
+    def __init__(self, context: WorkerContext, index: int, stores: StorePool) -> None:
+        self.context = context
+        self.index = index
+        self.stores = stores
+        self.table = context.table
+        self.state = context.table.slots[index]
+        self.is_child_process = os.getpid() != context.main_pid
+        #: The delivery that the next fetch acks.
+        self.pending_ack: DeliveryTag | None = None
+        self._last_ack: DeliveryTag | None = None
+        self._running = True
         self._woken = False
-        self._is_child = os.getpid() != shared.main_pid
 
+    @abstractmethod
     def handle(self, reservation: Reservation) -> None:
-        """Run a message, then :meth:`acknowledge` or :meth:`move` it."""
-        raise NotImplementedError
+        """Process a message, then either call :meth:`ack` or end the reservation in Redis."""
 
-    def obey(self, order: dict[str, object]) -> None:
-        """Do what the main process has told all slots, once for all of this process."""
+    def apply(self, command: ControlCommand) -> None:  # noqa: B027  # Overriding is optional.
+        """Apply a command from the main process, on behalf of all slots of this process."""
 
-    # The loop
-
-    def run(self) -> None:
-        """Fetch and run messages until told to leave. The pool acknowledges the last one."""
-        try:
-            while self._open:
-                try:
-                    if not self.step():
-                        self.wait()
-                except (LostError, ResponseError) as error:
-                    # The same call again, soon: the reservation tells what had arrived.
-                    self.tell(error)
-                    self.sleep(RETRY)
-        finally:
-            self._open = False
-            # Whoever has to leave, too, may have slept on.
-            self.shared.idle.ring()
-
-    def tell(self, error: Exception) -> None:
-        """Log what Redis refuses. Celery logs it if Redis is gone."""
-        if isinstance(error, ResponseError) and self.table.may_tell():
-            queues = self.shared.orders.queues
-            with suppress(LostError, ResponseError):
-                why = self.stores.use(lambda store: store.why(error, queues))
-                logger.warning("Cannot fetch jobs: %s", why)
+    def ack(self) -> None:
+        """Mark the current message to be acked by the next fetch."""
+        self.pending_ack = self.reservation.tag
 
     def is_alive(self) -> bool:
-        """Whether it may still fetch."""
-        return self._open
+        """Return whether the slot may still fetch."""
+        return self._running
 
-    def step(self) -> bool:
-        """Fetch a message and run it; return False if there was none, or if this slot is to leave."""
-        table, number = self.table, self.number
-        self.shared.orders.follow(self.obey)
-        if table.leave[number] or (self._is_child and os.getppid() != self.shared.main_pid):
-            self.rest()
-            self._open = False
+    def run(self) -> None:
+        """Fetch and handle messages until asked to stop. The pool acks the last message."""
+        try:
+            while self._running:
+                try:
+                    if not self.run_once():
+                        self.wait_for_work()
+                except REDIS_ERRORS as error:
+                    self.log_redis_error(error)
+                    self.sleep(RETRY_DELAY)
+        finally:
+            self._running = False
+            # Wake the next idle slot so that it also sees the shutdown flag.
+            self.context.slot_wakeup.notify()
+
+    def run_once(self) -> bool:
+        """Fetch and handle one message. Return False if there was none, or if the slot must stop."""
+        self.context.control_log.replay(self.apply)
+        is_orphan = self.is_child_process and os.getppid() != self.context.main_pid
+        if self.state.should_stop or is_orphan:
+            self.on_idle()
+            self._running = False
             return False
 
-        table.calls[number] += 1
-        reservation = self.stores.use(
-            lambda store: store.fetch(
-                self.shared.worker,
-                number,
-                self.done,
-                self.shared.settings.strategy,
-                self.shared.orders.queues,
-                table.calls[number],
-                self.shared.early,
-            )
-        )
-        before = self._acknowledged
-        if self.done:
-            self._acknowledged, self.done = self.done, ""
+        previous_ack = self._last_ack
+        reservation = self._fetch()
         if reservation is None:
-            table.phase[number] = IDLE
+            self.table.phases[self.index] = Phase.IDLE
             return False
-        # In this order: if the process dies in between, the job has not begun either.
-        table.phase[number] = FETCHED
-        table.job[number] = reservation.number
-        if self._woken:
-            table.found[0] = 1
-        if (self._woken or not table.watched[0]) and table.is_idle():
-            # There may be more, and nobody else who would say so: whoever finds something wakes the next one.
-            self.shared.idle.ring()
-        self._woken = False
+        # In this order: if the process dies between the two lines, the job counts as not started.
+        self.table.phases[self.index] = Phase.FETCHED
+        self.state.job = reservation.tag.fetched_at_us
         self.reservation = reservation
-        if reservation.message is None or reservation.tag == before:
-            # Somebody else has taken it back, or a Redis that has lost its last writes still thinks that it is held.
-            self.done = reservation.tag
+        self._wake_next_slot()
+        if reservation.message is None or reservation.tag == previous_ack:
+            # A stock worker has restored the message, or Redis has lost the ack in a failover.
+            self.pending_ack = reservation.tag
         else:
-            # Again: what was said before the message was sent, such as a revoke, holds for it.
-            self.shared.orders.follow(self.obey)
+            # A command that preceded the message, such as a revoke, must apply to it.
+            self.context.control_log.replay(self.apply)
             self.handle(reservation)
-        if self.done:
-            table.phase[number] = ENDED
+        if self.pending_ack:
+            self.table.phases[self.index] = Phase.FINISHED
         return True
 
-    def rest(self) -> None:
-        """Prepare to sleep, or to end: have the pulse watch for something to do."""
-        if not self.table.watched[0]:
-            self.shared.pulse_bell.ring()
+    def _fetch(self) -> Reservation | None:
+        """Send the pending ack, and return the slot's next reservation, if any."""
+        context = self.context
+        self.state.sequence += 1
+        with self.stores.acquire() as store:
+            reservation = store.fetch(
+                context.worker_id,
+                self.index,
+                context.control_log.queues,
+                context.settings.strategy,
+                ack=self.pending_ack,
+                sequence=self.state.sequence,
+                ack_on_fetch=context.ack_on_fetch,
+            )
+        if self.pending_ack:
+            self._last_ack, self.pending_ack = self.pending_ack, None
+        return reservation
 
-    def wait(self, seconds: float = LONGEST_SLEEP) -> None:
-        """Sleep until there may be something to do, or for so long."""
-        if self._open:
-            self.rest()
-            self._woken = self.shared.idle.wait(seconds)
+    def _wake_next_slot(self) -> None:
+        """After finding a job, wake another idle slot, since the sidecar wakes only one however many jobs arrive."""
+        if self._woken:
+            self.table.worker.wakeup_found_job = True
+        if (self._woken or not self.table.worker.tracking) and self.table.has_idle_slot():
+            self.context.slot_wakeup.notify()
+        self._woken = False
 
-    def hear(self) -> None:
-        """Take the ring that has ended the sleep of whoever calls :meth:`step`."""
-        self._woken = self.shared.idle.hear()
+    def on_idle(self) -> None:
+        """Ask the sidecar to track the queues for new jobs. Called before the slot sleeps or stops."""
+        if not self.table.worker.tracking:
+            self.context.sidecar_wakeup.notify()
+
+    def wait_for_work(self, timeout: float = MAX_IDLE_WAIT) -> None:
+        """Sleep until a job may be available, for up to *timeout* seconds."""
+        if self._running:
+            self.on_idle()
+            self._woken = self.context.slot_wakeup.wait(timeout)
+
+    def consume_wakeup(self) -> None:
+        """Consume one notification. For event loops that poll the wakeup pipe instead of :meth:`wait_for_work`."""
+        self._woken = self.context.slot_wakeup.drain()
 
     def sleep(self, seconds: float) -> None:
+        """Suspend this slot without blocking other slots."""
         time.sleep(seconds)
 
-    # The message
-
-    def acknowledge(self) -> None:
-        """Have the next fetch acknowledge the message."""
-        self.done = self.reservation.tag
-
-    def move(self, where: Where, detail: object = "") -> None:
-        """Put the message somewhere else, as :meth:`Store.move` does. If that is lost, fetch it again."""
-        tag = self.reservation.tag
-        self.stores.use(
-            lambda store: store.move(self.shared.worker, self.number, tag, where, detail)
-        )
+    def log_redis_error(self, error: Exception) -> None:
+        """Log why Redis refused a call, at most once a minute for each worker. Celery logs lost connections."""
+        if isinstance(error, ResponseError) and self.table.should_log_error():
+            with suppress(*REDIS_ERRORS), self.stores.acquire() as store:
+                cause = store.describe_error(error, self.context.control_log.queues)
+                logger.warning("Cannot fetch jobs: %s", cause)

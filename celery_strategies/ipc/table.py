@@ -1,151 +1,158 @@
-"""What the processes of a worker know of each other without asking: a table in shared memory, and a log of orders."""
+"""The state of a worker and its slots, in memory that the main process, the children and the sidecar share."""
 
 from __future__ import annotations
 
-import json
+import ctypes
 import mmap
 import os
-import tempfile
-import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Literal
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import ClassVar
 
-from celery_strategies.broker.keys import Queue
+from celery_strategies.broker.models import DeliveryTag, JobProgress
+from celery_strategies.ipc.files import create_anonymous_file
 
-#: Phases of a slot. ABSENT: there is none of this number. NEW: it has not fetched yet. FETCHED: its job has not begun.
-ABSENT, NEW, IDLE, FETCHED, RUNNING, ENDED = range(6)
-
-
-def nameless_file() -> int:
-    """Return a file in memory, where the system has such, that a process can hand to another."""
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("strategies", 0)
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
+#: The shortest time between two log lines of one worker about Redis errors, in seconds.
+ERROR_LOG_INTERVAL = 60
 
 
-class Table:
-    """One row for each slot. Each cell is written by one process only, or by whoever is right at any time.
+class Phase(IntEnum):
+    """What a slot is doing."""
 
-    *slots* is the highest number of slots, *tasks* the names of those whose starts are counted.
+    #: No slot has this index.
+    UNUSED = 0
+    #: The slot has not completed its first fetch.
+    STARTING = 1
+    IDLE = 2
+    #: The slot holds a job that has not started.
+    FETCHED = 3
+    RUNNING = 4
+    #: The job has finished, and the next fetch acks it.
+    FINISHED = 5
+
+
+class SharedStruct(ctypes.Structure):
+    """A C structure whose fields are declared by annotations: ``bool``, ``int`` or ``float``."""
+
+    C_TYPES: ClassVar = {"bool": ctypes.c_bool, "int": ctypes.c_uint64, "float": ctypes.c_double}
+
+    @classmethod
+    def define_fields(cls) -> None:
+        """Turn the annotations of a subclass into its memory layout."""
+        cls._fields_ = [(name, cls.C_TYPES[kind]) for name, kind in cls.__annotations__.items()]
+
+
+class WorkerState(SharedStruct):
+    """The state of the worker as a whole."""
+
+    #: In bytes.
+    control_log_size: int
+    #: Whether Redis will notify the sidecar of new messages.
+    tracking: bool
+    #: Whether a slot has found a job since the sidecar last woke one.
+    wakeup_found_job: bool
+    #: Whether a shutdown has begun.
+    stopping: bool
+    #: Whether all slots have stopped, so that the sidecar may exit.
+    stopped: bool
+    #: Unix time in seconds.
+    error_logged_at: float
+
+
+class SlotState(SharedStruct):
+    """The state of one slot, which outlives the slot's process. Times are Unix times in seconds."""
+
+    #: The sequence number of the last fetch.
+    sequence: int
+    #: Identifies the current or last job: the ``fetched_at_us`` of its delivery tag.
+    job: int
+    started_at: float
+    soft_deadline: float
+    hard_deadline: float
+    #: The job for which the soft time limit signal was last sent.
+    soft_timeout_job: int
+    #: Whether the slot must stop after its current job.
+    should_stop: bool
+
+
+WorkerState.define_fields()
+SlotState.define_fields()
+
+
+class SlotTable:
+    """Shared memory with one row for each slot. There are no locks: every field is read and written atomically.
+
+    Args:
+        capacity: The largest number of slots.
+        task_names: The tasks whose starts are counted.
+        fd: The file of an existing table. By default a new table is created.
     """
 
-    def __init__(self, slots: int, tasks: Iterable[str] = (), file: int | None = None) -> None:
-        self.slots = slots
-        self.tasks = {name: place for place, name in enumerate(tasks)}
-        self.width = len(self.tasks) + 1
-        cells = slots * (8 + self.width) + 8
-        self.file = nameless_file() if file is None else file
-        if file is None:
-            os.truncate(self.file, 8 * cells)
-        self._memory = memoryview(mmap.mmap(self.file, 8 * cells))
-        self._used = 0
+    def __init__(self, capacity: int, task_names: Iterable[str] = (), fd: int | None = None) -> None:
+        self.capacity = capacity
+        self._task_columns = {name: column for column, name in enumerate(task_names)}
+        slots_offset = ctypes.sizeof(WorkerState)
+        phases_offset = slots_offset + ctypes.sizeof(SlotState) * capacity
+        counts_offset = phases_offset + 8 * (capacity // 8 + 1)
+        size = counts_offset + 8 * capacity * len(self._task_columns)
+        if fd is None:
+            fd = create_anonymous_file()
+            os.truncate(fd, size)
+        self.fd = fd
+        memory = mmap.mmap(fd, size)
+        self.worker = WorkerState.from_buffer(memory)
+        self.slots: list[SlotState] = list((SlotState * capacity).from_buffer(memory, slots_offset))
+        #: The :class:`Phase` of each slot. Contiguous, because a fetch may search all of them.
+        self.phases = memoryview(memory)[phases_offset : phases_offset + capacity]
+        self._start_counts = memoryview(memory)[counts_offset:].cast("Q")
 
-        # Of the worker.
-        self.orders = self._column("Q", 1)  # length of the log of orders
-        self.watched = self._column("Q", 1)  # 1: the pulse will hear of new messages
-        self.found = self._column("Q", 1)  # 1: a slot that was woken has found something
-        self.stopping = self._column("Q", 1)  # 1: the worker was told to end
-        self.closed = self._column("Q", 1)  # 1: the worker has ended, and the pulse may go
-        self.told = self._column("d", 1)  # when it was logged that Redis refuses something
-
-        # Of each slot.
-        self.phase = self._column("B", slots)
-        self.calls = self._column("Q", slots)  # counts fetches, also over the death of a process
-        self.job = self._column("Q", slots)  # number of the reservation that runs, or ran last
-        self.start = self._column("d", slots)
-        self.soft = self._column("d", slots)  # when its soft time limit is over
-        self.hard = self._column("d", slots)
-        self.warned = self._column("Q", slots)  # the job whose soft time limit is over
-        self.leave = self._column("Q", slots)  # 1: end after this job
-        self.counts = self._column("Q", slots * self.width)  # jobs started, by task
-
-    def _column(self, code: Literal["B", "Q", "d"], cells: int) -> memoryview[Any]:
-        size = (cells if code == "B" else 8 * cells) + 7 & ~7
-        self._used += size
-        column = self._memory[self._used - size : self._used].cast(code)
-        return column[:cells]
-
-    def may_tell(self) -> bool:
-        """Whether to log that Redis refuses something. All processes try again and again; one says so each minute."""
-        is_due = time.time() > self.told[0] + 60
+    def should_log_error(self) -> bool:
+        """Return True once in each ``ERROR_LOG_INTERVAL``, across all processes of the worker."""
+        is_due = time.time() > self.worker.error_logged_at + ERROR_LOG_INTERVAL
         if is_due:
-            self.told[0] = time.time()
+            self.worker.error_logged_at = time.time()
         return is_due
 
-    def is_idle(self) -> bool:
-        """Whether a slot has nothing to do."""
-        return IDLE in self.phase.tobytes()
+    def has_idle_slot(self) -> bool:
+        """Return whether any slot is waiting for a job."""
+        return Phase.IDLE in self.phases.tobytes()
 
-    def present(self) -> int:
-        """Return how many slots there are."""
-        return self.slots - self.phase.tobytes().count(ABSENT)
+    def count_slots(self) -> int:
+        """Return the number of slots that exist."""
+        return self.capacity - self.phases.tobytes().count(Phase.UNUSED)
 
-    def works(self) -> bool:
-        """Whether a slot has begun to fetch, or none was wanted yet. False if they die as they start."""
-        return max(self.phase) > NEW or not (self.present() or self.calls[0])
+    def count_busy(self) -> int:
+        """Return the number of slots that hold a job."""
+        return sum(phase >= Phase.FETCHED for phase in self.phases)
 
-    def busy(self) -> int:
-        """Return how many slots have a message."""
-        phases = self.phase.tobytes()
-        return phases.count(FETCHED) + phases.count(RUNNING) + phases.count(ENDED)
+    def is_ready(self) -> bool:
+        """Return whether a slot has fetched, or none was ever started. False while slots crash at startup."""
+        return max(self.phases) > Phase.STARTING or not (self.count_slots() or self.slots[0].sequence)
 
-    def totals(self) -> dict[str, int]:
-        """Return how many jobs of each task have started."""
-        counts = self.counts.tolist()
-        return {name: sum(counts[place :: self.width]) for name, place in self.tasks.items()}
+    def record_start(self, slot: int, task_name: str) -> None:
+        """Count that a slot has started a job of a task."""
+        column = self._task_columns.get(task_name)
+        if column is not None:
+            self._start_counts[slot * len(self._task_columns) + column] += 1
 
-    def outcome(self, slot: int, job: int) -> Literal["done", "back", "ran"]:
-        """Say what a slot has done with a job that it holds: ended it, not begun it, or neither."""
-        if self.job[slot] != job or self.phase[slot] == FETCHED:
-            return "back"
-        return "done" if self.phase[slot] in (ENDED, IDLE) else "ran"
+    def get_start_counts(self) -> dict[str, int]:
+        """Return the number of started jobs by task name, over all slots."""
+        counts, width = self._start_counts.tolist(), len(self._task_columns)
+        return {name: sum(counts[column::width]) for name, column in self._task_columns.items()}
 
-    def jobs(self, worker: str) -> dict[str, str]:
-        """Return which messages are "done" and which "ran" when the worker ended, by tag. No other had begun."""
-        return {
-            f"{worker}:{slot}:{job}": outcome
-            for slot, job in enumerate(self.job.tolist())
-            if job and (outcome := self.outcome(slot, job)) != "back"
-        }
+    def get_progress(self, tag: DeliveryTag) -> JobProgress:
+        """Return how far a slot got with a job that Redis has reserved for it."""
+        phase = self.phases[tag.slot]
+        if self.slots[tag.slot].job != tag.fetched_at_us or phase == Phase.FETCHED:
+            return JobProgress.NOT_STARTED
+        return JobProgress.FINISHED if phase in (Phase.FINISHED, Phase.IDLE) else JobProgress.STARTED
 
-
-class Orders:
-    """What the main process tells all slots and the pulse, also those that start later: lines of JSON in a file."""
-
-    def __init__(self, table: Table, file: int | None = None) -> None:
-        self.file = nameless_file() if file is None else file
-        self._length = table.orders
-        self._followed = 0
-        self._turn = threading.Lock()
-        #: The queues that the worker reads, in list order, and what is special about each, by its name.
-        self.queues: tuple[Queue, ...] = ()
-        self.options: dict[str, Mapping[str, Any]] = {}
-
-    def add(self, **order: Any) -> None:
-        """Tell everybody something. For the main process."""
-        line = json.dumps(order).encode() + b"\n"
-        os.pwrite(self.file, line, self._length[0])
-        self._length[0] += len(line)
-
-    def follow(self, obey: Callable[[dict[str, Any]], None]) -> None:
-        """Call *obey* with each order that is new to this process. Other threads wait until it is done."""
-        if self._followed == self._length[0]:
-            return
-        with self._turn:
-            data = os.pread(self.file, self._length[0] - self._followed, self._followed)
-            for line in data.splitlines():
-                order = json.loads(line)
-                if "read" in order or "drop" in order:
-                    self._change_queues(order)
-                obey(order)
-            self._followed += len(data)
-
-    def _change_queues(self, order: Mapping[str, Any]) -> None:
-        name = order.get("drop") or order["read"][0]
-        queues = [queue for queue in self.queues if queue.name != name]
-        if "read" in order:
-            queues.insert(order["place"], Queue(*order["read"]))
-            self.options[name] = order["options"]
-        self.queues = tuple(queues)
+    def get_all_progress(self, worker_id: str) -> dict[DeliveryTag, JobProgress]:
+        """Return how far each slot got with its last job."""
+        tags = [
+            DeliveryTag(worker_id, index, slot.job)
+            for index, slot in enumerate(self.slots)
+            if slot.job
+        ]
+        return {tag: self.get_progress(tag) for tag in tags}

@@ -1,4 +1,4 @@
-"""Wake one of those who wait, across processes, threads and greenlets."""
+"""A pipe that wakes one waiter at a time, across processes, threads and greenlets."""
 
 from __future__ import annotations
 
@@ -6,68 +6,59 @@ import os
 import select
 import threading
 import time
+from contextlib import suppress
 
-#: The kernel wakes only one of the processes that wait. Pythons that were built for old systems, such as conda-forge's,
-#: do not have its name, select.EPOLLEXCLUSIVE.
-EXCLUSIVE = 1 << 28
+from celery_strategies.ipc.files import read_nowait
 
-
-def read_now(file: int, most: int) -> bytes:
-    """Return up to *most* bytes that can be read without waiting, which os.read() of eventlet does not."""
-    data = bytearray(most)
-    try:
-        return bytes(data[: os.readv(file, [data])])
-    except BlockingIOError:
-        return b""
+#: ``select.EPOLLEXCLUSIVE``, which Python builds for old systems, such as conda-forge's, lack.
+EPOLLEXCLUSIVE = 1 << 28
 
 
-class Bell:
-    """Each ring wakes one of those who wait; if nobody does, the next one need not wait.
+class WakeupPipe:
+    """Wake one waiter for each notification. A notification without a waiter ends the next wait at once.
 
-    A ring is a byte in a pipe. In a process only one thread at a time waits for the pipe, the others for their turn,
-    so a thousand greenlets do not wake for one byte. Of several processes the kernel wakes one, where it can (Linux).
+    A notification is one byte. Only one thread of a process polls the pipe, so a thousand greenlets do not all wake for
+    one byte. On Linux the kernel wakes only one of several processes.
+
+    Args:
+        fds: The read and write ends of an inherited pipe. By default a new pipe is created.
     """
 
-    def __init__(self, reader: int | None = None, writer: int | None = None) -> None:
-        if reader is None or writer is None:
-            reader, writer = os.pipe()
-        self.reader, self.writer = reader, writer
-        os.set_blocking(reader, False)
-        os.set_blocking(writer, False)
-        self._turn = threading.Lock()
-        self._poll: tuple[int, select.epoll] | None = None
+    def __init__(self, fds: tuple[int, int] | None = None) -> None:
+        self.fds = self.reader, self.writer = fds or os.pipe()
+        for fd in self.fds:
+            os.set_blocking(fd, False)
+        self._poll_lock = threading.Lock()
+        self._epoll_pid = 0
 
-    def ring(self, times: int = 1) -> None:
-        """Wake one who waits, or as many as *times* says."""
-        try:
-            for _ in range(times):
-                # The kernel wakes one process for each write. eventlet's own os.write() would wait for room.
+    def notify(self, count: int = 1) -> None:
+        """Wake up to *count* waiters."""
+        with suppress(BlockingIOError):  # A full pipe already wakes every waiter.
+            for _ in range(count):
+                # The kernel wakes one process for each write. Eventlet's os.write() would block on a full pipe.
                 os.writev(self.writer, [b"."])
-        except BlockingIOError:
-            pass  # So many rings wait already that nobody will sleep.
 
-    def wait(self, seconds: float) -> bool:
-        """Sleep until it rings, or for so long; return whether it rang for the caller."""
-        end = time.monotonic() + seconds
-        if not self._turn.acquire(timeout=seconds):
+    def wait(self, timeout: float) -> bool:
+        """Sleep for up to *timeout* seconds, and return whether the caller received a notification."""
+        deadline = time.monotonic() + timeout
+        if not self._poll_lock.acquire(timeout=timeout):
             return False
         try:
-            self._poll_for(max(0.0, end - time.monotonic()))
-            return self.hear()
+            self._poll(max(0.0, deadline - time.monotonic()))
+            return self.drain()
         finally:
-            self._turn.release()
+            self._poll_lock.release()
 
-    def hear(self, most: int = 1) -> bool:
-        """Take up to *most* rings without waiting; return whether there was one."""
-        return bool(read_now(self.reader, most))
+    def drain(self, count: int = 1) -> bool:
+        """Consume up to *count* notifications without waiting, and return whether there were any."""
+        return bool(read_nowait(self.reader, count))
 
-    def _poll_for(self, seconds: float) -> None:
-        if not hasattr(select, "epoll"):  # Greenlets and macOS have none.
-            select.select([self.reader], [], [], seconds)
+    def _poll(self, timeout: float) -> None:
+        """Block until the pipe is readable, for up to *timeout* seconds."""
+        if not hasattr(select, "epoll"):  # macOS, gevent and eventlet have no epoll.
+            select.select([self.reader], [], [], timeout)
             return
-        # A process must not use the one of its parent.
-        if self._poll is None or self._poll[0] != os.getpid():
-            epoll = select.epoll()
-            epoll.register(self.reader, select.EPOLLIN | EXCLUSIVE)
-            self._poll = os.getpid(), epoll
-        self._poll[1].poll(seconds)
+        if self._epoll_pid != os.getpid():  # A forked child must not share its parent's instance.
+            self._epoll, self._epoll_pid = select.epoll(), os.getpid()
+            self._epoll.register(self.reader, select.EPOLLIN | EPOLLEXCLUSIVE)
+        self._epoll.poll(timeout)

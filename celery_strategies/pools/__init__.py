@@ -1,6 +1,5 @@
-"""Slots: the loop that fetches a message and runs it, in processes, threads, greenlets or the worker itself.
+"""Run Celery tasks in slots: child processes, threads, greenlets, an event loop, or the main thread.
 
-``loop`` knows nothing of Celery, ``tasks`` runs what was fetched through Celery's own code, and the pools start and
-end slots. The pulse, the helper process of each worker, is here, too. What Celery's main process does beside its pool
-is in ``worker``.
+``base`` is what Celery's worker sees as its pool, and each kind of slot has a subclass in a module of its own.
+``runner`` and ``tasks`` pass a fetched message through Celery's own strategy, request and tracer.
 """

@@ -1,173 +1,188 @@
-"""What all kinds of slots have in common as Celery's worker sees them: its pool."""
+"""The base class of all pools. Celery's worker submits no tasks to these pools: their slots fetch their own."""
 
 from __future__ import annotations
 
 import math
 import threading
 import time
+from abc import abstractmethod
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from typing import Generic, Protocol, TypeVar
 
 from celery import Celery, signals
 from celery.concurrency.base import BasePool
-from celery.utils.log import get_logger
+from celery.events.dispatcher import EventDispatcher
 from kombu.asynchronous import get_event_loop
-from redis.exceptions import ResponseError
 
-from celery_strategies.broker.connect import Stores
-from celery_strategies.broker.connection import LostError
-from celery_strategies.broker.store import Where
-from celery_strategies.consumer.context import Shared
-from celery_strategies.ipc.table import ABSENT, NEW
+from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.models import DeliveryTag, JobProgress, RequeueReason
+from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import coroutines
-from celery_strategies.pools.tasks import TaskRunner
+from celery_strategies.pools.runner import TaskRunner
+from celery_strategies.pools.tasks import TimeLimits
 from celery_strategies.settings import Settings
 
-logger = get_logger(__name__)
-
-#: A worker can grow to so many slots, or to twice its first number.
-ROOM = 256
-#: For how many seconds a worker that ends tries to tell Redis of its last jobs. Then others have to find out.
-LAST_TRIES = 5
+#: A pool can grow to this many slots, or to twice its initial size if that is more.
+MIN_CAPACITY = 256
+#: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
+FINAL_ACK_TIMEOUT = 5
 
 
-class SlotPool(BasePool):
-    """Start slots, watch them, and end them. Nobody gives them tasks: they fetch."""
+class SlotHandle(Protocol):
+    """A slot in the main process, or the child process that runs a slot."""
+
+    def is_alive(self) -> bool:
+        """Return whether the slot may still fetch."""
+
+
+Handle = TypeVar("Handle", bound=SlotHandle)
+
+
+class SlotPool(BasePool, Generic[Handle]):
+    """Start, supervise and stop a worker's slots."""
 
     app: Celery
+    #: The target number of slots.
+    limit: int
+    #: Set on a subclass by ``worker.boot``, because Celery constructs the pool.
     settings: Settings
-    #: Sends events of the main process.
-    eventer: Any = None
+    #: The event dispatcher of the main process.
+    event_dispatcher: EventDispatcher | None = None
 
     def on_start(self) -> None:
-        self.hostname: str = self.options["initargs"][1]
-        self.time_limits = self.options["soft_timeout"], self.options["timeout"]
-        self.slots: dict[int, Any] = {}
-        self.is_closing = False
-        self.tending = threading.Lock()
-        self.shared = Shared(
+        """Register the worker, and start its sidecar and slots."""
+        self.time_limits = TimeLimits(self.options["soft_timeout"], self.options["timeout"])
+        #: By slot index.
+        self.slots: dict[int, Handle] = {}
+        self._supervise_lock = threading.Lock()
+        self.context = WorkerContext(
             self.app.connection_for_read(),
             self.settings,
-            slots=max(ROOM, 2 * self.limit),
-            tasks=self.app.tasks,
-            # If all tasks are acknowledged as they start, a fetch does it, and saves a call.
-            early=not any(task.acks_late for task in self.app.tasks.values()),
-            about={"name": self.hostname, "pool": self.settings.pool},
+            name=self.options["initargs"][1],
+            max_slots=max(MIN_CAPACITY, 2 * self.limit),
+            pool=self.settings.pool,
+            task_names=self.app.tasks,
+            ack_on_fetch=not any(task.acks_late for task in self.app.tasks.values()),
         )
+        self.table = self.context.table
         signals.worker_shutting_down.connect(self.on_close)
-        self.fill()
+        self.start_missing_slots()
 
     @cached_property
     def runner(self) -> TaskRunner:
-        """What runs the tasks of all slots of this process."""
-        stores = self.open_stores()
-        return TaskRunner(self.app, self.hostname, self.shared, stores, self.time_limits)
+        """The task runner of the current process."""
+        return TaskRunner(self.app, self.context, self.create_store_pool(), self.time_limits)
 
-    def open_stores(self) -> Stores:
-        """Open the connections of all slots of this process."""
-        return Stores(self.shared.connection, 1)
+    def create_store_pool(self) -> StorePool:
+        """Return the connection pool for the slots of the current process."""
+        return StorePool(self.context.broker, 1)
 
-    # Slots, by their numbers
+    # Supervision
 
-    def start_slot(self, number: int) -> Any:
-        """Start a slot and return it, or its process. Both have a method ``is_alive``."""
-        raise NotImplementedError
+    @abstractmethod
+    def start_slot(self, index: int) -> Handle:
+        """Start the slot with this index."""
 
-    def settle(self, number: int, slot: Any) -> None:
-        """See to the last message of a slot that has ended."""
-        shared, table = self.shared, self.shared.table
-        # A fetch without queues says what it holds. From then on Redis refuses what it may have sent still.
-        table.calls[number] += 1
-        held = shared.store.fetch(
-            shared.worker, number, "", self.settings.strategy, (), table.calls[number]
-        )
-        if held is not None:
-            outcome = table.outcome(number, held.number)
-            where = self.fail(number, slot) if outcome == "ran" else outcome
-            detail = self.settings.max_deliveries if where == "lost" else ""
-            if where is not None:
-                shared.store.move(shared.worker, number, held.tag, where, detail)
+    def start_missing_slots(self) -> None:
+        """Start slots until the pool has its target size, unless the worker is stopping."""
+        unused = (index for index in range(self.table.capacity) if index not in self.slots)
+        while len(self.slots) < self.limit and not self.table.worker.stopping:
+            index = next(unused)
+            self.table.slots[index].should_stop = False
+            self.table.phases[index] = Phase.STARTING
+            self.slots[index] = self.start_slot(index)
 
-    def fail(self, number: int, slot: Any) -> Where | None:
-        """Say what becomes of a message whose slot has ended while it ran. None: it goes back with all others."""
-        return "lost"
-
-    def fill(self) -> None:
-        """Start as many slots as there should be."""
-        free = (number for number in range(self.shared.table.slots) if number not in self.slots)
-        while len(self.slots) < self.limit and not self.is_closing:
-            number = next(free)
-            self.shared.table.leave[number] = 0
-            self.shared.table.phase[number] = NEW
-            self.slots[number] = self.start_slot(number)
-
-    def tend(self) -> None:
-        """See to slots that have ended, and to the pulse. Called several times a second."""
-        with self.tending:  # Greenlets may call this at the same time.
-            with suppress(LostError, ResponseError):  # No number is used again before Redis knows.
-                for number, slot in list(self.slots.items()):
+    def supervise(self) -> None:
+        """Reap and replace slots that have exited, and supervise the sidecar. Called several times a second."""
+        with self._supervise_lock:
+            # An index is not reused until Redis has ended its last reservation. The next call retries.
+            with suppress(*REDIS_ERRORS):
+                for index, slot in list(self.slots.items()):
                     if not slot.is_alive():
-                        self.settle(number, slot)
-                        del self.slots[number]
-                        self.shared.table.phase[number] = ABSENT
-            self.fill()
-        self.shared.tend()
+                        self.reap(index)
+                        del self.slots[index]
+                        self.table.phases[index] = Phase.UNUSED
+            self.start_missing_slots()
+        self.context.sidecar.supervise()
 
-    def dismiss(self, numbers: list[int]) -> None:
-        """Have slots end after their jobs."""
-        for number in numbers:
-            self.shared.table.leave[number] = 1
-        self.shared.wake_all()
+    def reap(self, index: int) -> None:
+        """Ack or requeue the message that an exited slot still holds, depending on how far the job got."""
+        store, state = self.context.store, self.table.slots[index]
+        # A fetch without queues returns the reservation, and makes Redis refuse the slot's calls still in transit.
+        state.sequence += 1
+        held = store.fetch(self.context.worker_id, index, (), sequence=state.sequence)
+        if held is None:
+            return
+        match self.table.get_progress(held.tag):
+            case JobProgress.NOT_STARTED:
+                store.requeue(held.tag, RequeueReason.NOT_STARTED)
+            case JobProgress.STARTED:
+                self.on_job_lost(held.tag)
+            case JobProgress.FINISHED:
+                store.ack(held.tag)
 
-    # What Celery asks of a pool
+    def on_job_lost(self, tag: DeliveryTag) -> None:
+        """Requeue a job whose slot exited while running it, and count the crash."""
+        self.context.store.requeue(tag, RequeueReason.CRASHED, self.settings.max_deliveries)
 
-    def grow(self, n: int = 1) -> None:
-        if self.limit + n > self.shared.table.slots:
-            raise ValueError(f"this worker has room for {self.shared.table.slots} slots")
-        self.limit += n
-        self.tend()
+    def stop_slots(self, indexes: Iterable[int]) -> None:
+        """Ask slots to exit after their current job."""
+        for index in indexes:
+            self.table.slots[index].should_stop = True
+        self.context.wake_all()
 
-    def shrink(self, n: int = 1) -> None:
-        table = self.shared.table
-        staying = [number for number in self.slots if not table.leave[number]]
-        n = min(n, len(staying) - 1)
-        self.limit -= n
-        # Idle ones first.
-        self.dismiss(sorted(staying, key=lambda number: (table.phase[number], -number))[:n])
+    def sync_worker_state(self) -> None:
+        """Update ``celery.worker.state`` with the running jobs. Slots in the main process do that themselves."""
 
-    def restart(self) -> None:
-        self.dismiss(list(self.slots))
+    def get_demand(self) -> int:
+        """Return the number of this worker's running jobs plus the backlog of its queues."""
+        backlog = sum(self.context.store.get_backlog(queue) for queue in self.context.queues)
+        return self.table.count_busy() + backlog
 
-    def on_close(self, **_: Any) -> None:
-        """Fetch nothing more. Called as soon as the worker is told to end, whatever its main thread does."""
-        self.is_closing = True
-        self.shared.table.stopping[0] = 1
-        self.dismiss(list(self.slots))
-
-    def on_stop(self) -> None:
-        """Wait until all jobs have ended."""
-        self.on_close()
-        hub, end = get_event_loop(), math.inf
-        while self.slots and time.monotonic() < end:
-            self.tend()
-            if end == math.inf and not any(slot.is_alive() for slot in self.slots.values()):
-                end = time.monotonic() + LAST_TRIES
-            if hub is not None:
-                hub.fire_timers()  # The worker's heartbeats go on.
-            time.sleep(0.02)
-        coroutines.life.end()
-        self.shared.leave()
-
-    def show(self) -> None:
-        """Let Celery's own tables say what runs. In the main process they do by themselves."""
-
-    def wanted(self) -> int:
-        """Return how many slots there is work for."""
-        shared = self.shared
-        waiting = sum(shared.store.depth(queue) for queue in shared.queues)
-        return shared.table.busy() + waiting
+    # Celery's pool interface
 
     @property
     def num_processes(self) -> int:
+        """The target number of slots."""
         return self.limit
+
+    def grow(self, n: int = 1) -> None:
+        """Add *n* slots. Raise ValueError if that exceeds the capacity of the slot table."""
+        if self.limit + n > self.table.capacity:
+            raise ValueError(f"this worker can have at most {self.table.capacity} slots")
+        self.limit += n
+        self.supervise()
+
+    def shrink(self, n: int = 1) -> None:
+        """Stop *n* slots after their current job, idle slots first, but keep at least one."""
+        active = [index for index in self.slots if not self.table.slots[index].should_stop]
+        n = min(n, len(active) - 1)
+        self.limit -= n
+        self.stop_slots(sorted(active, key=lambda index: (self.table.phases[index], -index))[:n])
+
+    def restart(self) -> None:
+        """Replace every slot after its current job."""
+        self.stop_slots(list(self.slots))
+
+    def on_close(self, **_: object) -> None:
+        """Stop fetching. Called from the signal handler as soon as a shutdown begins."""
+        self.table.worker.stopping = True
+        self.stop_slots(list(self.slots))
+
+    def on_stop(self) -> None:
+        """Wait for the running jobs, then unregister the worker (warm shutdown)."""
+        self.on_close()
+        hub, deadline = get_event_loop(), math.inf
+        while self.slots and time.monotonic() < deadline:
+            self.supervise()
+            if deadline == math.inf and not any(slot.is_alive() for slot in self.slots.values()):
+                deadline = time.monotonic() + FINAL_ACK_TIMEOUT
+            if hub is not None:
+                hub.fire_timers()  # Keeps Celery's heartbeat events going.
+            time.sleep(0.02)
+        coroutines.event_loop.stop()
+        self.context.close()

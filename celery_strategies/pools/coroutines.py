@@ -1,7 +1,7 @@
-"""Run tasks that are coroutine functions (``async def``), on the one event loop of a process.
+"""Run ``async def`` tasks on one event loop for each process.
 
-Celery's tracer calls a task and takes what that returns for its result. :func:`adapt` has it wait for the coroutine
-instead. That is all that Celery lacks; it holds for Celery 5.6 and 5.7.
+Celery's tracer takes a task's return value as the result. :func:`wrap_async_task` makes the tracer wait for the
+coroutine instead.
 """
 
 from __future__ import annotations
@@ -15,199 +15,210 @@ import threading
 import time
 import traceback
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
 from functools import wraps
 from inspect import iscoroutinefunction
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from celery._state import _task_stack  # type: ignore[attr-defined]
+from celery import Task
 from celery.utils.log import get_logger
 from celery.utils.threads import get_ident
+
+from celery_strategies.pools import upstream
 
 logger = get_logger(__name__)
 
 Lifespan = TypeVar("Lifespan", bound=Callable[[], AsyncGenerator[None, None]])
 
-#: Seconds that shared clients have to close.
-CLOSING = 5
-#: Seconds after which a task is named that blocks the event loop.
-BLOCKED = 0.5
+#: Seconds that lifespans have to finish when the process stops.
+LIFESPAN_EXIT_TIMEOUT = 5
+#: Seconds for which a task may block the event loop before a warning is logged.
+BLOCKING_THRESHOLD = 0.5
 
-#: In a coroutine: the thread or greenlet that waits for it. What Celery knows of the current task is there.
-_waiting: ContextVar[object] = ContextVar("waiting", default=None)
+#: Inside a coroutine, the id of the slot's thread or greenlet, under which Celery stores the current task and request.
+_slot_ident: ContextVar[object] = ContextVar("slot_ident", default=None)
 
 
-class Job:
-    """The coroutine of a task, for whoever waits for it outside of the event loop."""
+class CoroutineJob:
+    """A task's coroutine, as a handle for the slot that waits for it."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], name: str) -> None:
-        self.loop = life.start()
-        self._coroutine, self._name = coroutine, name
-        self._reason: BaseException | None = None
+    def __init__(self, coroutine: Coroutine[object, object, object], name: str) -> None:
+        self.loop = event_loop.start()
+        self._coroutine = coroutine
+        self._name = name
+        self._cancel_reason: BaseException | None = None
 
-    def start(self) -> asyncio.Task[Any]:
-        """Start it. Called on the event loop."""
+    def start(self) -> asyncio.Task[object]:
+        """Schedule the coroutine. Must be called in the event loop's thread."""
         self._task = self.loop.create_task(self._run(), name=self._name)
         return self._task
 
-    async def _run(self) -> Any:
+    async def _run(self) -> object:
+        """Await the coroutine, turning the exceptions that would stop the event loop into a cancellation."""
         try:
             return await self._coroutine
         except (SystemExit, KeyboardInterrupt) as error:
-            self._reason = error  # For these asyncio would end its loop.
+            self._cancel_reason = error
             raise asyncio.CancelledError from None
 
     def cancel(self, reason: BaseException) -> None:
-        """Cancel the coroutine; once it has ended, *reason* is its error."""
-        self._reason = reason
-        self.loop.call_soon_threadsafe(self._cancel)
+        """Cancel the coroutine from any thread. :meth:`result` then raises *reason*."""
+        self._cancel_reason = reason
+        self.loop.call_soon_threadsafe(self._cancel_task)
 
-    def _cancel(self) -> None:
+    def _cancel_task(self) -> None:
         self._task.cancel()
 
-    def result(self) -> Any:
-        """Return the result of a coroutine that has ended, or raise its error."""
+    def result(self) -> object:
+        """Return the result of the finished coroutine, or raise its exception."""
         if self._task.cancelled():
-            raise self._reason or concurrent.futures.CancelledError("the coroutine was cancelled")
+            default = concurrent.futures.CancelledError("the coroutine was cancelled")
+            raise self._cancel_reason or default
         return self._task.result()
 
 
-def wait(job: Job) -> Any:
-    """Return the result of a job. What interrupts this thread, such as a soft time limit, cancels it."""
-    ended = threading.Event()
-
-    def start() -> None:
-        job.start().add_done_callback(lambda _: ended.set())
-
-    job.loop.call_soon_threadsafe(start)
-    while not ended.is_set():
+def run_blocking(job: CoroutineJob) -> object:
+    """Start a job and block until its result. An exception in this thread, such as a soft time limit, cancels it."""
+    finished = threading.Event()
+    job.loop.call_soon_threadsafe(lambda: job.start().add_done_callback(lambda _: finished.set()))
+    while not finished.is_set():
         try:
-            # A signal may have come to another thread: Python hears of it once this one wakes.
-            ended.wait(0.1)
+            # If another thread receives a signal, Python runs the handler only when this thread wakes.
+            finished.wait(0.1)
         except BaseException as error:
             job.cancel(error)
     return job.result()
 
 
-#: How the current thread waits for a job.
-waiter: ContextVar[Callable[[Job], Any]] = ContextVar("waiter", default=wait)
+#: How the current slot starts a job and waits for its result.
+job_runner: ContextVar[Callable[[CoroutineJob], object]] = ContextVar("job_runner", default=run_blocking)
 
 
-def adapt(task: Any) -> None:
-    """Have Celery's tracer wait for a task that is a coroutine function. Whoever else calls it gets the coroutine."""
-    # With autoretry_for, Celery has put its own function around it.
-    name = "_orig_run" if hasattr(task, "_orig_run") else "run"
-    function = getattr(task, name)
+def wrap_async_task(task: Task) -> None:
+    """Make Celery's tracer wait for an ``async def`` task. Direct callers still get the coroutine."""
+    attribute = upstream.get_function_attribute(task)
+    function = getattr(task, attribute)
     if not iscoroutinefunction(function):
         return
-    # So that the coroutine, which runs elsewhere, finds the current task and its request.
-    _task_stack.__ident_func__ = task.request_stack.__ident_func__ = _current
+    # The coroutine runs in another thread, and must find its slot's current task and request.
+    upstream.set_context_key(task, lambda: _slot_ident.get() or get_ident())
 
     @wraps(function)
-    def run(*args: Any, **kwargs: Any) -> Any:
+    def run(*args: object, **kwargs: object) -> object:
+        """Return the coroutine's result to the tracer, and the coroutine itself to any other caller."""
         coroutine = function(*args, **kwargs)
-        if task.request.called_directly or _waiting.get() is not None:
+        if task.request.called_directly or _slot_ident.get() is not None:
             return coroutine
-        token = _waiting.set(get_ident())
+        token = _slot_ident.set(get_ident())
         try:
-            return waiter.get()(Job(coroutine, f"{task.name}[{task.request.id}]"))
+            return job_runner.get()(CoroutineJob(coroutine, f"{task.name}[{task.request.id}]"))
         finally:
-            _waiting.reset(token)
+            _slot_ident.reset(token)
 
-    setattr(task, name, run)
-    task.strategies_async = True
+    vars(task).update({attribute: run, "strategies_async": True})
 
 
-def is_async(task: Any) -> bool:
-    """Whether a task is a coroutine function."""
+def is_async(task: Task) -> bool:
+    """Return whether :func:`wrap_async_task` has found the task to be an ``async def`` function."""
     return getattr(task, "strategies_async", False)
 
 
-def _current() -> object:
-    return _waiting.get() or get_ident()
-
-
 def lifespan(function: Lifespan) -> Lifespan:
-    """Open what all ``async def`` tasks of a process share, such as an HTTP client, and close it at the end.
+    """Register setup and teardown of a resource that all `async def` tasks of a process share.
 
-    Decorates an asynchronous generator function: the code before its ``yield`` runs on the event loop before the first
-    such task, the code after it runs when the process ends. If it fails, so does the task; the next one tries again.
+    Args:
+        function: An asynchronous generator function with one `yield`. The code before the `yield` runs on the event
+            loop before the first `async def` task. If that code raises, the task fails, and the next task tries again.
+            The code after the `yield` runs when the process stops, and has 5 seconds.
+
+    Returns:
+        The function, unchanged.
+
+    Example:
+        ```python
+        @lifespan
+        async def http_client():
+            global client
+            async with httpx.AsyncClient() as client:
+                yield
+        ```
     """
-    life.parts.append(asynccontextmanager(function))
+    event_loop.lifespans.append(asynccontextmanager(function))
     return function
 
 
-class Life:
-    """The event loop of a process, in a thread of its own, and what lives as long."""
+class EventLoopThread:
+    """The event loop of a process, which runs in a daemon thread inside the registered lifespans."""
 
     def __init__(self) -> None:
-        self.parts: list[Callable[[], Any]] = []
-        self._forget()
-        os.register_at_fork(after_in_child=self._forget)
+        self.lifespans: list[Callable[[], AbstractAsyncContextManager[None]]] = []
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
+        """Return to the state before the first start. A forked child does not inherit the loop's thread."""
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
+        #: When the loop was sent a callback that has not run yet.
+        self._probe_sent_at: float | None = None
 
     def start(self) -> asyncio.AbstractEventLoop:
-        """Return the event loop; the first call of a process starts it."""
+        """Return the running event loop. The first call starts it, enters the lifespans and raises their errors."""
         with self._lock:
             if self._loop is None:
                 loop = asyncio.new_event_loop()
-                self._thread = threading.Thread(
-                    target=loop.run_forever, name="Event loop", daemon=True
-                )
+                self._thread = threading.Thread(target=loop.run_forever, name="Event loop", daemon=True)
                 self._thread.start()
-                self._ending = asyncio.Event()
-                begun: concurrent.futures.Future[None] = concurrent.futures.Future()
-                self._ended = asyncio.run_coroutine_threadsafe(self._live(begun), loop)
+                self._stopping = asyncio.Event()
+                entered: concurrent.futures.Future[None] = concurrent.futures.Future()
+                self._exited = asyncio.run_coroutine_threadsafe(self._run_lifespans(entered), loop)
                 try:
-                    concurrent.futures.wait((begun, self._ended), return_when="FIRST_COMPLETED")
-                    if not begun.done():
-                        self._ended.result()  # It raises what went wrong.
+                    concurrent.futures.wait((entered, self._exited), return_when="FIRST_COMPLETED")
+                    if not entered.done():
+                        self._exited.result()
                 except BaseException:
                     loop.call_soon_threadsafe(loop.stop)
                     raise
-                self._loop, self._asked, self._has_turned = loop, 0.0, True
+                self._loop, self._probe_sent_at = loop, None
             return self._loop
 
-    async def _live(self, begun: concurrent.futures.Future[None]) -> None:
-        # One task for all of it: what is opened in one must not be closed in another.
+    async def _run_lifespans(self, entered: concurrent.futures.Future[None]) -> None:
+        """Enter all lifespans, resolve *entered*, and exit them on stop. Libraries require one task for both."""
         async with AsyncExitStack() as stack:
-            for part in self.parts:
-                await stack.enter_async_context(part())
-            begun.set_result(None)
-            await self._ending.wait()
+            for create_context in self.lifespans:
+                await stack.enter_async_context(create_context())
+            entered.set_result(None)
+            await self._stopping.wait()
 
-    def check(self) -> None:
-        """Say who keeps the event loop from all others. Call it often."""
-        loop, now = self._loop, time.monotonic()
+    def warn_if_blocked(self) -> None:
+        """Log the task and the line of code that block the event loop. Call this periodically from another thread."""
+        loop, sent_at, now = self._loop, self._probe_sent_at, time.monotonic()
         if loop is None:
             return
-        if self._has_turned:
-            self._asked, self._has_turned = now, False
-            loop.call_soon_threadsafe(setattr, self, "_has_turned", True)
-        elif now - self._asked > BLOCKED:
-            self._asked = math.inf  # Once is enough.
+        if sent_at is None:
+            self._probe_sent_at = now
+            loop.call_soon_threadsafe(setattr, self, "_probe_sent_at", None)
+        elif now - sent_at > BLOCKING_THRESHOLD:
+            self._probe_sent_at = math.inf  # Warn only once until the loop responds.
+            loop.call_soon_threadsafe(setattr, self, "_probe_sent_at", None)
             task, frame = asyncio.current_task(loop), sys._current_frames()[self._thread.ident or 0]
-            where = "".join(traceback.format_stack(frame, 1))
             logger.warning(
                 "%s blocks the event loop: use asyncio.to_thread() for this:\n%s",
                 task and task.get_name(),
-                where,
+                "".join(traceback.format_stack(frame, 1)),
             )
 
-    def end(self) -> None:
-        """Close what the tasks have shared, if a task has run."""
+    def stop(self) -> None:
+        """Exit the lifespans and stop the event loop, if it was started."""
         loop, self._loop = self._loop, None
         if loop is not None:
-            loop.call_soon_threadsafe(self._ending.set)
+            loop.call_soon_threadsafe(self._stopping.set)
             try:
-                self._ended.result(CLOSING)
+                self._exited.result(LIFESPAN_EXIT_TIMEOUT)
             except Exception:
-                logger.exception("A function with @lifespan has failed at the end of the process")
+                logger.exception("A @lifespan function failed while the process was stopping")
             loop.call_soon_threadsafe(loop.stop)
 
 
-life = Life()
+event_loop = EventLoopThread()

@@ -1,33 +1,33 @@
-"""Slots as greenlets of eventlet. The worker starts with ``-P eventlet``, so that Celery patches the process first."""
+"""Slots as eventlet greenlets. The worker must start with ``-P eventlet``, so that Celery patches the process."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
-from typing import Any
 
 import eventlet
 from celery.concurrency.eventlet import Timer
 from greenlet import GreenletExit
 
-from celery_strategies.pools.threads import EndableSlot, GreenPool, call_in_greenlet
+from celery_strategies.pools.tasks import Trace, TraceResult
+from celery_strategies.pools.threads import CancellableSlot, GreenPool, trace_in_greenlet
 
 
-class EventletSlot(EndableSlot):
-    """A slot whose tasks are greenlets of eventlet."""
+class EventletSlot(CancellableSlot):
+    """A slot that runs each job in an eventlet greenlet."""
 
-    def call(self, request: Any, target: Callable[..., Any], args: Any) -> Any:
-        self.greenlet = eventlet.spawn(call_in_greenlet, target, *args)
+    def execute(self, trace: Trace) -> TraceResult | None:
+        """Run the tracer in a new greenlet. Return None if the job was cancelled."""
+        self.greenlet = eventlet.spawn(trace_in_greenlet, trace)
         try:
             return self.greenlet.wait()
         except GreenletExit:
-            return None  # Whoever ended it has told the request.
+            return None
 
-    def terminate(self) -> None:
+    def cancel_job(self) -> None:
+        """Kill the job's greenlet without waiting for it."""
         eventlet.spawn_n(self.greenlet.kill)
 
 
 class EventletPool(GreenPool):
-    """``strategies_pool = "eventlet"``."""
+    """The pool for ``strategies_pool = "eventlet"``."""
 
     slot_class = EventletSlot
     Timer = Timer

@@ -1,21 +1,30 @@
-"""What the job that runs can ask about itself."""
+"""Give a running job access to the fencing token of its single active consumer lock."""
 
 from __future__ import annotations
 
-from celery._state import _task_stack  # type: ignore[attr-defined]
+from celery_strategies.upstream import task_stack
 
-#: The terms under which running jobs were fetched, by the ids of their tasks.
-terms: dict[str, int | None] = {}
+#: The fencing tokens of this process's running jobs, by task id.
+active_tokens: dict[str, int | None] = {}
 
 
-def fencing_term() -> int | None:
-    """Return the term of the lock under which the running job was fetched.
+def fencing_token() -> int | None:
+    """Return the fencing token of the lock under which the running job was fetched.
 
-    None for jobs of queues without a single active consumer. Terms of a queue only rise: a system that remembers the
-    highest one that it has seen, and refuses lower ones, cannot be changed by a worker that was replaced and does not
-    know it yet.
+    A queue's token increases whenever its lock passes to another worker. A system that stores the highest token it has
+    seen, and refuses lower ones, cannot be changed by a worker that has been replaced but is still running.
+
+    Returns:
+        The token, or None outside a job and in queues without a single active consumer.
+
+    Example:
+        ```python
+        @app.task
+        def post(account, amount):
+            ledger.post(account, amount, token=fencing_token())
+        ```
     """
-    # What the worker has called comes first, then what that has called itself.
-    for task in _task_stack.stack:
-        return terms.get(task.request_stack.stack[0].id)
+    # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
+    for task in task_stack.stack:
+        return active_tokens.get(task.request_stack.stack[0].id)
     return None

@@ -1,37 +1,35 @@
-"""Slots as greenlets of gevent. The worker starts with ``-P gevent``, so that Celery patches the process first."""
+"""Slots as gevent greenlets. The worker must start with ``-P gevent``, so that Celery monkey-patches the process."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
-from typing import Any
 
 import gevent
 from celery.concurrency.gevent import Timer
 
-from celery_strategies.pools.tasks import NEVER
-from celery_strategies.pools.threads import EndableSlot, GreenPool, call_in_greenlet
+from celery_strategies.pools.tasks import Trace, TraceResult
+from celery_strategies.pools.threads import CancellableSlot, GreenPool, trace_in_greenlet
 
 
-class GeventSlot(EndableSlot):
-    """A slot whose tasks are greenlets of gevent."""
+class GeventSlot(CancellableSlot):
+    """A slot that runs each job in a gevent greenlet."""
 
-    def call(self, request: Any, target: Callable[..., Any], args: Any) -> Any:
-        seconds = self.time_limit()
-        self.greenlet = gevent.spawn(call_in_greenlet, target, *args)
+    def execute(self, trace: Trace) -> TraceResult | None:
+        """Run the tracer in a new greenlet. Return None if the job was cancelled or reached its hard time limit."""
+        self.greenlet = gevent.spawn(trace_in_greenlet, trace)
         try:
-            result = self.greenlet.get(timeout=seconds if seconds < NEVER else None)
+            result = self.greenlet.get(timeout=self.time_limits.hard or None)
         except gevent.Timeout:
             self.greenlet.kill()
-            return request.on_timeout(False, seconds)
-        # Whoever ended it has told the request.
+            self.request.on_timeout(False, self.time_limits.hard)
+            return None
         return None if isinstance(result, gevent.GreenletExit) else result
 
-    def terminate(self) -> None:
+    def cancel_job(self) -> None:
+        """Kill the job's greenlet without waiting for it."""
         self.greenlet.kill(block=False)
 
 
 class GeventPool(GreenPool):
-    """``strategies_pool = "gevent"``."""
+    """The pool for ``strategies_pool = "gevent"``."""
 
     slot_class = GeventSlot
     Timer = Timer

@@ -1,120 +1,67 @@
-"""Celery's requests for what child processes run.
+"""The main process's copies of the requests that child processes run.
 
-The main process makes one when somebody wants it: remote control, a time limit, or the death of a child.
+A copy is built on demand: for remote control, a time limit, or the death of a child.
 """
 
 from __future__ import annotations
 
-from base64 import b64decode
-from typing import Any
-
+from celery import Celery
+from celery.events.dispatcher import EventDispatcher
 from celery.utils.imports import symbol_by_name
-from celery.worker import state
+from celery.worker.request import Request
 from celery.worker.strategy import proto1_to_proto2
 from kombu.serialization import prepare_accept_content
-from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connection import LostError
-from celery_strategies.broker.store import Where
-from celery_strategies.ipc.table import RUNNING
-from celery_strategies.pools.base import SlotPool
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import Envelope
+from celery_strategies.consumer.messages import build_message
 
 
-class Outcome:
-    """The channel of such a message: it notes what becomes of it.
+class DetachedJob:
+    """A Celery request outside any slot. The request's ack or reject is recorded here and not sent to Redis.
 
-    Redis hears of that only once the child is dead. Until then the child would get its next message.
+    Args:
+        app: The Celery app, which must know the task.
+        hostname: The worker's node name.
+        envelope: The job's message.
+        event_dispatcher: Sends the request's events.
     """
 
-    no_ack_consumers = None
-    where: Where | None = None
+    def __init__(
+        self,
+        app: Celery,
+        hostname: str,
+        envelope: Envelope,
+        event_dispatcher: EventDispatcher | None = None,
+    ) -> None:
+        #: Whether Celery has rejected the message and asked for its redelivery.
+        self.should_requeue = False
+        #: Whether the request has been told that its hard time limit has passed.
+        self.timed_out = False
+        message = build_message(envelope, self)
+        message.accept = prepare_accept_content(app.conf.accept_content)
+        body, headers, decoded, utc = message.body, message.headers, False, True
+        if "task" not in headers:
+            body, headers, decoded, utc = proto1_to_proto2(message, message.decode())
+        task = app.tasks[headers["task"]]
+        self.request: Request = symbol_by_name(task.Request)(
+            message,
+            on_ack=message.ack_log_error,
+            on_reject=message.reject_log_error,
+            app=app,
+            hostname=hostname,
+            eventer=event_dispatcher,
+            task=task,
+            connection_errors=(ConnectionLost,),
+            body=body,
+            headers=headers,
+            decoded=decoded,
+            utc=utc,
+        )
 
-    def decode_body(self, body: Any, encoding: str | None = None) -> Any:
-        return b64decode(body) if encoding == "base64" else body
+    def ack(self) -> None:
+        """Do nothing: the request records the ack in ``request.acknowledged``."""
 
-    def basic_ack(self, tag: str, multiple: bool = False) -> None:
-        self.where = "done"
-
-    def basic_reject(self, tag: str, requeue: bool = False) -> None:
-        self.where = "lost" if requeue else "done"
-
-
-def make_request(app: Any, hostname: str, payload: dict[str, Any], eventer: Any = None) -> Any:
-    """Return Celery's request for a message as it lies in Redis, decoded."""
-    channel: Any = Outcome()
-    message = Message(payload, channel=channel)
-    message.accept = prepare_accept_content(app.conf.accept_content)
-    body, headers, decoded, utc = message.body, message.headers, False, True
-    if "task" not in headers:
-        body, headers, decoded, utc = proto1_to_proto2(message, message.decode())
-    task = app.tasks[headers["task"]]
-    return symbol_by_name(task.Request)(
-        message,
-        on_ack=message.ack_log_error,
-        on_reject=message.reject_log_error,
-        app=app,
-        hostname=hostname,
-        eventer=eventer,
-        task=task,
-        connection_errors=(LostError,),
-        body=body,
-        headers=headers,
-        decoded=decoded,
-        utc=utc,
-    )
-
-
-class ChildRequests:
-    """The requests of a worker's children, by slot."""
-
-    def __init__(self, pool: SlotPool) -> None:
-        self.pool = pool
-        self._known: dict[int, Any] = {}
-
-    def get(self, slot: int) -> Any:
-        """Return the request that a slot runs now; None if it runs none, or its message is gone."""
-        shared, job = self.pool.shared, self.pool.shared.table.job[slot]
-        if shared.table.phase[slot] != RUNNING:
-            return None
-        known = self._known.get(slot)
-        if known is not None and known.job == job:
-            return known
-        reservation = shared.store.reservations(shared.worker).get(slot)
-        if reservation is None or not reservation["tag"].endswith(f":{job}"):
-            return None
-        payload, acknowledged = shared.store.message(reservation["tag"])
-        if payload is None:
-            return None
-        payload["properties"]["delivery_tag"] = reservation["tag"]
-        request = make_request(self.pool.app, self.pool.hostname, payload, self.pool.eventer)
-        request.job = job
-        request.is_over = False  # A time limit has ended it.
-        request.time_start = shared.table.start[slot]
-        request.worker_pid = self.pool.slots[slot].pid
-        request.acknowledged = acknowledged
-        self._known[slot] = request
-        return request
-
-    def forget(self, slot: int) -> None:
-        """Drop the request of a slot that has ended."""
-        request = self._known.pop(slot, None)
-        if request is not None:
-            state.task_ready(request)
-
-    def show(self) -> None:
-        """Fill Celery's own tables, which remote control, heartbeats and the shutdown read."""
-        table = self.pool.shared.table
-        active = {}
-        for slot in list(self.pool.slots):
-            request = self.get(slot)
-            if request is not None:
-                active[request.id] = request
-        state.requests.clear()
-        state.requests.update(active)
-        for requests in (state.active_requests, state.reserved_requests):
-            requests.clear()
-            requests.update(active.values())
-        totals = {name: count for name, count in table.totals().items() if count}
-        state.total_count.clear()
-        state.total_count.update(totals)
-        state.all_total_count[0] = sum(totals.values())
+    def reject(self, requeue: bool) -> None:
+        """Record whether Celery wants the message redelivered."""
+        self.should_requeue = requeue

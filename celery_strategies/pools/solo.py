@@ -1,62 +1,67 @@
-"""One slot in the main thread of the worker, between the turns of Celery's event loop."""
+"""One slot in the worker's main thread, run by Celery's event loop."""
 
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from celery.worker import state
-from redis.exceptions import ResponseError
+from kombu.asynchronous import Hub
 
-from celery_strategies.broker.connection import LostError
-from celery_strategies.consumer.slot import RETRY
+from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.consumer.slot import RETRY_DELAY
 from celery_strategies.pools.base import SlotPool
 from celery_strategies.pools.tasks import TaskSlot
 
-#: Seconds for which the slot runs tasks before remote control and heartbeats have their turn.
-TURN = 0.05
+#: Seconds after which the slot yields to the event loop, for remote control and heartbeat events.
+TIME_SLICE = 0.05
 
 
-class SoloPool(SlotPool):
-    """``strategies_pool = "solo"``."""
+class SoloPool(SlotPool[TaskSlot]):
+    """The pool for ``strategies_pool = "solo"``."""
 
     def on_start(self) -> None:
+        """Start one slot regardless of the concurrency, and a thread that supervises the sidecar."""
         self.limit = 1
         super().on_start()
-        self.shared.tend_always()
+        self.context.start_supervisor_thread()
 
-    def start_slot(self, number: int) -> TaskSlot:
-        self.slot = TaskSlot(self.runner, number)
-        self.shared.idle.ring()
+    def start_slot(self, index: int) -> TaskSlot:
+        """Create the slot, and make the event loop run it."""
+        self.slot = TaskSlot(self.runner, index)
+        self.context.slot_wakeup.notify()
         return self.slot
 
-    def register_with_event_loop(self, hub: Any) -> None:
+    def register_with_event_loop(self, hub: Hub) -> None:
+        """Run the slot whenever it is woken. Celery calls this after each reconnect, which resets the hub."""
         self.hub = hub
-        hub.add_reader(self.shared.idle.reader, self.work)
-        # Celery calls this each time it connects. Its hub has forgotten the timer of a slot that was to try again.
-        self.shared.idle.ring()
+        hub.add_reader(self.context.slot_wakeup.reader, self.run_time_slice)
+        self.context.slot_wakeup.notify()  # The reset may have dropped a retry timer.
 
-    def work(self) -> None:
-        """Run tasks for a short while."""
-        self.slot.hear()
-        end = time.monotonic() + TURN
+    def run_time_slice(self) -> None:
+        """Run jobs until there are none, the time slice is over, or a shutdown begins."""
+        self.slot.consume_wakeup()
+        deadline = time.monotonic() + TIME_SLICE
         try:
-            while self.slot.step():
-                stops = state.should_stop is not None or state.should_terminate is not None
-                if time.monotonic() > end or stops:
-                    return self.shared.idle.ring()
-            self.slot.rest()
-        except (LostError, ResponseError) as error:
-            self.slot.tell(error)
-            self.hub.call_later(RETRY, self.shared.idle.ring)
+            while self.slot.run_once():
+                stopping = state.should_stop is not None or state.should_terminate is not None
+                if time.monotonic() > deadline or stopping:
+                    self.context.slot_wakeup.notify()
+                    return
+            self.slot.on_idle()
+        except REDIS_ERRORS as error:
+            self.slot.log_redis_error(error)
+            self.hub.call_later(RETRY_DELAY, self.context.slot_wakeup.notify)
 
     def on_stop(self) -> None:
+        """Let the slot see its stop flag, since the event loop no longer runs it, and unregister the worker."""
         self.on_close()
-        self.slot.step()  # It leaves.
+        self.slot.run_once()
         super().on_stop()
 
     def grow(self, n: int = 1) -> None:
+        """Refuse to add slots."""
         raise NotImplementedError("a solo worker has one slot")
 
     def shrink(self, n: int = 1) -> None:
+        """Refuse to remove the slot."""
         raise NotImplementedError("a solo worker has one slot")

@@ -1,9 +1,4 @@
-"""Run what a slot has fetched through Celery's own code: its strategies, requests and tracer.
-
-Celery's code wants a consumer and a pool. :class:`TaskRunner` is both, for all slots of a process. It reads nothing
-and starts nothing: the pool runs a task at once, where it was fetched, and an acknowledgement is a note for the
-slot's next fetch.
-"""
+"""A slot that runs Celery tasks."""
 
 from __future__ import annotations
 
@@ -11,280 +6,143 @@ import math
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from functools import cached_property
-from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from billiard.common import terminate_handler_fired
 from billiard.einfo import ExceptionInfo
-from celery import Celery
-from celery.exceptions import InvalidTaskError, Retry, TaskRevokedError
+from celery.exceptions import InvalidTaskError, Retry
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
-from celery.worker import state
-from celery.worker.consumer import Consumer
-from kombu.serialization import prepare_accept_content
+from celery.worker.request import Request
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connect import Stores
-from celery_strategies.broker.connection import LostError
-from celery_strategies.broker.keys import Limit
-from celery_strategies.consumer.context import Shared
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import TaskLimit
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
-from celery_strategies.ipc.table import RUNNING
-from celery_strategies.pools import coroutines
-from celery_strategies.pools.events import make_dispatcher
-from celery_strategies.pools.fencing import terms
-from celery_strategies.publishing.limits import get_job_limits, has_limits
+from celery_strategies.ipc.control_log import ControlCommand
+from celery_strategies.ipc.table import Phase
+from celery_strategies.pools.fencing import active_tokens
+
+if TYPE_CHECKING:
+    from celery_strategies.pools.runner import TaskRunner
 
 logger = get_logger(__name__)
 
-#: A time limit that nobody reaches, in seconds since 1970.
-NEVER = 1e12
+#: What Celery's tracer returns: whether the task failed, its result or ``ExceptionInfo``, and the run time.
+TraceResult: TypeAlias = tuple[int, Any, float]
+#: Celery's tracer, bound to the arguments of one job.
+Trace: TypeAlias = Callable[[], TraceResult]
+
+
+class TimeLimits(NamedTuple):
+    """Soft and hard time limit in seconds; None for unlimited."""
+
+    soft: float | None
+    hard: float | None
 
 
 class TaskSlot(MessageSlot):
-    """A slot that runs Celery tasks."""
+    """A slot that passes each message to Celery, and runs the task when Celery submits it to the pool."""
 
-    def __init__(self, runner: TaskRunner, number: int) -> None:
-        super().__init__(runner.shared, number, runner.stores)
+    #: The current or last job.
+    request: Request
+    time_limits: TimeLimits
+
+    def __init__(self, runner: TaskRunner, index: int) -> None:
+        super().__init__(runner.context, index, runner.stores)
         self.runner = runner
 
-    def obey(self, order: dict[str, Any]) -> None:
-        self.runner.obey(order)
-
-    def rest(self) -> None:
-        self.runner.flush()
-        super().rest()
-
-    def receive(self, message: Message) -> None:
-        """Give the message to Celery, which acknowledges or rejects it."""
-        message.accept = self.runner.accept
-        try:
-            self.runner.receive(message)
-        except LostError:
-            raise
-        except LimitError as error:
-            self.move("dead", str(error))
-        except Exception as error:
-            logger.exception("Cannot handle a message of queue %s", self.reservation.queue)
-            if not (self._begun or self._moved or self.done):
-                # Nobody could make a task of it. If it came back, it would do so for ever.
-                self.move("dead", truncate_line(repr(error)))
-
-    def waits_until(self, eta: str) -> bool:
-        """Put a message off, unless it is due."""
-        try:
-            due: Any = maybe_iso8601(eta)
-            wait = maybe_make_aware(due).timestamp() - time.time()
-        except (AttributeError, TypeError, ValueError) as error:
-            raise InvalidTaskError(f"invalid ETA value {eta!r}: {error}") from error
-        if wait > 0:
-            self.move("delayed", math.ceil(wait * 1000))
-            self.shared.pulse_bell.ring()
-        return wait > 0
-
-    def may_start(self, limits: list[Limit]) -> bool:
-        """Ask for room in the limits of a task. Without it the message waits in Redis, and this slot is free."""
-        tag = self.reservation.tag
-        self._moved = not self.stores.use(
-            lambda store: store.enter(self.shared.worker, self.number, tag, limits)
-        )
-        if self._moved:
-            self.shared.pulse_bell.ring()  # It looks again when a rate has room.
-        return not self._moved
-
+    @property
     def pid(self) -> int:
-        """Return what Celery names when it wants to terminate the task of this slot."""
+        """The id that Celery passes to the pool's ``terminate_job`` for this slot's job."""
         return os.getpid()
 
-    def time_limit(self) -> float:
-        """Return the hard time limit of the task that runs, in seconds."""
-        return round(self.table.hard[self.number] - self.table.start[self.number], 3)
+    def apply(self, command: ControlCommand) -> None:
+        """Pass a command from the main process to the task runner."""
+        self.runner.apply(command)
 
-    def call(self, request: Any, target: Callable[..., Any], args: Any) -> Any:
-        """Call Celery's tracer. None: the task was ended, and the request knows."""
-        return target(*args)
+    def on_idle(self) -> None:
+        """Send buffered task events before the slot sleeps or stops."""
+        self.runner.flush_events()
+        super().on_idle()
 
-    def run_task(self, request: Any, target: Callable[..., Any], args: Any, options: Any) -> None:
-        """Run Celery's tracer, then tell the request how it went."""
-        self.request = request
-        table, number, now = self.table, self.number, time.time()
-        limits = self.runner.time_limits
-        table.start[number] = now
-        table.soft[number] = now + (options["soft_timeout"] or limits[0] or NEVER)
-        table.hard[number] = now + (options["timeout"] or limits[1] or NEVER)
-        table.counts[number * table.width + table.tasks.get(args[0], -1)] += 1
-        table.phase[number] = RUNNING
-        # This acknowledges, if the task does so early.
-        request.on_accepted(self.pid(), time.monotonic())
-        self.runner.flush()
-        self._begun = True
-        terms[request.id] = self.reservation.term
+    def receive(self, message: Message) -> None:
+        """Pass a message to Celery's task handler. A message that cannot become a task becomes a dead letter."""
+        message.accept = self.runner.accept_content
         try:
-            result = self.call(request, target, args)
+            self.runner.handle_message(message)
+        except ConnectionLost:
+            raise
+        except LimitError as error:
+            self.dead_letter(str(error))
+        except Exception as error:
+            logger.exception("Cannot handle a message of queue %s", self.reservation.queue)
+            if not (self.job_started or self.released or self.pending_ack):
+                self.dead_letter(truncate_line(repr(error)))
+
+    def schedule_if_not_due(self, eta: str) -> bool:
+        """Schedule the current message in Redis if its ISO 8601 ETA is in the future, and return whether it was.
+
+        Raises:
+            InvalidTaskError: The ETA cannot be parsed.
+        """
+        try:
+            due: Any = maybe_iso8601(eta)
+            delay = maybe_make_aware(due).timestamp() - time.time()
+        except (AttributeError, TypeError, ValueError) as error:
+            raise InvalidTaskError(f"invalid ETA value {eta!r}: {error}") from error
+        if delay > 0:
+            self.released = True
+            with self.stores.acquire() as store:
+                store.schedule(self.reservation.tag, math.ceil(delay * 1000))
+            self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
+        return delay > 0
+
+    def acquire_limits(self, limits: list[TaskLimit]) -> bool:
+        """Acquire the current job's task limits. Return False if the job was throttled in Redis instead."""
+        with self.stores.acquire() as store:
+            self.released = not store.acquire_limits(self.reservation.tag, limits)
+        if self.released:
+            self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
+        return not self.released
+
+    def execute(self, trace: Trace) -> TraceResult | None:
+        """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
+        return trace()
+
+    def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
+        """Record the job's start in the slot table, run the job, and report the outcome to its request."""
+        self.request, self.time_limits = request, time_limits
+        now = self.state.started_at = time.time()
+        self.state.soft_deadline = now + (time_limits.soft or math.inf)
+        self.state.hard_deadline = now + (time_limits.hard or math.inf)
+        self.table.record_start(self.index, request.type)
+        self.table.phases[self.index] = Phase.RUNNING
+        request.on_accepted(self.pid, time.monotonic())  # Acks, unless the task has acks_late.
+        self.runner.flush_events()
+        self.job_started = True
+        active_tokens[request.id] = self.reservation.fencing_token
+        try:
+            result = self.execute(trace)
         except BaseException as error:
             if terminate_handler_fired():
-                raise  # Somebody ends this process. Its parent sees to the message.
+                raise  # A signal is ending this child. The main process settles the message.
             request.on_failure(ExceptionInfo())
-            if not isinstance(error, Exception) and os.getpid() != self.shared.main_pid:
-                # sys.exit() in a task ends its process, as in Celery.
-                self.table.leave[self.number] = 1
+            if not isinstance(error, Exception) and self.is_child_process:
+                self.state.should_stop = True  # As in Celery, sys.exit() ends the task's process.
         else:
             if result is not None:
                 request.on_success(result)
-                if self.shared.settings.group_mode and isinstance(_error_in(result), Retry):
-                    self.move("retried")
+                if self.context.settings.group_mode and _is_retry(result):
+                    self.released = True
+                    with self.stores.acquire() as store:
+                        store.ack(self.reservation.tag, retried=True)
         finally:
-            terms.pop(request.id, None)
+            active_tokens.pop(request.id, None)
 
 
-def _error_in(result: Any) -> object:
-    """Return with which exception the tracer has ended, if with one."""
+def _is_retry(result: TraceResult) -> bool:
+    """Return whether a traced task ended by publishing a retry."""
     failed, value, _ = result
-    return failed and value.exception
-
-
-class TaskRunner(Consumer):
-    """What Celery's code knows as its consumer and its pool, in one process."""
-
-    def __init__(
-        self,
-        app: Celery,
-        hostname: str,
-        shared: Shared,
-        stores: Stores,
-        time_limits: tuple[float | None, float | None],
-    ) -> None:
-        # Not Consumer.__init__: that builds a blueprint, to connect and to read.
-        self.app, self.hostname, self.shared, self.stores = app, hostname, shared, stores
-        self.time_limits = time_limits
-        self.accept = prepare_accept_content(app.conf.accept_content)
-        self.pool = self
-        self.hub = None
-        self.connection_errors = (LostError,)
-        self.timer = SimpleNamespace(call_at=self.run_now)
-        self.qos = SimpleNamespace(increment_eventually=int, decrement_eventually=int)
-        self.controller = SimpleNamespace(state=state)
-        self.on_task_message: set[Any] = set()
-        self.event_dispatcher = None
-        self.disable_rate_limits = True  # Limits are in Redis, which all workers share.
-        self._maximum_prefetch_restored = True
-        self.task_buckets: dict[str, Any] = {}
-        self.refresh()
-
-    def refresh(self) -> None:
-        """Learn anew what the tasks say of themselves. Until that is whole, other threads go on with what they know."""
-        self.strategies: dict[str, Any] = {}
-        for task in self.app.tasks.values():
-            coroutines.adapt(task)
-        self.update_strategies()
-        for name, strategy in self.strategies.items():
-            self.strategies[name] = self.once_ready(self.app.tasks[name], strategy)
-        self.receive = self.create_task_handler()
-
-    def once_ready(self, task: Any, strategy: Callable[..., Any]) -> Callable[..., None]:
-        """Return a task's strategy that gets only what may start now. The rest waits in Redis, unheard of."""
-        limits = self.shared.settings.limits.tasks
-        is_limited = has_limits(task, limits)
-
-        def handle(message: Message, payload: Any, *others: Any) -> None:
-            slot = slot_of(message)
-            eta = (payload or message.headers).get("eta")
-            if eta and slot.waits_until(eta):
-                return
-            if is_limited or slot.reservation.limit:
-                body = message.payload
-                # The first task protocol has them by name.
-                args, kwargs = (
-                    (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
-                )
-                # If it has waited for a limit that is none any more, this lets the others go, too.
-                if not slot.may_start(
-                    get_job_limits(task, limits, args, kwargs) if is_limited else []
-                ):
-                    return
-            strategy(message, payload, *others)
-            if eta:
-                # Celery thinks that it waits for its ETA, and would never forget it.
-                state.requests.pop((payload or message.headers)["id"], None)
-
-        return handle
-
-    def obey(self, order: dict[str, Any]) -> None:
-        """Do what the main process has told all slots."""
-        if "revoked" in order:
-            state.revoked.update(order["revoked"])
-        if "stamps" in order:
-            state.revoked_stamps.update(order["stamps"])
-        if order.get("task") in self.app.tasks:
-            vars(self.app.tasks[order["task"]]).update(order["set"])
-        if "events" in order:
-            self.event_dispatcher = self.dispatcher if order["events"] else None
-        if "task" in order or "events" in order:
-            self.refresh()
-
-    @cached_property
-    def dispatcher(self) -> Any:
-        """One for good: tasks that run keep it while events are turned off and on."""
-        return make_dispatcher(self.app, self.hostname, self.stores)
-
-    def flush(self) -> None:
-        """Send events that wait in a buffer: before a task starts, and before a slot sleeps."""
-        if self.event_dispatcher:
-            self.event_dispatcher.flush()
-
-    # As the consumer
-
-    def call_soon(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        function(*args, **kwargs)
-
-    call_soon_ack = call_soon
-
-    def on_decode_error(self, message: Any, exc: Exception) -> None:
-        # Celery would acknowledge it, and so lose it.
-        slot_of(message).unusable = f"cannot be decoded: {exc!r}"
-        message.reject()
-
-    def on_unknown_message(self, body: Any, message: Any) -> None:
-        slot_of(message).unusable = "no task message"
-        super().on_unknown_message(body, message)
-
-    def on_unknown_task(self, body: Any, message: Any, exc: Exception) -> None:
-        slot_of(message).unusable = f"unknown task {exc}"
-        super().on_unknown_task(body, message, exc)
-
-    def on_invalid_task(self, body: Any, message: Any, exc: Exception) -> None:
-        slot_of(message).unusable = f"invalid task message: {exc!r}"
-        super().on_invalid_task(body, message, exc)
-
-    def on_task_request(self, request: Any) -> None:
-        """Run a task."""
-        with suppress(TaskRevokedError):
-            request.execute_using_pool(self)
-
-    def run_now(self, eta: float, function: Any, args: Any, priority: int = 0) -> None:
-        """Celery's timer, for tasks with an ETA: what comes here is due."""
-        function(*args)
-
-    # As the pool
-
-    def apply_async(
-        self, target: Callable[..., Any], args: Any, accept_callback: Any = None, **options: Any
-    ) -> None:
-        """Run *target* now. Called by Celery's request, whose method *accept_callback* is."""
-        request = accept_callback.__self__
-        name, task_id, fields, body, content_type, encoding = args
-        if content_type:
-            # Celery's strategy has decoded the body already: the tracer need not do it again.
-            body, content_type = request.message.payload, None
-        args = (name, task_id, fields, body, content_type, encoding)
-        slot_of(request.message).run_task(request, target, args, options)
-
-
-def slot_of(message: Any) -> TaskSlot:
-    """Return the slot that holds a message."""
-    slot: TaskSlot = message.channel.slot
-    return slot
+    return bool(failed) and isinstance(value.exception, Retry)

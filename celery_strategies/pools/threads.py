@@ -1,80 +1,84 @@
-"""Slots inside the worker's main process: threads, and what the two kinds of greenlets share."""
+"""Slots in the worker's main process: threads, and the base classes for greenlets."""
 
 from __future__ import annotations
 
 import signal
 import threading
+from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import cast
 
 from billiard.exceptions import WorkerLostError
 
-from celery_strategies.broker.connect import Stores
-from celery_strategies.ipc.table import RUNNING
+from celery_strategies.broker.connect import StorePool
+from celery_strategies.ipc.table import Phase
 from celery_strategies.pools.base import SlotPool
-from celery_strategies.pools.tasks import TaskSlot
+from celery_strategies.pools.tasks import TaskSlot, Trace, TraceResult
 
 
-class ThreadPool(SlotPool):
-    """``strategies_pool = "threads"``."""
+class ThreadPool(SlotPool[TaskSlot]):
+    """The pool for ``strategies_pool = "threads"``."""
 
     signal_safe = False
     slot_class = TaskSlot
 
-    def open_stores(self) -> Stores:
-        return Stores(self.shared.connection, self.limit)
+    def create_store_pool(self) -> StorePool:
+        """Return a connection pool with one connection for each slot, up to the pool's cap."""
+        return StorePool(self.context.broker, self.limit)
 
-    def start_slot(self, number: int) -> TaskSlot:
-        slot = self.slot_class(self.runner, number)
-        threading.Thread(target=slot.run, name=f"Slot-{number + 1}", daemon=True).start()
+    def start_slot(self, index: int) -> TaskSlot:
+        """Run the slot with this index in a new daemon thread."""
+        slot = self.slot_class(self.runner, index)
+        threading.Thread(target=slot.run, name=f"Slot-{index + 1}", daemon=True).start()
         return slot
 
 
-class EndableSlot(TaskSlot):
-    """A slot whose task can end without it."""
+class CancellableSlot(TaskSlot):
+    """A slot whose job can be cancelled while the slot keeps running."""
 
+    @property
     def pid(self) -> int:
+        """A number that distinguishes this slot from the others in the process."""
         return id(self)
 
-    def terminate(self) -> None:
-        """End the task that runs."""
-        raise NotImplementedError
+    @abstractmethod
+    def cancel_job(self) -> None:
+        """Interrupt the running job."""
 
 
-class EndablePool(ThreadPool):
-    """Slots whose tasks can be ended one by one."""
+class CancellablePool(ThreadPool):
+    """A pool of :class:`CancellableSlot`, which supports ``revoke(terminate=True)``."""
 
     task_join_will_block = False
 
-    def terminate_job(self, pid: int, signum: Any = None) -> None:
-        """End the task of the slot whose :meth:`EndableSlot.pid` this is."""
-        for number, slot in self.slots.items():
-            if slot.pid() == pid and self.shared.table.phase[number] == RUNNING:
-                if not self.is_closing:
-                    # Before it can return the message, while Celery still tells others of the revoke.
+    def terminate_job(self, pid: int, signum: int | None = None) -> None:
+        """Cancel the running job of the slot with this ``pid``."""
+        for index, slot in self.slots.items():
+            if slot.pid == pid and self.table.phases[index] == Phase.RUNNING:
+                if not self.table.worker.stopping:
+                    # Celery acks only after announcing the revoke. By then the slot would have requeued the message.
                     slot.request.acknowledge()
-                slot.terminate()
+                cast("CancellableSlot", slot).cancel_job()
 
 
-def call_in_greenlet(target: Callable[..., Any], *args: Any) -> Any:
-    """Call Celery's tracer. SystemExit would end the whole process here; Celery's own green pools do the same."""
+def trace_in_greenlet(trace: Trace) -> TraceResult:
+    """Call the tracer, turning SystemExit, which would end the worker, into WorkerLostError as Celery's pools do."""
     try:
-        return target(*args)
+        return trace()
     except SystemExit as error:
         raise WorkerLostError(repr(error)) from None
 
 
-class GreenPool(EndablePool):
-    """Threads are greenlets, since Celery has patched the process."""
+class GreenPool(CancellablePool):
+    """A pool whose threads are greenlets, because Celery has monkey-patched the process."""
 
     is_green = True
-    #: Start a greenlet.
-    spawn_n: Callable[..., Any]
+    #: Starts a greenlet.
+    spawn_n: Callable[..., object]
 
     def on_start(self) -> None:
+        """Start the slots, and run Celery's shutdown signal handlers in greenlets, since the hub must not block."""
         super().on_start()
-        for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-            # The hub may get the signal, and must not wait. Celery's handlers do, for what they end.
-            handler = signal.getsignal(number)
-            signal.signal(number, partial(self.spawn_n, handler))
+        for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+            signal.signal(signum, partial(self.spawn_n, signal.getsignal(signum)))

@@ -1,4 +1,4 @@
-"""What is different in Celery's own worker around the slots: boot, consumer, remote control, autoscaling.
+"""Integration with Celery's main process: startup, bootsteps, remote control and the autoscaler.
 
-The main process is Celery's ordinary worker. It reads no task queue: it lists the queues, and the slots fetch.
+The main process is an ordinary Celery worker, except that it only declares the task queues. The slots consume them.
 """

@@ -1,110 +1,132 @@
-"""Remote control: Celery's own commands, which look at the slots first, and tell them afterwards what has changed."""
+"""Remote control: Celery's own commands, kept in sync with the slots, and the ``limit`` command."""
 
 from __future__ import annotations
 
 import time
-from typing import Any
+from collections.abc import Callable, Mapping
+from functools import partial
 
+from celery.utils.collections import AttributeDict
 from celery.worker import state
+from celery.worker.consumer import Consumer
 from celery.worker.control import Panel, control_command, nok, ok
 
-from celery_strategies.broker.keys import Limit
+from celery_strategies.broker.models import LimitId
 from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.pools.requests import make_request
+from celery_strategies.ipc.control_log import RevokeStamps, RevokeTasks, SetEvents, UpdateTask
+from celery_strategies.pools.base import SlotHandle, SlotPool
+from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.settings import parse_limit_rule
 
-#: What ``rate_limit`` and ``time_limit`` change of a task.
-LIMITS = ("rate_limit", "time_limit", "soft_time_limit")
+#: The priority of ETA entries in a stock worker's timer, which ``inspect scheduled`` reports.
+ETA_TIMER_PRIORITY = 6
 
 
 @control_command(signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N] [rate=N/s] [burst=N]")
 def limit(
-    panel: Any, name: str = "", queue: str = "", tenant: str = "", **rule: Any
+    panel: AttributeDict,
+    name: str | None = None,
+    queue: str | None = None,
+    tenant: str | None = None,
+    **rule: object,
 ) -> dict[str, str]:
-    """Limit tasks, a queue, or a tenant of it, for all workers. Without a rule, the settings decide again."""
+    """Override the limit of a task, a queue or a tenant for all workers. Without a rule, clear the override."""
     try:
-        numbers: Any = parse_limit_rule("limit", rule) if rule else {}
+        override = parse_limit_rule("limit", rule) if rule else None
     except ImproperlyConfigured as error:
         return nok(str(error))
-    store = panel.consumer.pool.shared.store
-    store.set_limit(Limit(name or tenant, *numbers), queue, "people" if rule else "nobody")
+    if queue:
+        limit_id = LimitId.for_selection(queue, name or tenant or None)
+    elif name:
+        limit_id = LimitId.for_task(name)
+    else:
+        return nok("limit: name or queue is required")
+    panel["consumer"].pool.context.store.override_limit(limit_id, override)
     return ok("the limit has changed")
 
 
-class Commands:
-    """Celery's remote control commands by name, as its mailbox looks them up."""
+class ControlHandlers:
+    """The pidbox's mapping from command names to handlers."""
 
-    def __init__(self, consumer: Any) -> None:
-        self.consumer, self.pool = consumer, consumer.pool
-        self.shared = consumer.pool.shared
-        self._passed_on: set[str] = set()
+    def __init__(self, consumer: Consumer) -> None:
+        self.consumer = consumer
+        self.pool: SlotPool[SlotHandle] = consumer.pool
+        self.context = self.pool.context
+        self._known_revoked: set[str] = set()
 
-    def __getitem__(self, name: str) -> Any:
-        command = Panel.data[name]
+    def __getitem__(self, command: str) -> Callable[..., object]:
+        """Return the handler of a command. Raise KeyError for an unknown command."""
+        return partial(self._run, command, Panel.data[command])
 
-        def run(panel: Any, **arguments: Any) -> Any:
-            self.pool.show()
-            if name in ("scheduled", "dump_schedule"):
-                return self.scheduled()
-            reply = command(panel, **arguments)
-            self.pass_on(name, arguments)
-            return reply
+    def _run(
+        self, command: str, handler: Callable[..., object], panel: AttributeDict, /, **arguments: object
+    ) -> object:
+        """Refresh the main process's view of the slots, run Celery's handler, and send the changes to the slots."""
+        self.pool.sync_worker_state()
+        if command in ("scheduled", "dump_schedule"):
+            return self.list_scheduled()
+        reply = handler(panel, **arguments)
+        self._broadcast_changes(command, arguments)
+        return reply
 
-        return run
-
-    def scheduled(self) -> list[dict[str, Any]]:
-        """Return what waits for its ETA, as ``inspect scheduled`` does."""
+    def list_scheduled(self) -> list[dict[str, object]]:
+        """Return the scheduled jobs of the worker's queues, in the format of ``inspect scheduled``."""
         requests = [
-            make_request(self.pool.app, self.pool.hostname, message)
-            for queue in self.shared.queues
-            for message in self.shared.store.delayed(queue.name)
+            DetachedJob(self.pool.app, self.context.info.name, envelope).request
+            for queue in self.context.queues
+            for envelope in self.context.store.get_scheduled(queue.name)
         ]
         return [
             {
                 "eta": request.eta and request.eta.isoformat(),
-                "priority": 6,
+                "priority": ETA_TIMER_PRIORITY,
                 "request": request.info(),
             }
             for request in requests
         ]
 
-    # Telling the slots
+    def broadcast_state(self) -> None:
+        """Send the revoked tasks and the event setting to the slots. Called after each connect."""
+        # Redis has the revokes from before this worker started, or while it was disconnected.
+        state.revoked.update(self.context.store.get_revoked())
+        self._broadcast_revoked()
+        self._broadcast_event_setting()
 
-    def pass_on_all(self) -> None:
-        """Tell the slots what holds, after the worker has connected."""
-        # Redis remembers what was revoked before this worker started, or while it was cut off.
-        state.revoked.update(self.shared.store.revoked())
-        self.pass_on_revoked()
-        self.pass_on_events()
-
-    def pass_on(self, command: str, arguments: dict[str, Any]) -> None:
-        """Tell the slots what a command has changed."""
+    def _broadcast_changes(self, command: str, arguments: Mapping[str, object]) -> None:
+        """Send the slots whatever state a remote control command has changed in the main process."""
         if command in ("revoke", "terminate", "hello"):
-            self.pass_on_revoked()
+            self._broadcast_revoked()
         elif command == "revoke_by_stamped_headers":
-            self.shared.orders.add(stamps=dict(state.revoked_stamps))
+            self.context.control_log.broadcast(RevokeStamps(dict(state.revoked_stamps)))
         elif command in ("rate_limit", "time_limit"):
-            task = self.pool.app.tasks.get(arguments.get("task_name"))
-            if task is not None:
-                changed = {name: getattr(task, name) for name in LIMITS}
-                self.shared.orders.add(task=task.name, set=changed)
-                self.shared.store.set_limit(get_rate_limit(task))
+            self._broadcast_task_limits(str(arguments.get("task_name")))
         elif command in ("enable_events", "disable_events"):
-            self.pass_on_events()
+            self._broadcast_event_setting()
 
-    def pass_on_revoked(self) -> None:
-        new = set(state.revoked) - self._passed_on
+    def _broadcast_task_limits(self, task_name: str) -> None:
+        """Send a task's rate and time limits to the slots, and apply the rate to jobs that are already throttled."""
+        task = self.pool.app.tasks.get(task_name)
+        if task is not None:
+            update = UpdateTask(task.name, task.rate_limit, task.time_limit, task.soft_time_limit)
+            self.context.control_log.broadcast(update)
+            rate_limit = get_rate_limit(task)
+            self.context.store.set_default_limit(LimitId.for_task(rate_limit.name), rate_limit.rule)
+
+    def _broadcast_revoked(self) -> None:
+        """Store newly revoked task ids in Redis, and send them to the slots."""
+        new = set(state.revoked) - self._known_revoked
         if new:
-            self._passed_on |= new
-            self.shared.store.revoke(new, time.time() + state.REVOKE_EXPIRES)
-            self.shared.orders.add(revoked=list(new))
+            self._known_revoked |= new
+            self.context.store.add_revoked(new, time.time() + state.REVOKE_EXPIRES)
+            self.context.control_log.broadcast(RevokeTasks(list(new)))
 
-    def pass_on_events(self) -> None:
+    def _broadcast_event_setting(self) -> None:
+        """Turn the slots' task events on or off to match the main process's event dispatcher."""
         dispatcher = self.consumer.event_dispatcher
-        is_wanted = bool(
+        enabled = bool(
             dispatcher
             and dispatcher.enabled
             and (not dispatcher.groups or "task" in dispatcher.groups)
         )
-        self.shared.orders.add(events=is_wanted)
+        self.context.control_log.broadcast(SetEvents(enabled))

@@ -1,0 +1,63 @@
+"""A pipe that carries the sidecar's reports to the main process, which owns the log and the bootsteps."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import NamedTuple, TypeAlias
+
+from celery_strategies.broker.models import LockState
+from celery_strategies.ipc.files import decode_frames, encode_frame, read_nowait
+
+#: The size at which the sidecar's buffer stops accepting reports, because the main process is not reading.
+MAX_BUFFERED_BYTES = 1 << 20
+
+
+class LogReport(NamedTuple):
+    """A log line."""
+
+    level: int
+    message: str
+
+
+Report: TypeAlias = LogReport | LockState
+
+
+class ReportWriter:
+    """The sidecar's end of the pipe. Never blocks, so that a stuck main process cannot delay a heartbeat."""
+
+    def __init__(self, fd: int) -> None:
+        os.set_blocking(fd, False)
+        self._fd = fd
+        self._buffer = bytearray()
+
+    def send(self, report: Report) -> None:
+        """Send a report, or buffer it if the pipe is full."""
+        if len(self._buffer) < MAX_BUFFERED_BYTES:
+            self._buffer += encode_frame(report)
+        self.flush()
+
+    def flush(self) -> None:
+        """Write as much of the buffer as the pipe accepts."""
+        if self._buffer:
+            with suppress(BlockingIOError, BrokenPipeError):
+                del self._buffer[: os.write(self._fd, self._buffer)]
+
+
+class ReportReader:
+    """The main process's end of the pipe."""
+
+    def __init__(self, fd: int) -> None:
+        os.set_blocking(fd, False)
+        self._fd = fd
+        self._partial_frame = b""
+
+    def receive(self) -> list[Report]:
+        """Return the reports that have arrived, without waiting."""
+        data = self._partial_frame + read_nowait(self._fd, 65536)
+        reports, self._partial_frame = decode_frames(data)
+        return reports
+
+    def close(self) -> None:
+        """Close the file descriptor."""
+        os.close(self._fd)

@@ -1,0 +1,128 @@
+"""Blocking primitives for slots that are greenlets on an asyncio event loop.
+
+Each primitive suspends only the calling greenlet, and switches to the event loop until the wait is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import AbstractEventLoop, Future
+from collections import deque
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Generic, TypeVar, cast
+
+from greenlet import getcurrent
+from redis.connection import AbstractConnection
+
+from celery_strategies.broker import upstream
+from celery_strategies.broker.connect import REPLY_TIMEOUT
+from celery_strategies.broker.connection import Connector, RedisConnection, Reply
+from celery_strategies.ipc.wakeup import WakeupPipe
+
+T = TypeVar("T")
+
+
+def suspend_until_done(future: Future[T]) -> None:
+    """Suspend the calling greenlet until a future has a result, has failed, or is cancelled."""
+    if not future.done():
+        current = getcurrent()
+        assert current.parent is not None
+        future.add_done_callback(lambda _: current.switch())
+        current.parent.switch()
+
+
+def await_result(awaitable: Awaitable[T]) -> T:
+    """Suspend the calling greenlet until an awaitable completes, and return its result."""
+    future = asyncio.ensure_future(awaitable)
+    suspend_until_done(future)
+    return future.result()
+
+
+def await_with_timeout(future: Future[T | None], timeout: float | None) -> T | None:
+    """Return the result of a future. After *timeout* seconds, if given, the future is resolved with None."""
+    if timeout is None:
+        return await_result(future)
+    timer = future.get_loop().call_later(timeout, resolve, future, None)
+    try:
+        return await_result(future)
+    finally:
+        timer.cancel()
+
+
+def resolve(future: Future[T], value: T) -> None:
+    """Set the result of a future, unless the future is already done."""
+    if not future.done():
+        future.set_result(value)
+
+
+class AsyncQueue(Generic[T]):
+    """An unbounded FIFO queue. Only the event loop's thread may wait on it."""
+
+    def __init__(self) -> None:
+        self._items: deque[T] = deque()
+        self._waiters: deque[Future[T | None]] = deque()
+
+    def put(self, item: T) -> None:
+        """Hand an item to the greenlet that has waited longest, or store the item."""
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(item)
+                return
+        self._items.append(item)
+
+    def get(self) -> T:
+        """Remove and return the next item, waiting for one if necessary."""
+        return cast("T", self.poll(None))
+
+    def poll(self, timeout: float | None) -> T | None:
+        """Remove and return the next item, or return None after *timeout* seconds."""
+        if self._items:
+            return self._items.popleft()
+        waiter: Future[T | None] = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        item = await_with_timeout(waiter, timeout)
+        if item is None:
+            with suppress(ValueError):  # put() may already have discarded the expired waiter.
+                self._waiters.remove(waiter)
+        return item
+
+
+class AsyncConnection(RedisConnection):
+    """A Redis connection that yields to the event loop while it connects or waits for a reply."""
+
+    def __init__(self, connect: Connector) -> None:
+        super().__init__(lambda: await_result(asyncio.to_thread(connect)))
+
+    def _read_reply(self, raw: AbstractConnection) -> Reply:
+        """Yield to the event loop until the start of a reply has arrived, then read the whole reply."""
+        if not upstream.has_buffered_data(raw):
+            # Given a socket object rather than a number, asyncio formats its repr, which is slow.
+            loop, fd = asyncio.get_running_loop(), upstream.get_fileno(raw)
+            readable: Future[bool | None] = loop.create_future()
+            loop.add_reader(fd, resolve, readable, True)
+            try:
+                if not await_with_timeout(readable, REPLY_TIMEOUT):
+                    raise TimeoutError("Timeout reading from Redis")
+            finally:
+                loop.remove_reader(fd)
+        return super()._read_reply(raw)
+
+
+class AsyncWakeupPipe(WakeupPipe):
+    """A view of a wakeup pipe that the event loop polls on behalf of the waiting greenlets."""
+
+    def __init__(self, loop: AbstractEventLoop, pipe: WakeupPipe) -> None:
+        super().__init__(pipe.fds)
+        self._notifications = AsyncQueue[bool]()
+        loop.call_soon_threadsafe(loop.add_reader, self.reader, self._on_readable)
+
+    def _on_readable(self) -> None:
+        """Pass one notification from the pipe to a waiting greenlet."""
+        if self.drain():
+            self._notifications.put(True)
+
+    def wait(self, timeout: float) -> bool:
+        """Suspend the calling greenlet for up to *timeout* seconds, and return whether it was notified."""
+        return bool(self._notifications.poll(timeout))

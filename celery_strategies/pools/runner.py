@@ -1,0 +1,230 @@
+"""Pass fetched messages through Celery's own task handler, strategies, requests and tracer.
+
+That code expects a consumer and a pool. :class:`TaskRunner` is both, for all slots of one process. The runner consumes
+nothing itself, and runs each task synchronously in the slot that fetched it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from types import MethodType
+from typing import Any, TypeAlias, cast
+
+from celery import Celery, Task
+from celery.events.dispatcher import EventDispatcher
+from celery.exceptions import TaskRevokedError
+from celery.worker import state
+from celery.worker.consumer import Consumer
+from celery.worker.request import Request
+from kombu.serialization import prepare_accept_content
+from kombu.transport.virtual.base import Message
+
+from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.messages import get_owner
+from celery_strategies.ipc.control_log import (
+    ControlCommand,
+    RevokeStamps,
+    RevokeTasks,
+    SetEvents,
+    UpdateTask,
+)
+from celery_strategies.pools import coroutines, upstream
+from celery_strategies.pools.tasks import TaskSlot, TimeLimits, TraceResult
+from celery_strategies.publishing.limits import get_job_limits, has_limits
+
+#: What Celery calls a task's strategy: the function that turns a message into a request and submits it.
+MessageHandler: TypeAlias = Callable[..., object]
+
+
+class ImmediateTimer:
+    """The consumer's timer. Jobs wait for their ETA in Redis, so a job that reaches the timer is due."""
+
+    def call_at(
+        self, eta: float, function: Callable[..., object], args: Sequence[object], priority: int = 0
+    ) -> None:
+        """Call *function* now."""
+        function(*args)
+
+
+class NullQoS:
+    """The consumer's prefetch counter. Slots do not prefetch."""
+
+    def increment_eventually(self, n: int = 1) -> None:
+        """Do nothing."""
+
+    def decrement_eventually(self, n: int = 1) -> None:
+        """Do nothing."""
+
+
+class ProcessController:
+    """The consumer's controller, through which Celery's strategy finds this process's revoked tasks."""
+
+    state = state
+
+
+class TaskRunner(Consumer):
+    """Act as Celery's consumer and pool for the slots of one process.
+
+    Args:
+        app: The Celery app.
+        context: The state shared by the worker's slots.
+        stores: The connections of this process.
+        time_limits: The worker's default time limits.
+    """
+
+    def __init__(
+        self, app: Celery, context: WorkerContext, stores: StorePool, time_limits: TimeLimits
+    ) -> None:
+        # Consumer.__init__ is skipped, because it builds the blueprint that connects and consumes.
+        self.app = app
+        self.context = context
+        self.stores = stores
+        self.time_limits = time_limits
+        self.accept_content = prepare_accept_content(app.conf.accept_content)
+        self.hostname = context.info.name
+        self.pool = self
+        self.hub = None
+        self.connection_errors = (ConnectionLost,)
+        self.timer = ImmediateTimer()
+        self.qos = NullQoS()
+        self.controller = ProcessController()
+        self.on_task_message: set[Callable[[Request], object]] = set()
+        self.event_dispatcher: EventDispatcher | None = None
+        self.disable_rate_limits = True  # Redis enforces rate limits, for all workers together.
+        self.task_buckets: dict[str, None] = {}
+        upstream.disable_prefetch_restore(self)
+        self.rebuild_handlers()
+
+    def rebuild_handlers(self) -> None:
+        """Rebuild the message handlers, which cache task options. Other threads use the old ones until this is done."""
+        self.strategies: dict[str, MessageHandler] = {}
+        for task in self.app.tasks.values():
+            coroutines.wrap_async_task(task)
+        self.update_strategies()
+        for name, handler in self.strategies.items():
+            self.strategies[name] = self._add_admission_checks(self.app.tasks[name], handler)
+        self.handle_message = self.create_task_handler()
+
+    def _add_admission_checks(self, task: Task, handler: MessageHandler) -> MessageHandler:
+        """Wrap a task's handler so that Celery sees only jobs that are due and within their limits."""
+        configured = self.context.settings.limits.tasks
+        is_limited = has_limits(task, configured)
+
+        def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
+            """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
+            slot, fields = get_slot(message), protocol1_body or message.headers
+            eta = fields.get("eta")
+            if eta and slot.schedule_if_not_due(eta):
+                return
+            # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
+            if is_limited or slot.reservation.throttled_by:
+                body = message.payload
+                args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+                if not slot.acquire_limits(get_job_limits(task, configured, args, kwargs)):
+                    return
+            handler(message, protocol1_body, *rest)
+            if eta:
+                # Celery registers the request as scheduled after the timer call, by which time the job has run.
+                state.requests.pop(fields["id"], None)
+
+        return admit
+
+    def apply(self, command: ControlCommand) -> None:
+        """Apply a remote control command, which the main process has received, to this process."""
+        match command:
+            case RevokeTasks():
+                state.revoked.update(command.task_ids)
+            case RevokeStamps():
+                state.revoked_stamps.update(command.stamps)
+            case UpdateTask() if command.name in self.app.tasks:
+                vars(self.app.tasks[command.name]).update(command._asdict())
+                self.rebuild_handlers()
+            case SetEvents():
+                self.event_dispatcher = self._dispatcher if command.enabled else None
+                self.rebuild_handlers()
+
+    # Events
+
+    @cached_property
+    def _dispatcher(self) -> EventDispatcher:
+        """The event dispatcher. Created once, because running jobs keep it while events are turned off and on."""
+        channel = self.app.connection_for_write().default_channel
+        upstream.redirect_fanout(channel, self._publish_event)
+        return self.app.events.Dispatcher(
+            channel=channel, hostname=self.hostname, enabled=True, buffer_group=["task"]
+        )
+
+    def _publish_event(self, topic: str, message: str) -> None:
+        """Publish an event over a slot's connection, without waiting for Redis."""
+        with self.stores.acquire() as store:
+            store.publish_event(topic, message)
+
+    def flush_events(self) -> None:
+        """Send buffered task events."""
+        if self.event_dispatcher:
+            self.event_dispatcher.flush()
+
+    # Celery's consumer interface
+
+    def call_soon(self, function: Callable[..., object], *args: object, **kwargs: object) -> None:
+        """Call *function* now, since a slot has no event loop to defer it to."""
+        function(*args, **kwargs)
+
+    call_soon_ack = call_soon
+
+    def on_decode_error(self, message: Message, exc: Exception) -> None:
+        """Keep an undecodable message as a dead letter. Celery would ack it."""
+        get_slot(message).dead_letter_reason = f"cannot be decoded: {exc!r}"
+        message.reject()
+
+    def on_unknown_message(self, body: object, message: Message) -> None:
+        """Let Celery reject a message that names no task, and keep it as a dead letter."""
+        get_slot(message).dead_letter_reason = "not a task message"
+        super().on_unknown_message(body, message)
+
+    def on_unknown_task(self, body: object, message: Message, exc: Exception) -> None:
+        """Let Celery reject the message of an unregistered task, and keep it as a dead letter."""
+        get_slot(message).dead_letter_reason = f"unknown task {exc}"
+        super().on_unknown_task(body, message, exc)
+
+    def on_invalid_task(self, body: object, message: Message, exc: Exception) -> None:
+        """Let Celery reject a malformed task message, and keep it as a dead letter."""
+        get_slot(message).dead_letter_reason = f"invalid task message: {exc!r}"
+        super().on_invalid_task(body, message, exc)
+
+    def on_task_request(self, request: Request) -> None:
+        """Run a request now, unless it is revoked."""
+        with suppress(TaskRevokedError):
+            request.execute_using_pool(self)
+
+    # Celery's pool interface
+
+    def apply_async(
+        self,
+        target: Callable[..., TraceResult],
+        args: Sequence[object],
+        accept_callback: MethodType,
+        soft_timeout: float | None = None,
+        timeout: float | None = None,
+        **_: object,
+    ) -> None:
+        """Run Celery's tracer *target* now, in the slot that holds the message of *accept_callback*'s request."""
+        request: Request = accept_callback.__self__
+        name, task_id, fields, body, content_type, encoding = args
+        if content_type:
+            # The strategy has already decoded the body, so the tracer need not.
+            body, content_type = request.message.payload, None
+        get_slot(request.message).run_task(
+            request,
+            partial(target, name, task_id, fields, body, content_type, encoding),
+            TimeLimits(soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard),
+        )
+
+
+def get_slot(message: Message) -> TaskSlot:
+    """Return the slot that holds a message."""
+    return cast("TaskSlot", get_owner(message))

@@ -1,0 +1,5 @@
+"""The entry point of the sidecar process."""
+
+from celery_strategies.sidecar.main import main
+
+main()
