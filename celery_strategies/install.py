@@ -92,6 +92,6 @@ def _reject_valkeys_scheme() -> NoReturn:
 
 def _on_worker_init(sender: WorkController, **_: object) -> None:
     """Set up a starting worker. The import is deferred so that producers never load worker code."""
-    from celery_strategies.worker.boot import prepare
+    from celery_strategies.worker.boot import configure_worker
 
-    prepare(sender)
+    configure_worker(sender)

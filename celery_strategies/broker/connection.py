@@ -151,7 +151,9 @@ class TrackingConnection(RedisConnection):
         [reply] = self.pipeline(("CLIENT", "TRACKING", "ON", "OPTIN"))
         return not isinstance(reply, ResponseError)
 
-    def track(self, lists: Sequence[str], counters: Sequence[str]) -> tuple[bool, list[bytes | None]]:
+    def track(
+        self, lists: Sequence[str], counters: Sequence[str]
+    ) -> tuple[bool, list[bytes | None]]:
         """Ask Redis to report the next change to each of these keys.
 
         Returns:

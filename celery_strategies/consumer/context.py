@@ -126,7 +126,9 @@ class WorkerContext:
         """Stop the sidecar and unregister the worker, requeuing unfinished jobs. Call this after the slots stop."""
         self.sidecar.stop(self._mark_stopped)
         try:
-            self.store.unregister(self.worker_id, progress=self.table.get_all_progress(self.worker_id))
+            self.store.unregister(
+                self.worker_id, progress=self.table.get_all_progress(self.worker_id)
+            )
         except REDIS_ERRORS as error:
             logger.warning(
                 "Cannot unregister this worker: %s. Other workers will requeue its jobs", error

@@ -53,7 +53,9 @@ class SetEvents(NamedTuple):
     enabled: bool
 
 
-ControlCommand: TypeAlias = AddQueue | RemoveQueue | RevokeTasks | RevokeStamps | UpdateTask | SetEvents
+ControlCommand: TypeAlias = (
+    AddQueue | RemoveQueue | RevokeTasks | RevokeStamps | UpdateTask | SetEvents
+)
 
 
 class ControlLog:

@@ -89,7 +89,9 @@ class SlotTable:
         fd: The file of an existing table. By default a new table is created.
     """
 
-    def __init__(self, capacity: int, task_names: Iterable[str] = (), fd: int | None = None) -> None:
+    def __init__(
+        self, capacity: int, task_names: Iterable[str] = (), fd: int | None = None
+    ) -> None:
         self.capacity = capacity
         self._task_columns = {name: column for column, name in enumerate(task_names)}
         slots_offset = ctypes.sizeof(WorkerState)
@@ -128,7 +130,9 @@ class SlotTable:
 
     def is_ready(self) -> bool:
         """Return whether a slot has fetched, or none was ever started. False while slots crash at startup."""
-        return max(self.phases) > Phase.STARTING or not (self.count_slots() or self.slots[0].sequence)
+        return max(self.phases) > Phase.STARTING or not (
+            self.count_slots() or self.slots[0].sequence
+        )
 
     def record_start(self, slot: int, task_name: str) -> None:
         """Count that a slot has started a job of a task."""
@@ -146,7 +150,9 @@ class SlotTable:
         phase = self.phases[tag.slot]
         if self.slots[tag.slot].job != tag.fetched_at_us or phase == Phase.FETCHED:
             return JobProgress.NOT_STARTED
-        return JobProgress.FINISHED if phase in (Phase.FINISHED, Phase.IDLE) else JobProgress.STARTED
+        return (
+            JobProgress.FINISHED if phase in (Phase.FINISHED, Phase.IDLE) else JobProgress.STARTED
+        )
 
     def get_all_progress(self, worker_id: str) -> dict[DeliveryTag, JobProgress]:
         """Return how far each slot got with its last job."""

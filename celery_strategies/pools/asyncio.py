@@ -152,14 +152,18 @@ class AsyncPool(CancellablePool):
         """Start the event loop, then the slots."""
         self.loop = coroutines.event_loop.start()
         # Every slot's task may call asyncio.to_thread() at the same time.
-        self.loop.set_default_executor(ThreadPoolExecutor(max(MIN_CAPACITY, 2 * self.limit), "Task"))
+        self.loop.set_default_executor(
+            ThreadPoolExecutor(max(MIN_CAPACITY, 2 * self.limit), "Task")
+        )
         super().on_start()
 
     def create_store_pool(self) -> StorePool:
         """Return connections that yield to the event loop, and make wakeups and result storage yield too."""
         self.context.slot_wakeup = AsyncWakeupPipe(self.loop, self.context.slot_wakeup)
         vars(self.app.backend)["store_result"] = self._offload(self.app.backend.store_result)
-        return StorePool(self.context.broker, CONNECTION_COUNT, AsyncConnection, AsyncQueue[Store]())
+        return StorePool(
+            self.context.broker, CONNECTION_COUNT, AsyncConnection, AsyncQueue[Store]()
+        )
 
     def _offload(self, function: Callable[..., object]) -> Callable[..., object]:
         """Wrap a blocking function so that it runs in a thread when a slot calls it."""

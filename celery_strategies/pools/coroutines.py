@@ -92,7 +92,9 @@ def run_blocking(job: CoroutineJob) -> object:
 
 
 #: How the current slot starts a job and waits for its result.
-job_runner: ContextVar[Callable[[CoroutineJob], object]] = ContextVar("job_runner", default=run_blocking)
+job_runner: ContextVar[Callable[[CoroutineJob], object]] = ContextVar(
+    "job_runner", default=run_blocking
+)
 
 
 def wrap_async_task(task: Task) -> None:
@@ -168,7 +170,9 @@ class EventLoopThread:
         with self._lock:
             if self._loop is None:
                 loop = asyncio.new_event_loop()
-                self._thread = threading.Thread(target=loop.run_forever, name="Event loop", daemon=True)
+                self._thread = threading.Thread(
+                    target=loop.run_forever, name="Event loop", daemon=True
+                )
                 self._thread.start()
                 self._stopping = asyncio.Event()
                 entered: concurrent.futures.Future[None] = concurrent.futures.Future()

@@ -274,7 +274,9 @@ class ProcessPool(SlotPool[Child]):
                 error = Terminated(-child.sent_signal)
             else:
                 status = human_status(child.process.exitcode)
-                error = WorkerLostError(f"Worker exited prematurely: {status} Job: {job.request.id}.")
+                error = WorkerLostError(
+                    f"Worker exited prematurely: {status} Job: {job.request.id}."
+                )
             job.request.on_failure(capture_exception(error))
         if job is not None and job.should_requeue:
             super().on_job_lost(tag)

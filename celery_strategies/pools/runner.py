@@ -123,7 +123,9 @@ class TaskRunner(Consumer):
             # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
             if is_limited or slot.reservation.throttled_by:
                 body = message.payload
-                args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+                args, kwargs = (
+                    (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+                )
                 if not slot.acquire_limits(get_job_limits(task, configured, args, kwargs)):
                     return
             handler(message, protocol1_body, *rest)

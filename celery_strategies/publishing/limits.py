@@ -13,7 +13,7 @@ from celery import Task
 from celery.local import Proxy, maybe_evaluate
 from celery.utils.time import rate as parse_rate
 
-from celery_strategies.broker.keys import Limit
+from celery_strategies.broker.models import TaskLimit
 from celery_strategies.errors import (
     ImproperlyConfigured,
     LimitError,
@@ -118,7 +118,7 @@ def get_job_limits(
     configured: Mapping[str, LimitRule],
     args: Sequence[object],
     kwargs: Mapping[str, object],
-) -> list[Limit]:
+) -> list[TaskLimit]:
     """Return the task limits that a job must acquire before it starts.
 
     Args:
@@ -147,14 +147,14 @@ def get_job_limits(
                 message = f"limit {name}: cannot compute the key for task {task.name}: {reason}"
                 raise LimitError(message) from error
         rule = configured.get(name, declaration.rule)
-        limits.append(Limit(_build_name(name, key), *rule, duration=declaration.duration_ms))
+        limits.append(TaskLimit(_build_name(name, key), rule, duration_ms=declaration.duration_ms))
     rate_limit = get_rate_limit(task)
-    return [*limits, rate_limit] if rate_limit.every else limits
+    return [*limits, rate_limit] if rate_limit.rule.interval_ms else limits
 
 
 def has_limits(task: Task, configured: Mapping[str, LimitRule]) -> bool:
     """Return whether a task has a limit decorator, a configured limit or a ``rate_limit``."""
-    return bool(_get_declarations(task, configured) or get_rate_limit(task).every)
+    return bool(_get_declarations(task, configured) or get_rate_limit(task).rule.interval_ms)
 
 
 def get_limit_names(task: Task, configured: Mapping[str, LimitRule]) -> list[str]:
@@ -165,12 +165,12 @@ def get_limit_names(task: Task, configured: Mapping[str, LimitRule]) -> list[str
     ]
 
 
-def get_rate_limit(task: Task) -> Limit:
+def get_rate_limit(task: Task) -> TaskLimit:
     """Return Celery's ``rate_limit`` as a per-worker limit, with an interval of 0 if disabled."""
     rate = None if task.app.conf.worker_disable_rate_limits else task.rate_limit
     per_second = parse_rate(rate) if rate else 0
     rule = LimitRule(interval_ms=1000 / per_second if per_second else 0)
-    return Limit(f"rate of {task.name}", *rule, per_worker=True)
+    return TaskLimit(f"rate of {task.name}", rule, per_worker=True)
 
 
 def _build_name(name: str, key: str | None) -> str:

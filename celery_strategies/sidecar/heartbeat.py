@@ -27,7 +27,9 @@ class Heartbeat:
 
     def is_due(self, now: float) -> bool:
         """Return whether the interval has passed, or a shutdown has begun since the last heartbeat."""
-        return now >= self.next_run or self._context.table.worker.stopping != self._reported_stopping
+        return (
+            now >= self.next_run or self._context.table.worker.stopping != self._reported_stopping
+        )
 
     def send(self, now: float) -> list[StaleWorker]:
         """Send a heartbeat, and return the workers whose jobs should be recovered."""
@@ -47,7 +49,9 @@ class Heartbeat:
         reply = context.store.heartbeat(
             context.config.worker_id,
             info,
-            stale_after_ms=info.stale_after * 1000 if healthy_for > info.stale_after else UNLIMITED_MS,
+            stale_after_ms=info.stale_after * 1000
+            if healthy_for > info.stale_after
+            else UNLIMITED_MS,
             # A worker without a free slot lets its locks expire, so that another worker can take over.
             renew_locks=table.has_idle_slot(),
         )

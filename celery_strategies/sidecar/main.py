@@ -58,7 +58,9 @@ class Sidecar:
 
     def _is_worker_running(self) -> bool:
         """Return whether the main process is alive and has not finished its shutdown."""
-        return os.getppid() == self.context.config.info.pid and not self.context.table.worker.stopped
+        return (
+            os.getppid() == self.context.config.info.pid and not self.context.table.worker.stopped
+        )
 
     def _connect(self) -> None:
         """Connect, and write the queue options, which Redis may have lost, before a heartbeat lets slots fetch."""

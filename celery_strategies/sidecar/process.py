@@ -90,7 +90,9 @@ class SidecarProcess:
 
     def _restart(self) -> None:
         """Replace a sidecar that has exited. A failure is logged, and the next supervise() tries again."""
-        logger.warning("The sidecar process exited with %s. Restarting it", self._process.returncode)
+        logger.warning(
+            "The sidecar process exited with %s. Restarting it", self._process.returncode
+        )
         old_reports = self._reports
         try:
             self._start()

@@ -60,7 +60,12 @@ class ControlHandlers:
         return partial(self._run, command, Panel.data[command])
 
     def _run(
-        self, command: str, handler: Callable[..., object], panel: AttributeDict, /, **arguments: object
+        self,
+        command: str,
+        handler: Callable[..., object],
+        panel: AttributeDict,
+        /,
+        **arguments: object,
     ) -> object:
         """Refresh the main process's view of the slots, run Celery's handler, and send the changes to the slots."""
         self.pool.sync_worker_state()

@@ -34,12 +34,16 @@ class ConsumerLocks:
         for queue, _ in sorted(previous.held.items() - state.held.items()):
             logger.info("Lost the single active consumer lock of queue %s", queue)
         for queue in sorted({*state.standby} - {*previous.standby}):
-            logger.info("Standing by on queue %s: another worker has a higher consumer priority", queue)
+            logger.info(
+                "Standing by on queue %s: another worker has a higher consumer priority", queue
+            )
         for queue in sorted({*previous.standby} - {*state.standby}):
             logger.info("No longer standing by on queue %s", queue)
         for queue, token in sorted(state.held.items() - previous.held.items()):
             logger.info(
-                "Acquired the single active consumer lock of queue %s (fencing token %s)", queue, token
+                "Acquired the single active consumer lock of queue %s (fencing token %s)",
+                queue,
+                token,
             )
 
     def release(self) -> None:
@@ -54,7 +58,9 @@ class ConsumerLocks:
             for queue in context.store.release_locks(context.worker_id, queues):
                 logger.info("Released the single active consumer lock of queue %s", queue)
         except REDIS_ERRORS as error:
-            logger.warning("Cannot release the single active consumer locks: %s. They will expire", error)
+            logger.warning(
+                "Cannot release the single active consumer locks: %s. They will expire", error
+            )
 
 
 class RedisLockStep(bootsteps.StartStopStep):

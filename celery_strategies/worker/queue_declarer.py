@@ -42,7 +42,9 @@ class QueueDeclarer(Consumer):
     def consume(self, no_ack: bool | None = None) -> None:
         """Make the slots consume the current queues, and subscribe to the broadcast queues."""
         context = self.context
-        context.set_queues(resolve_queues(self.queues, context.settings, self.channel.priority_steps))
+        context.set_queues(
+            resolve_queues(self.queues, context.settings, self.channel.priority_steps)
+        )
         for queue in self.queues:
             if queue.exchange.type == "fanout" and queue.name not in self._active_tags:
                 self._basic_consume(queue, no_ack=True)

@@ -43,7 +43,9 @@ class SlotsStep(bootsteps.StartStopStep):
         for step in consumer.steps:
             if isinstance(step, Control) and step.is_green:
                 step.box.loop = partial(run_with_reconnect, step.box.loop)
-                consumer.timer.call_repeatedly(HEALTH_CHECK_INTERVAL, check_pidbox_health, (step.box.node,))
+                consumer.timer.call_repeatedly(
+                    HEALTH_CHECK_INTERVAL, check_pidbox_health, (step.box.node,)
+                )
 
     def start(self, consumer: Consumer) -> None:
         """Install the remote control handlers, and start the supervision and autoscaler timers."""
@@ -61,7 +63,9 @@ class SlotsStep(bootsteps.StartStopStep):
         self.timers = (consumer.timer.call_repeatedly(SUPERVISE_INTERVAL, consumer.pool.supervise),)
         autoscaler = consumer.controller.autoscaler
         if autoscaler is not None:
-            self.timers += (consumer.timer.call_repeatedly(AUTOSCALE_INTERVAL, autoscaler.maybe_scale),)
+            self.timers += (
+                consumer.timer.call_repeatedly(AUTOSCALE_INTERVAL, autoscaler.maybe_scale),
+            )
 
     def info(self, consumer: Consumer) -> dict[str, object]:
         """Return the ``strategies`` section of ``inspect stats``."""

@@ -1,4 +1,4 @@
-"""Slots without workers: they publish and fetch messages that have short names, and run nothing."""
+"""Simulated workers and producers, which call the scripts directly and run no jobs."""
 
 from __future__ import annotations
 
@@ -6,22 +6,43 @@ import itertools
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from kombu import Connection
 
 from celery_strategies.broker.connect import open_store
-from celery_strategies.broker.keys import SEPARATOR, Limit, Queue
-from celery_strategies.broker.store import Reservation, Store
+from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    DeliveryTag,
+    HeartbeatReply,
+    QueueOptions,
+    QueueSpec,
+    RequeueReason,
+    Reservation,
+    TaskLimit,
+    WorkerInfo,
+)
+from celery_strategies.broker.store import Store
+from celery_strategies.settings import Strategy
 from tests.support.redis_server import RedisServer
 
-PRIORITIES = "0123456789"
-#: What a queue with tenants says of itself.
-FAIR: dict[str, Any] = {"tenant": "fair_key", "weight": "fair_weight"}
+KEYS = Keys()
+#: The options of a queue with fair share.
+FAIR = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
+#: The ways to end a reservation.
+SETTLEMENTS: dict[str, Callable[[Store, DeliveryTag], bool]] = {
+    "ack": Store.ack,
+    "not started": lambda store, tag: store.requeue(tag, RequeueReason.NOT_STARTED),
+    "rejected": lambda store, tag: store.requeue(tag, RequeueReason.REJECTED),
+    "crashed": lambda store, tag: store.requeue(tag, RequeueReason.CRASHED),
+    "schedule": lambda store, tag: store.schedule(tag, 1_000_000),
+    "dead letter": lambda store, tag: store.dead_letter(tag, "a reason"),
+}
 
 
-def message(name: str, tenant: str | None = None, weight: float | None = None) -> str:
+def build_message(name: str, tenant: str | None = None, weight: float | None = None) -> str:
     """Return a message as Kombu writes it. Its task's id is *name*."""
     headers: dict[str, Any] = {"id": name}
     if tenant is not None:
@@ -32,55 +53,57 @@ def message(name: str, tenant: str | None = None, weight: float | None = None) -
     return json.dumps({"body": "W10=", "headers": headers, "properties": properties})
 
 
-def name_of(raw: bytes | None) -> str:
+def get_name(raw: bytes | None) -> str:
     """Return the name of a message."""
     assert raw is not None
     return str(json.loads(raw)["headers"]["id"])
-
-
-def list_of(queue: str, priority: int = 0) -> str:
-    """Return the key of one of Kombu's lists."""
-    return f"{queue}{SEPARATOR}{priority}" if priority else queue
 
 
 class Slot:
     """A slot of a worker. Each fetch acknowledges what the last one has returned."""
 
     def __init__(
-        self, store: Store, worker: str, number: int, queues: Iterable[str], strategy: str
+        self, store: Store, worker: str, index: int, queues: Iterable[str], strategy: Strategy
     ) -> None:
-        self.store, self.worker, self.number, self.strategy = store, worker, number, strategy
-        self.queues: Sequence[Queue] = tuple(Queue(name, PRIORITIES) for name in queues)
+        self.store, self.worker, self.index, self.strategy = store, worker, index, strategy
+        self.queues: Sequence[QueueSpec] = tuple(QueueSpec(name, ALL_PRIORITIES) for name in queues)
         self.held: Reservation | None = None
 
     def fetch(self) -> str | None:
         """Return the name of the next message, or None."""
-        done = self.held.tag if self.held else ""
-        self.held = self.store.fetch(self.worker, self.number, done, self.strategy, self.queues)
-        return name_of(self.held.message) if self.held else None
+        ack = self.held.tag if self.held else None
+        self.held = self.store.fetch(self.worker, self.index, self.queues, self.strategy, ack=ack)
+        return get_name(self.held.message) if self.held else None
 
-    def end(self) -> None:
-        """Acknowledge the message without a fetch."""
-        self.move("done")
-
-    def move(self, where: Any, detail: object = "") -> None:
-        """Put the message somewhere else."""
+    def pop_tag(self) -> DeliveryTag:
+        """Return the tag of the held message, which the next fetch then no longer acks."""
         assert self.held
-        assert self.store.move(self.worker, self.number, self.held.tag, where, detail)
-        self.held = None
+        tag, self.held = self.held.tag, None
+        return tag
 
-    def start(self, *limits: Limit) -> str | None:
-        """Fetch until a job has room in all its limits, and return its name; None if none has."""
+    def ack(self, retried: bool = False) -> None:
+        assert self.store.ack(self.pop_tag(), retried=retried)
+
+    def requeue(
+        self, reason: RequeueReason = RequeueReason.NOT_STARTED, max_deliveries: int = 0
+    ) -> None:
+        assert self.store.requeue(self.pop_tag(), reason, max_deliveries)
+
+    def schedule(self, delay_ms: int) -> None:
+        assert self.store.schedule(self.pop_tag(), delay_ms)
+
+    def start(self, *limits: TaskLimit) -> str | None:
+        """Fetch until a job acquires all its limits, and return its name; None if no job does."""
         while name := self.fetch():
             assert self.held
-            if self.store.enter(self.worker, self.number, self.held.tag, limits):
+            if self.store.acquire_limits(self.held.tag, limits):
                 return name
             self.held = None
         return None
 
 
 class Fleet:
-    """All workers of a Redis, and those who publish."""
+    """The workers and producers of one Redis server."""
 
     def __init__(self, redis: RedisServer) -> None:
         self.redis = redis
@@ -89,15 +112,24 @@ class Fleet:
         self._numbers = itertools.count()
         self._published: Counter[str] = Counter()
         self.slots: dict[str, Slot] = {}
-        self.store.beat("worker")
+        self.heartbeat("worker")
 
     def close(self) -> None:
-        self.store.link.close()
+        self.store.close()
+
+    def heartbeat(self, worker: str, renew_locks: bool = False, **info: Any) -> HeartbeatReply:
+        """Send a heartbeat with these fields of ``WorkerInfo``."""
+        return self.store.heartbeat(worker, WorkerInfo(worker, **info), renew_locks=renew_locks)
+
+    def find_stale(self, worker: str, stale_after_ms: int) -> dict[str, int]:
+        """Send a heartbeat, and return the last heartbeat of each stale worker."""
+        reply = self.store.heartbeat(worker, WorkerInfo(worker), stale_after_ms=stale_after_ms)
+        return {stale.worker_id: stale.last_heartbeat_ms for stale in reply.stale_workers}
 
     def slot(
-        self, queues: str = "jobs", strategy: str = "priority", worker: str = "worker"
+        self, queues: str = "jobs", strategy: Strategy = "priority", worker: str = "worker"
     ) -> Slot:
-        """Return a new slot of a worker that has beaten."""
+        """Return a new slot of a registered worker."""
         return Slot(self.store, worker, next(self._numbers), queues.split(), strategy)
 
     def publish(self, jobs: str, queue: str = "jobs", priority: int = 0) -> None:
@@ -108,20 +140,20 @@ class Fleet:
             tenant, count, weight = found.groups()
             for _ in range(int(count)):
                 self._published[tenant] += 1
-                raw = message(
+                raw = build_message(
                     f"{tenant}{self._published[tenant]}",
                     None if tenant == "-" else tenant,
                     float(weight) if weight else None,
                 )
-                self.client.lpush(list_of(queue, priority), raw)
+                self.client.lpush(KEYS.kombu_list(queue, priority), raw)
 
-    def assign(self, queue: str = "jobs") -> None:
-        """Move a backlog to its tenants, as the pulse of a worker does."""
-        while self.store.assign("worker", Queue(queue, PRIORITIES)) > 0:
+    def classify(self, queue: str = "jobs") -> None:
+        """Move a backlog to its tenants, as a sidecar does."""
+        while self.store.classify("worker", QueueSpec(queue, ALL_PRIORITIES)):
             pass
 
     def fetch(self, count: int = 1, queues: str = "jobs") -> str:
-        """Let so many slots fetch, each once, and return the names; ``.`` stands for nothing. They are ``slots``."""
+        """Fetch once with each of *count* new slots, kept in ``slots``. Return the job names, with ``.`` for none."""
         names = []
         for _ in range(count):
             slot = self.slot(queues)
@@ -131,16 +163,16 @@ class Fleet:
                 self.slots[name] = slot
         return " ".join(names)
 
-    def drain(self, queues: str = "jobs", strategy: str = "priority") -> str:
-        """Let one slot run all that it may, and return the names."""
+    def drain(self, queues: str = "jobs", strategy: Strategy = "priority") -> str:
+        """Fetch with one slot until no job may run, and return the names."""
         slot = self.slot(queues, strategy)
         return " ".join(iter(slot.fetch, None))
 
-    def end(self, names: str) -> None:
-        """End jobs that :meth:`fetch` has started."""
+    def ack(self, names: str) -> None:
+        """Ack jobs that :meth:`fetch` has started."""
         for name in names.split():
-            self.slots.pop(name).end()
+            self.slots.pop(name).ack()
 
     def all_keys(self) -> set[str]:
-        """Return the names of all keys that are ours."""
+        """Return the names of all keys."""
         return set(self.client.keys("*"))

@@ -21,7 +21,7 @@ class Job(NamedTuple):
     limits: tuple[str, ...]
 
 
-class Place(NamedTuple):
+class Subqueue(NamedTuple):
     """Where jobs wait, one behind the other."""
 
     queue: str
@@ -38,7 +38,7 @@ class Held:
     job: Job
     number: int
     #: The limits of its task that count it, and the caps that do: the queue's, and its tenant's in it.
-    entered: list[str]
+    acquired: list[str]
     caps: set[tuple[str, str]] = field(default_factory=set)
     is_acknowledged: bool = False
 
@@ -47,14 +47,14 @@ class Held:
 class Model:
     """All queues. Each has tenants, or a single active consumer, or is plain.
 
-    *most* is how many jobs of a limit may run.
+    *concurrency* is how many jobs of a limit may run.
     """
 
     with_tenants: frozenset[str]
     single: frozenset[str]
-    most: dict[str, int]
-    places: defaultdict[Place, list[Job]] = field(default_factory=lambda: defaultdict(list))
-    delayed: list[Job] = field(default_factory=list)
+    concurrency: dict[str, int]
+    subqueues: defaultdict[Subqueue, list[Job]] = field(default_factory=lambda: defaultdict(list))
+    scheduled: list[Job] = field(default_factory=list)
     dead: list[Job] = field(default_factory=list)
     #: By worker and slot.
     held: dict[tuple[str, int], Held] = field(default_factory=dict)
@@ -65,19 +65,21 @@ class Model:
     leader: dict[str, str] = field(default_factory=dict)
     fetched: int = 0
 
-    def home(self, job: Job) -> Place:
+    def home(self, job: Job) -> Subqueue:
         """Return where a job waits that has not been fetched."""
-        return Place(job.queue, job.priority, job.tenant if job.queue in self.with_tenants else "")
+        return Subqueue(
+            job.queue, job.priority, job.tenant if job.queue in self.with_tenants else ""
+        )
 
     def publish(self, job: Job) -> None:
-        self.places[self.home(job)].append(job)
+        self.subqueues[self.home(job)].append(job)
 
-    def put_back(self, held: Held) -> None:
+    def requeue_front(self, held: Held) -> None:
         """A job did not run, or its worker died: it is the next one of where it was."""
-        place = self.home(held.job)
-        if held.entered:
-            place = place._replace(limit=held.entered[0])
-        self.places[place].insert(0, held.job)
+        subqueue = self.home(held.job)
+        if held.acquired:
+            subqueue = subqueue._replace(limit=held.acquired[0])
+        self.subqueues[subqueue].insert(0, held.job)
 
     def end_worker(self, worker: str) -> None:
         """Return what its slots hold, what was fetched last first."""
@@ -85,23 +87,23 @@ class Model:
         for at in sorted(mine, key=lambda at: self.held[at].number, reverse=True):
             held = self.held.pop(at)
             if not held.is_acknowledged:
-                self.put_back(held)
+                self.requeue_front(held)
 
-    def come_due(self) -> None:
+    def promote_scheduled(self) -> None:
         """Publish again what waited for its time."""
-        for job in self.delayed:
+        for job in self.scheduled:
             self.publish(job)
-        self.delayed.clear()
+        self.scheduled.clear()
 
     def purge(self, queue: str, tenant: str | None = None) -> int:
         """Delete what waits in a queue, or there of a tenant; return how many jobs that were."""
-        before = self.length(queue) + len(self.delayed)
-        for place in list(self.places):
-            if place.queue == queue and tenant in (None, place.tenant):
-                del self.places[place]
+        before = self.length(queue) + len(self.scheduled)
+        for subqueue in list(self.subqueues):
+            if subqueue.queue == queue and tenant in (None, subqueue.tenant):
+                del self.subqueues[subqueue]
         if tenant is None:
-            self.delayed = [job for job in self.delayed if job.queue != queue]
-        return before - self.length(queue) - len(self.delayed)
+            self.scheduled = [job for job in self.scheduled if job.queue != queue]
+        return before - self.length(queue) - len(self.scheduled)
 
     def set_cap(self, queue: str, tenant: str, cap: int | None) -> None:
         """Cap how many run; what runs already counts, too. None = any number."""
@@ -117,13 +119,15 @@ class Model:
         return {(job.queue, ""), (job.queue, self.home(job).tenant)} & self.caps.keys()
 
     def length(self, queue: str) -> int:
-        return sum(len(jobs) for place, jobs in self.places.items() if place.queue == queue)
+        return sum(
+            len(jobs) for subqueue, jobs in self.subqueues.items() if subqueue.queue == queue
+        )
 
     def running(self, limit: str) -> int:
-        return sum(limit in held.entered for held in self.held.values())
+        return sum(limit in held.acquired for held in self.held.values())
 
-    def has_room(self, limit: str) -> bool:
-        return self.running(limit) < self.most[limit]
+    def has_capacity(self, limit: str) -> bool:
+        return self.running(limit) < self.concurrency[limit]
 
     def may_run(self, queue: str, tenant: str) -> bool:
         """Whether pause and cap of a queue (tenant "") or of its tenant let a job run now."""
@@ -132,7 +136,7 @@ class Model:
         return at not in self.paused and running < self.caps.get(at, 99)
 
     def order(self, strategy: str, queues: Sequence[str], turn: int) -> Iterator[str]:
-        """Yield the queues as a strategy tries them. *turn* is how many places the last one that had a job is at."""
+        """Yield the queues as a strategy tries them. *turn* is how many subqueues the last one that had a job is at."""
         if strategy == "priority":
             yield from queues
         elif strategy == "round_robin":
@@ -154,27 +158,29 @@ class Model:
             # Another worker gets the lock once the last one has not come for a while.
             is_sure = self.leader.get(queue, worker) == worker
             for priority in range(10):
-                places = [
-                    place
-                    for place, jobs in self.places.items()
-                    if jobs and place[:2] == (queue, priority) and self.may_run(queue, place.tenant)
+                subqueues = [
+                    subqueue
+                    for subqueue, jobs in self.subqueues.items()
+                    if jobs
+                    and subqueue[:2] == (queue, priority)
+                    and self.may_run(queue, subqueue.tenant)
                 ]
                 possible |= {
-                    self.places[place][0]
-                    for place in places
-                    if not place.limit or self.has_room(place.limit)
+                    self.subqueues[subqueue][0]
+                    for subqueue in subqueues
+                    if not subqueue.limit or self.has_capacity(subqueue.limit)
                 }
-                if is_sure and any(not place.limit for place in places):
+                if is_sure and any(not subqueue.limit for subqueue in subqueues):
                     return possible
         return possible | {None}
 
     def fetch(self, worker: str, slot: int, job: Job) -> None:
         """Have a slot hold a job that it may."""
-        [place] = [place for place, jobs in self.places.items() if job in jobs]
-        self.places[place].remove(job)
+        [subqueue] = [subqueue for subqueue, jobs in self.subqueues.items() if job in jobs]
+        self.subqueues[subqueue].remove(job)
         self.fetched += 1
         self.held[worker, slot] = Held(
-            job, self.fetched, [place.limit] if place.limit else [], self.caps_of(job)
+            job, self.fetched, [subqueue.limit] if subqueue.limit else [], self.caps_of(job)
         )
         if job.queue in self.single:
             self.leader[job.queue] = worker

@@ -1,4 +1,4 @@
-"""The clock of Redis's machine is set forward or back by ten minutes: nothing hangs, and nothing runs that may not."""
+"""A ten-minute step of the Redis clock, in either direction, neither stalls jobs nor breaks a limit."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ from collections.abc import Callable
 
 import pytest
 
-from celery_strategies.broker import store
-from celery_strategies.broker.keys import Limit
+from celery_strategies.broker import scripts, store
+from celery_strategies.broker.models import (
+    QueueOptions,
+    TaskLimit,
+)
+from celery_strategies.settings import LimitRule
 from tests.broker.fleet import Fleet
 from tests.support.waiting import wait_until
 
@@ -18,18 +22,17 @@ either_way = pytest.mark.parametrize("minutes", [-10, 10], ids=["back", "forward
 
 @pytest.fixture
 def set_clock(monkeypatch: pytest.MonkeyPatch) -> SetClock:
-    """Have all scripts read another time from now on."""
-    texts = dict(store.SCRIPTS)
+    """Return a function that shifts the time which all scripts read."""
 
     def set_clock(minutes: int) -> None:
-        for name, text in texts.items():
-            new = text.replace(
-                "local time = call('TIME')",
-                f"local time = call('TIME')\ntime[1] = string.format('%d', time[1] + {60 * minutes})",
-            )
-            assert new != text
-            monkeypatch.setitem(store.SCRIPTS, name, new)
-            monkeypatch.setitem(store.HASHES, name, hashlib.sha1(new.encode()).hexdigest())
+        def load_shifted(name: str) -> scripts.Script:
+            line = "local time = redis.call('TIME')"
+            assert line in scripts.read_source("lib/clock")
+            shifted = f"{line}\ntime[1] = string.format('%d', time[1] + {60 * minutes})"
+            source = scripts.load_script(name).source.replace(line, shifted)
+            return scripts.Script(source, hashlib.sha1(source.encode()).hexdigest())
+
+        monkeypatch.setattr(store, "load_script", load_shifted)
 
     return set_clock
 
@@ -38,33 +41,32 @@ def set_clock(monkeypatch: pytest.MonkeyPatch) -> SetClock:
 def test_living_workers_stay_alive_and_dead_ones_are_found(
     fleet: Fleet, set_clock: SetClock, minutes: int
 ) -> None:
-    beat = fleet.store.beat
     for _ in range(2):
-        beat("living")
-        beat("dead")
+        fleet.heartbeat("living")
+        fleet.heartbeat("dead")
     set_clock(minutes)
 
-    def look() -> set[str]:
-        beat("living", silent=200)
-        return set(beat("worker", silent=200))
+    def find_stale() -> set[str]:
+        fleet.find_stale("living", 200)
+        return set(fleet.find_stale("worker", 200))
 
-    assert not look()
+    assert not find_stale()
     found: set[str] = set()
-    wait_until(lambda: found.update(look()) or "dead" in found)
+    wait_until(lambda: found.update(find_stale()) or "dead" in found)
     assert found == {"dead"}
 
 
 @either_way
-def test_a_rate_goes_on(fleet: Fleet, set_clock: SetClock, minutes: int) -> None:
-    rate = Limit("api", every=400)
+def test_a_rate_limit_keeps_working(fleet: Fleet, set_clock: SetClock, minutes: int) -> None:
+    rate = TaskLimit("api", LimitRule(interval_ms=400))
     fleet.publish("a*9")
     assert [fleet.slot().start(rate) for _ in range(3)] == ["a1", None, None]
     set_clock(minutes)
-    fleet.store.beat("worker")
+    fleet.heartbeat("worker")
     slot = fleet.slot()
 
     def start() -> str | None:
-        fleet.store.due(["jobs"])
+        fleet.store.promote_scheduled(["jobs"])
         return slot.start(rate)
 
     started = wait_until(start, timeout=5)
@@ -73,15 +75,15 @@ def test_a_rate_goes_on(fleet: Fleet, set_clock: SetClock, minutes: int) -> None
 
 
 @either_way
-def test_a_lock_goes_on_and_never_lets_two_run(
+def test_a_lock_is_handed_over_and_never_lets_two_jobs_run(
     fleet: Fleet, set_clock: SetClock, minutes: int
 ) -> None:
-    fleet.store.set_queue("jobs", single=True)
+    fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     fleet.publish("a*3")
-    fleet.store.beat("v")
+    fleet.heartbeat("v")
     leader, other = fleet.slot(), fleet.slot(worker="v")
     assert leader.fetch() == "a1"
     set_clock(minutes)
     assert other.fetch() is None
-    leader.end()
+    leader.ack()
     assert wait_until(other.fetch, timeout=5) == "a2"

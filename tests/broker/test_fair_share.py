@@ -1,4 +1,4 @@
-"""Whose job is next."""
+"""Weighted fair share, and the limits and pauses of tenants."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ import itertools
 import random
 import time
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.keys import Limit
+from celery_strategies.broker.models import (
+    LimitId,
+)
+from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
-#: What is published, and what is fetched then, again and again.
+#: Alternating steps: the jobs to publish, and the expected fetch order.
 ORDERS = {
     "tenants take turns": ("a*100 b*20", "a1 b1 a2 b2 a3 b3 a4 b4 a5 b5"),
     "a weight counts in each turn": ("h*50:3 l*50", "h1 h2 h3 l1 h4 h5 h6 l2"),
@@ -24,50 +28,50 @@ ORDERS = {
     "many weights": ("a*10:2 b*10 c*10", "a1 a2 b1 c1 a3 a4 b2 c2"),
     "weights below 1": ("a*20:0.1 b*20", "b1 b2 b3 b4 b5 b6 b7 b8 b9 a1 b10"),
     "a huge weight": ("a*20:1000000 b*5", "a1 a2 a3 a4 a5 a6 a7 a8 a9 a10"),
-    "one has all if it is alone": ("a*10", "a1 a2 a3 a4 a5 a6 a7 a8 a9 a10 ."),
+    "a lone tenant gets every slot": ("a*10", "a1 a2 a3 a4 a5 a6 a7 a8 a9 a10 ."),
     "few jobs soon run": (
         "whale*500 minnow*3",
         "whale1 minnow1 whale2 minnow2 whale3 minnow3 whale4",
     ),
-    "jobs of nobody are a tenant": ("a*20 -*5", "a1 -1 a2 -2 a3 -3"),
-    "who comes later neither waits nor catches up": (
+    "jobs without a tenant share as one tenant": ("a*20 -*5", "a1 -1 a2 -2 a3 -3"),
+    "a late tenant neither waits nor catches up": (
         "a*20",
         "a1 a2 a3 a4",
         "b*3",
         "b1 a5 b2 a6 b3 a7 a8",
     ),
-    "who comes back has saved nothing up": ("a*20 b*1", "a1 b1 a2 a3 a4 a5", "b*4", "b2 a6 b3 a7"),
+    "a returning tenant has no credit": ("a*20 b*1", "a1 b1 a2 a3 a4 a5", "b*4", "b2 a6 b3 a7"),
     "a new tenant goes before one that was just served": ("a*9 b*9", "a1 b1 a2", "c*1", "b2 c1 a3"),
 }
 
 
 @pytest.mark.parametrize("steps", ORDERS.values(), ids=ORDERS)
 def test_tenants_get_their_shares(fleet: Fleet, steps: tuple[str, ...]) -> None:
-    fleet.store.set_queue("jobs", **FAIR)
+    fleet.store.set_queue_options("jobs", FAIR)
     for published, expected in zip(steps[::2], steps[1::2], strict=True):
         fleet.publish(published)
-        fleet.assign()
+        fleet.classify()
         assert fleet.fetch(len(expected.split())) == expected
 
 
 def test_each_priority_has_its_own_turns(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR)
+    fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*2 b*2", priority=1)
     fleet.publish("c*2 d*2", priority=0)
     assert fleet.fetch(8) == "c1 d1 c2 d2 a1 b1 a2 b2"
 
 
-def test_what_did_not_run_is_next_and_costs_no_turn(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR)
+def test_an_unstarted_job_is_next_and_costs_no_turn(fleet: Fleet) -> None:
+    fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*10 b*10")
     assert fleet.fetch(4) == "a1 b1 a2 b2"
     for name in ("a2", "a1"):
-        fleet.slots[name].move("back")
+        fleet.slots[name].requeue()
     assert fleet.fetch(6) == "a1 a2 a3 b3 a4 b4"
 
 
-def test_a_weight_that_people_set_holds_at_once(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR)
+def test_a_weight_override_applies_at_once(fleet: Fleet) -> None:
+    fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*20 b*20")
     assert fleet.fetch(4) == "a1 b1 a2 b2"
     fleet.store.set_weight("jobs", "a", 3)
@@ -76,62 +80,64 @@ def test_a_weight_that_people_set_holds_at_once(fleet: Fleet) -> None:
     assert Counter(name[0] for name in fleet.fetch(8).split()) == {"a": 4, "b": 4}
 
 
-def test_a_cap_holds_until_a_job_ends(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR, limits={"a": {"most": 1}, "*": {"most": 2}})
+def test_a_tenant_limit_applies_until_a_job_ends(fleet: Fleet) -> None:
+    fleet.store.set_queue_options(
+        "jobs", replace(FAIR, tenant_limits={"a": LimitRule(1)}, tenant_default_limit=LimitRule(2))
+    )
     fleet.publish("a*2 b*3 -*3")
     assert fleet.fetch(8) == "a1 b1 -1 b2 -2 -3 . ."
-    fleet.end("a1")
+    fleet.ack("a1")
     assert fleet.fetch(2) == "a2 ."
-    fleet.end("b1")
+    fleet.ack("b1")
     assert fleet.fetch(2) == "b3 ."
 
 
 @pytest.mark.parametrize("rule", ["limit", "pause"])
 def test_a_tenant_runs_as_soon_as_its_rule_is_lifted(fleet: Fleet, rule: str) -> None:
-    fleet.store.set_queue("jobs", **FAIR)
+    fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*2 b*1")
     if rule == "limit":
-        fleet.store.set_limit(Limit("a", most=0), "jobs", "people")
+        fleet.store.override_limit(LimitId.for_tenant("jobs", "a"), LimitRule(0))
     else:
         fleet.store.pause("jobs", "a", 9e12)
     assert fleet.fetch(2) == "b1 ."
     if rule == "limit":
-        fleet.store.set_limit(Limit("a"), "jobs", "nobody")
+        fleet.store.override_limit(LimitId.for_tenant("jobs", "a"), None)
     else:
-        fleet.store.pause("jobs", "a", None)
+        fleet.store.resume("jobs", "a")
     assert fleet.fetch(3) == "a1 a2 ."
 
 
-def test_tenants_run_as_soon_as_the_cap_for_all_is_lifted(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR, limits={"*": {"most": 1}})
+def test_tenants_run_as_soon_as_the_default_tenant_limit_is_raised(fleet: Fleet) -> None:
+    fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(1)))
     fleet.publish("a*3 b*3")
     assert fleet.fetch(3) == "a1 b1 ."
-    fleet.store.set_queue("jobs", limits={"*": {"most": 2}})
+    fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(2)))
     assert fleet.fetch(3) == "a2 b2 ."
-    # What people say goes before what the settings say.
-    fleet.store.set_limit(Limit("*", most=3), "jobs", "people")
+    # An override takes precedence over the settings.
+    fleet.store.override_limit(LimitId.for_selection("jobs", "*"), LimitRule(3))
     assert fleet.fetch(3) == "a3 b3 ."
 
 
 def test_a_pause_ends_by_itself(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR)
+    fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*1 b*1")
     seconds, _ = fleet.client.time()
     fleet.store.pause("jobs", "a", seconds * 1000 + 1200)
     assert fleet.fetch(2) == "b1 ."
-    while (wait := fleet.store.due(["jobs"])) >= 0:
+    while (wait := fleet.store.promote_scheduled(["jobs"])) is not None:
         assert wait <= 1200
     assert fleet.fetch() == "a1"
 
 
 def test_a_queue_can_be_paused(fleet: Fleet) -> None:
     fleet.publish("a*2")
-    fleet.store.pause("jobs", "", 9e12)
+    fleet.store.pause("jobs", None, 9e12)
     assert fleet.fetch() == "."
-    fleet.store.pause("jobs", "", None)
+    fleet.store.resume("jobs")
     assert fleet.fetch() == "a1"
     seconds, _ = fleet.client.time()
-    fleet.store.pause("jobs", "", seconds * 1000 - 1)  # Over, though nobody has removed it.
+    fleet.store.pause("jobs", None, seconds * 1000 - 1)  # Already expired.
     assert fleet.fetch() == "a2"
 
 
@@ -140,7 +146,7 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
     """Golestani's bound: |S1/w1 - S2/w2| <= 1/w1 + 1/w2 over every time in which both have jobs waiting."""
     rng = random.Random(seed)
     weights = {name: rng.choice([1, 1, 2, 3, 0.5, 5, 7, 0.1, 12.5, 1.7]) for name in "abcde"}
-    fleet.store.set_queue("jobs", **FAIR)
+    fleet.store.set_queue_options("jobs", FAIR)
     waiting: Counter[str] = Counter()
     served = dict.fromkeys(weights, 0)
     spans: dict[tuple[str, str], tuple[float, float]] = {}
@@ -150,9 +156,9 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
         count = rng.randint(1, 40)
         fleet.publish(f"{tenant}*{count}:{weights[tenant]}")
         waiting[tenant] += count
-        fleet.assign()
+        fleet.classify()
 
-    def watch() -> None:
+    def check_bound() -> None:
         for pair in itertools.combinations(weights, 2):
             if all(waiting[tenant] for tenant in pair):
                 one, other = (served[tenant] / weights[tenant] for tenant in pair)
@@ -168,7 +174,7 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
     for _ in range(250):
         if rng.random() < 0.05:
             publish(rng.choice(list(weights)))
-        watch()
+        check_bound()
         name = rng.choice(slots).fetch()
         if name:
             served[name[0]] += 1
@@ -176,9 +182,9 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
 
 
 def test_tenants_share_the_time_of_the_slots_not_the_jobs(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR, by_time=True)
+    fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=True))
     fleet.publish("long*1000 short*5000")
-    fleet.assign()
+    fleet.classify()
     lengths = {"l": 0.04, "s": 0.004}
     # Two slots that run jobs of these lengths, in seconds: the one that ends next fetches next.
     used, running, begun = Counter[str](), [(0.0, fleet.slot()) for _ in range(2)], {}

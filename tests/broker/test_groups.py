@@ -6,47 +6,54 @@ import json
 
 import pytest
 
-from tests.broker.fleet import Fleet, message
+from celery_strategies.broker.models import (
+    QueueOptions,
+    RequeueReason,
+)
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import Fleet, build_message
 from tests.support.waiting import wait_until
 
-GROUPS = {"tenant": "fair_key", "limits": {"*": {"most": 1}}, "ordered": True}
+GROUPS = QueueOptions(tenant_header="fair_key", tenant_default_limit=LimitRule(1), ordered=True)
 
 
 def retry(fleet: Fleet, name: str, tenant: str) -> None:
-    """Publish what Celery publishes when a task is to be tried again."""
-    raw = json.loads(message(name, tenant))
+    """Publish the message that Celery sends for a retry."""
+    raw = json.loads(build_message(name, tenant))
     raw["headers"]["retries"] = 1
     fleet.client.lpush("jobs", json.dumps(raw))
 
 
 @pytest.fixture
 def groups(fleet: Fleet) -> Fleet:
-    fleet.store.set_queue("jobs", **GROUPS)
+    fleet.store.set_queue_options("jobs", GROUPS)
     return fleet
 
 
-@pytest.mark.parametrize("where", ["back", "last", "lost"])
-def test_a_job_that_has_to_run_again_is_the_next_of_its_group(groups: Fleet, where: str) -> None:
+@pytest.mark.parametrize("reason", RequeueReason)
+def test_a_job_that_has_to_run_again_is_the_next_of_its_group(
+    groups: Fleet, reason: RequeueReason
+) -> None:
     groups.publish("a*3 b*1")
     first = groups.slot()
     assert first.fetch() == "a1"
-    first.move(where, 0)
+    first.requeue(reason)
     assert sorted(groups.fetch(3).split()) == [".", "a1", "b1"]
 
 
-def test_a_retry_is_not_overtaken_however_much_is_new(groups: Fleet) -> None:
+def test_a_retry_is_not_overtaken_behind_a_large_unclassified_backlog(groups: Fleet) -> None:
     groups.publish("a*2")
     first = groups.slot()
     assert first.fetch() == "a1"
     groups.publish("b*1 c*1000 a*1")
     retry(groups, "a1 again", "a")
-    first.move("retried")
+    first.ack(retried=True)
     found = groups.fetch(4).split()
     assert "a2" not in found
     assert "b1" in found
-    groups.assign()
+    groups.classify()
     assert first.fetch() == "a1 again"
-    first.move("retried")  # Its third try is on its way.
+    first.ack(retried=True)  # Its third try is on its way.
     retry(groups, "a1 at last", "a")
     assert [first.fetch() for _ in range(3)] == ["a1 at last", "a2", "a3"]
 
@@ -56,16 +63,16 @@ def test_a_group_waits_until_its_retry_is_due(groups: Fleet) -> None:
     first, other = groups.slot(), groups.slot()
     assert [first.fetch(), other.fetch()] == ["a1", "b1"]
     retry(groups, "a1 again", "a")
-    first.move("retried")
+    first.ack(retried=True)
     assert first.fetch() == "a1 again"
-    first.move("delayed", 300)
+    first.schedule(300)
     assert [first.fetch(), other.fetch(), other.fetch()] == [None, "b2", None]
 
-    def due() -> str | None:
-        groups.store.due(["jobs"])
+    def fetch_when_due() -> str | None:
+        groups.store.promote_scheduled(["jobs"])
         return first.fetch()
 
-    assert wait_until(due) == "a1 again"
+    assert wait_until(fetch_when_due) == "a1 again"
     assert first.fetch() == "a2"
 
 
@@ -73,19 +80,19 @@ def test_a_job_with_an_eta_takes_its_turn_when_it_is_due(groups: Fleet) -> None:
     groups.publish("a*3")
     slot = groups.slot()
     assert slot.fetch() == "a1"
-    slot.move("delayed", 0)
+    slot.schedule(0)
     assert slot.fetch() == "a2"
-    groups.store.due(["jobs"])
+    groups.store.promote_scheduled(["jobs"])
     assert [slot.fetch(), slot.fetch()] == ["a3", "a1"]
 
 
-def test_a_pause_by_people_outlasts_a_retry(groups: Fleet) -> None:
+def test_an_operators_pause_outlasts_a_retry(groups: Fleet) -> None:
     groups.publish("a*2")
     slot = groups.slot()
     assert slot.fetch() == "a1"
     groups.store.pause("jobs", "a", 9_999_999_999_999)
     retry(groups, "a1 again", "a")
-    slot.move("retried")
+    slot.ack(retried=True)
     assert slot.fetch() is None
-    groups.store.pause("jobs", "a", None)
+    groups.store.resume("jobs", "a")
     assert slot.fetch() == "a1 again"

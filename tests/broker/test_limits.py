@@ -1,32 +1,39 @@
-"""Limits that all workers share: so many at once, so many a second."""
+"""Fleet-wide concurrency and rate limits of tasks."""
 
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.keys import Limit, Queue
-from tests.broker.fleet import FAIR, PRIORITIES, Fleet, Slot
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    LimitId,
+    QueueSpec,
+    TaskLimit,
+)
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR, Fleet, Slot
 from tests.support.waiting import wait_until
 
-CRM = Limit("crm", most=1)
-LOGIN = Limit("login", most=1)
+CRM = TaskLimit("crm", LimitRule(1))
+LOGIN = TaskLimit("login", LimitRule(1))
 
 
-def depth(fleet: Fleet, queue: str = "jobs") -> int:
-    return fleet.store.depth(Queue(queue, PRIORITIES))
+def get_backlog(fleet: Fleet, queue: str = "jobs") -> int:
+    return fleet.store.get_backlog(QueueSpec(queue, ALL_PRIORITIES))
 
 
 @pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
-def test_so_many_jobs_run_at_once_in_their_order(fleet: Fleet, tenants: bool) -> None:
+def test_a_concurrency_limit_starts_jobs_in_order(fleet: Fleet, tenants: bool) -> None:
     if tenants:
-        fleet.store.set_queue("jobs", **FAIR)
-    two = Limit("crm", most=2)
+        fleet.store.set_queue_options("jobs", FAIR)
+    two = TaskLimit("crm", LimitRule(2))
     fleet.publish("a*6")
     slots = [fleet.slot() for _ in range(5)]
     assert [slot.start(two) for slot in slots] == ["a1", "a2", None, None, None]
-    assert depth(fleet) == 4
+    assert get_backlog(fleet) == 4
     assert slots[0].start(two) == "a3"
     assert slots[3].start(two) is None
     assert slots[1].start(two) == "a4"
@@ -35,13 +42,13 @@ def test_so_many_jobs_run_at_once_in_their_order(fleet: Fleet, tenants: bool) ->
     assert [slots[turn % 2].start(two) for turn in range(4)] == ["a5", "a6", "a7", None]
 
 
-def test_a_backlog_over_a_limit_keeps_nobody_else_waiting(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR)
+def test_a_throttled_backlog_blocks_no_other_job(fleet: Fleet) -> None:
+    fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("whale*50")
     busy, slot = fleet.slot(), fleet.slot()
     assert busy.start(CRM) == "whale1"
     assert slot.start(CRM) is None
-    assert depth(fleet) == 49
+    assert get_backlog(fleet) == 49
     fleet.publish("whale*1")
     assert slot.start() == "whale51"  # It does not have that limit.
     fleet.publish("minnow*2")
@@ -52,7 +59,7 @@ def test_a_backlog_over_a_limit_keeps_nobody_else_waiting(fleet: Fleet) -> None:
     assert [busy.start(CRM) for _ in range(4)] == ["whale2", "minnow1", "urgent1", "whale3"]
 
 
-def test_urgent_jobs_have_the_room_of_a_limit_first(fleet: Fleet) -> None:
+def test_urgent_jobs_have_the_capacity_of_a_limit_first(fleet: Fleet) -> None:
     fleet.publish("late*20", priority=3)
     busy, slot = fleet.slot(), fleet.slot()
     assert busy.start(CRM) == "late1"
@@ -67,23 +74,23 @@ def test_a_limit_holds_over_queues(fleet: Fleet) -> None:
     fleet.publish("b*2", "b")
     one, other = fleet.slot("a"), fleet.slot("b")
     assert [one.start(CRM), other.start(CRM)] == ["a1", None]
-    one.end()
+    one.ack()
     assert other.start(CRM) == "b1"
 
 
-def test_a_job_needs_room_in_all_its_limits(fleet: Fleet) -> None:
+def test_a_job_needs_capacity_in_all_its_limits(fleet: Fleet) -> None:
     fleet.publish("both*1")
     fleet.publish("crm*1", "crm")
     fleet.publish("login*1", "login")
     both, crm, login = fleet.slot(), fleet.slot("crm"), fleet.slot("login")
     assert both.start(CRM, LOGIN) == "both1"
     assert [crm.start(CRM), login.start(LOGIN)] == [None, None]
-    both.end()
+    both.ack()
     assert [crm.fetch(), login.fetch()] == ["crm1", "login1"]
 
 
 def test_jobs_with_two_limits_cannot_keep_each_other_waiting(fleet: Fleet) -> None:
-    """Some wait for the one limit, some for the other, and both have room: a job runs."""
+    """Some wait for the one limit, some for the other, and both have capacity: a job runs."""
     fleet.publish("crm*1 login*1 both*6")
     crm, login = fleet.slot(), fleet.slot()
     assert [crm.start(CRM), login.start(LOGIN)] == ["crm1", "login1"]
@@ -92,21 +99,21 @@ def test_jobs_with_two_limits_cannot_keep_each_other_waiting(fleet: Fleet) -> No
         slot, limits = ((one, (CRM, LOGIN)), (other, (LOGIN, CRM)))[turn % 2]
         assert slot.fetch()
         assert slot.held
-        assert not fleet.store.enter(slot.worker, slot.number, slot.held.tag, limits)
+        assert not fleet.store.acquire_limits(slot.held.tag, limits)
         slot.held = None
-    crm.end()
-    login.end()
+    crm.ack()
+    login.ack()
     assert sorted(filter(None, (one.start(CRM, LOGIN) for _ in range(6)))) == [
         f"both{number}" for number in range(1, 7)
     ]
 
 
-def test_a_higher_limit_holds_for_those_who_wait(fleet: Fleet) -> None:
+def test_a_higher_limit_applies_to_throttled_jobs(fleet: Fleet) -> None:
     fleet.publish("a*9")
     slots = [fleet.slot() for _ in range(5)]
     assert [slot.start(CRM) for slot in slots] == ["a1", None, None, None, None]
-    fleet.store.set_limit(Limit("crm", most=3))
-    three = Limit("crm", most=3)
+    fleet.store.set_default_limit(LimitId.for_task("crm"), LimitRule(3))
+    three = TaskLimit("crm", LimitRule(3))
     assert [slot.start(three) for slot in slots[1:]] == ["a2", "a3", None, None]
 
 
@@ -114,18 +121,18 @@ def test_a_limit_that_left_the_code_strands_no_job(fleet: Fleet) -> None:
     fleet.publish("a*9")
     slots = [fleet.slot() for _ in range(4)]
     assert [slot.start(CRM) for slot in slots] == ["a1", None, None, None]
-    # A worker with the new code: its task has no limit, and it says so of a job that waited for one.
+    # A worker with the new code: it acquires no limits for a job that was throttled.
     assert [slots[0].start(), slots[1].start(), slots[2].start()] == ["a2", "a3", "a4"]
 
 
 def test_a_rate_is_kept_over_all_slots_and_used(fleet: Fleet) -> None:
-    rate = Limit("api", every=20)
+    rate = TaskLimit("api", LimitRule(interval_ms=20))
     fleet.publish("a*30")
     slots = [fleet.slot() for _ in range(4)]
     starts: list[float] = []
 
     def start(slot: Slot) -> None:
-        fleet.store.due(["jobs"])
+        fleet.store.promote_scheduled(["jobs"])
         if slot.start(rate):
             starts.append(time.monotonic())
 
@@ -135,13 +142,13 @@ def test_a_rate_is_kept_over_all_slots_and_used(fleet: Fleet) -> None:
 
 
 def test_a_burst_lets_some_start_at_once(fleet: Fleet) -> None:
-    hourly = Limit("api", every=3_600_000, burst=3)
+    hourly = TaskLimit("api", LimitRule(interval_ms=3_600_000, burst=3))
     fleet.publish("a*9")
     assert [fleet.slot().start(hourly) for _ in range(5)] == ["a1", "a2", "a3", None, None]
 
 
-def test_a_cap_and_a_limit_hold_together(fleet: Fleet) -> None:
-    fleet.store.set_queue("jobs", **FAIR, limits={"a": {"most": 1}})
+def test_tenant_and_task_limits_apply_together(fleet: Fleet) -> None:
+    fleet.store.set_queue_options("jobs", replace(FAIR, tenant_limits={"a": LimitRule(1)}))
     fleet.publish("a*3")
     one, other = fleet.slot(), fleet.slot()
     assert [one.start(CRM), other.start(CRM)] == ["a1", None]
@@ -150,15 +157,15 @@ def test_a_cap_and_a_limit_hold_together(fleet: Fleet) -> None:
     ]
 
 
-def test_a_job_that_did_not_run_has_the_room_next(fleet: Fleet) -> None:
+def test_a_job_that_did_not_run_has_the_capacity_next(fleet: Fleet) -> None:
     fleet.publish("a*4")
     busy, slot = fleet.slot(), fleet.slot()
     assert [busy.start(CRM), slot.start(CRM), busy.start(CRM)] == ["a1", None, "a2"]
-    busy.move("back")
+    busy.requeue()
     assert [busy.start(CRM), busy.start(CRM), busy.start(CRM)] == ["a2", "a3", "a4"]
 
 
-def test_a_purged_queue_keeps_no_room(fleet: Fleet) -> None:
+def test_a_purged_queue_keeps_no_capacity(fleet: Fleet) -> None:
     fleet.publish("a*4", "a")
     fleet.publish("b*4", "b")
     busy, waiting, other = fleet.slot("a"), fleet.slot("a"), fleet.slot("b")
@@ -167,42 +174,42 @@ def test_a_purged_queue_keeps_no_room(fleet: Fleet) -> None:
     assert [busy.start(CRM), other.start(CRM)] == [None, "b1"]
 
 
-def test_repeating_the_question_changes_nothing(fleet: Fleet) -> None:
+def test_acquiring_twice_changes_nothing(fleet: Fleet) -> None:
     fleet.publish("a*3")
     slot, other = fleet.slot(), fleet.slot()
     assert slot.start(CRM) == "a1"
     assert slot.held
-    assert fleet.store.enter(slot.worker, slot.number, slot.held.tag, [CRM])
-    assert fleet.client.hgetall("strategies:running") == {"crm": "1"}
+    assert fleet.store.acquire_limits(slot.held.tag, [CRM])
+    assert fleet.client.hgetall("strategies:running") == {"task:crm": "1"}
     assert other.start(CRM) is None
     assert slot.start(CRM) == "a2"
 
 
-def test_a_limit_that_nobody_uses_goes_away(fleet: Fleet) -> None:
+def test_an_unused_limit_expires(fleet: Fleet) -> None:
     fleet.publish("a*2")
     slot = fleet.slot()
     assert [slot.start(CRM), slot.start(CRM), slot.start(CRM)] == ["a1", "a2", None]
-    assert fleet.client.pttl("strategies:limit:crm") > 0
-    assert not fleet.client.exists("strategies:line:crm", "strategies:running")
+    assert fleet.client.pttl("strategies:limit:task:crm") > 0
+    assert not fleet.client.exists("strategies:blocked_queues:task:crm", "strategies:running")
 
 
 def test_celerys_rate_limit_is_that_of_all_workers_together(fleet: Fleet) -> None:
-    """Two workers that read the queue start twice as many as one."""
-    hourly = Limit("rate of task", every=3_600_000, per_worker=True)
+    """Two workers that consume the queue start twice as many as one."""
+    hourly = TaskLimit("rate of task", LimitRule(interval_ms=3_600_000), per_worker=True)
 
     def next_start(*workers: str) -> float:
         """Return in how many ms the next job may start, with these workers."""
         fleet.client.flushall()
         for worker in workers:
-            fleet.store.beat(worker, queues=["jobs", "other"])
-            fleet.store.beat(worker, queues=["jobs"])
-        fleet.store.beat("gone", queues=["jobs"])
-        fleet.store.leave("gone")
-        fleet.store.beat("elsewhere", queues=["jobs"])
-        fleet.store.beat("elsewhere", queues=["other"])
+            fleet.heartbeat(worker, queues=["jobs", "other"])
+            fleet.heartbeat(worker, queues=["jobs"])
+        fleet.heartbeat("gone", queues=["jobs"])
+        fleet.store.unregister("gone")
+        fleet.heartbeat("elsewhere", queues=["jobs"])
+        fleet.heartbeat("elsewhere", queues=["other"])
         fleet.publish("a*2")
         assert [fleet.slot(worker="elsewhere").start(hourly) for _ in range(2)][1] is None
-        return fleet.store.due(["jobs"])
+        return fleet.store.promote_scheduled(["jobs"])
 
     assert next_start("w1") == pytest.approx(3_600_000, rel=0.01)
     assert next_start("w1", "w2") == pytest.approx(1_800_000, rel=0.01)

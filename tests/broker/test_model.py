@@ -10,7 +10,8 @@ import itertools
 import json
 import os
 from collections import Counter, defaultdict
-from typing import Any, Literal
+from functools import partial
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -24,9 +25,17 @@ from hypothesis.stateful import (
 )
 from redis.exceptions import ResponseError
 
-from celery_strategies.broker.keys import Limit, Queue
-from celery_strategies.settings import STRATEGIES
-from tests.broker.fleet import FAIR, Fleet, list_of, message, name_of
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    Reservation,
+    SubqueueId,
+    TaskLimit,
+)
+from celery_strategies.settings import STRATEGIES, LimitRule
+from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, build_message, get_name
 from tests.broker.model import Job, Model
 from tests.support.waiting import wait_until
 
@@ -34,15 +43,19 @@ EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "0"))
 QUEUES = ("plain", "fair", "single")
 TENANTS = ("", "a", "b", "c")
 WORKERS, SLOTS = ("w1", "w2"), (0, 1, 2)
-LIMITS = {"one": Limit("one", 1), "two": Limit("two", 2), "rate": Limit("rate", every=1)}
+LIMITS = {
+    "one": TaskLimit("one", LimitRule(1)),
+    "two": TaskLimit("two", LimitRule(2)),
+    "rate": TaskLimit("rate", LimitRule(interval_ms=1)),
+}
 TASKS = ((), (), ("one",), ("two",), ("two", "one"), ("one", "two"), ("rate",))
 #: Queues, and tenants in one, that may have a limit or a pause.
 CAPPED = (*((queue, "") for queue in QUEUES), *(("fair", tenant) for tenant in TENANTS[1:]))
-#: Keys that stay when there is nothing to do and nobody there, each for itself: what is special about queues, and a
+#: Keys that stay when there is nothing to do and no worker, each for itself: queue options, and a
 #: small hash and a number for each. All others end by themselves.
 STAYING = {
     "strategies:queues",
-    *(f"strategies:{{{queue}}}:{what}" for queue in QUEUES for what in ("state", "signal")),
+    *(f"strategies:{{{queue}}}:{what}" for queue in QUEUES for what in ("state", "wakeup")),
 }
 STAYING_FIELDS = {"size", *(f"time:{priority}" for priority in range(10))}
 
@@ -54,12 +67,12 @@ class Machine(RuleBasedStateMachine):
         super().__init__()
         self.store, self.client = self.fleet.store, self.fleet.client
         self.client.flushall()
-        self.store.set_queue("fair", **FAIR)
-        self.store.set_queue("single", single=True)
+        self.store.set_queue_options("fair", FAIR)
+        self.store.set_queue_options("single", QueueOptions(single_active=True))
         self.model = Model(
             with_tenants=frozenset({"fair"}),
             single=frozenset({"single"}),
-            most={"one": 1, "two": 2, "rate": 99},
+            concurrency={"one": 1, "two": 2, "rate": 99},
         )
         self.numbers, self.calls = itertools.count(1), itertools.count(1)
         self.jobs: dict[str, Job] = {}
@@ -67,18 +80,20 @@ class Machine(RuleBasedStateMachine):
         self.ids = {worker: worker for worker in WORKERS}
         self.turns = dict.fromkeys(WORKERS, 0)
         #: What each slot knows of: the tag that its next fetch acknowledges.
-        self.tags: dict[tuple[str, int], str] = {}
+        self.tags: dict[tuple[str, int], DeliveryTag] = {}
         #: The calls of living slots: arguments, the newest last.
-        self.sent: dict[tuple[str, int], list[tuple[Any, ...]]] = defaultdict(list)
+        self.sent: dict[tuple[str, int], list[partial[Reservation | None]]] = defaultdict(list)
         for worker in WORKERS:
-            self.store.beat(worker)
+            self.fleet.heartbeat(worker)
 
     def call(self, at: tuple[str, int], strategy: str) -> Any:
         worker, slot = at
-        queues = [Queue(queue, "03") for queue in QUEUES]
-        done, number = self.tags.get(at, ""), next(self.calls)
-        self.sent[at].append((self.ids[worker], slot, done, strategy, queues, number))
-        return self.store.fetch(*self.sent[at][-1])
+        queues = [QueueSpec(queue, (0, 3)) for queue in QUEUES]
+        options = {"ack": self.tags.get(at), "sequence": next(self.calls)}
+        self.sent[at].append(
+            partial(self.store.fetch, self.ids[worker], slot, queues, strategy, **options)
+        )
+        return self.sent[at][-1]()
 
     def forget(self, at: tuple[str, int]) -> None:
         self.tags.pop(at, None)
@@ -100,7 +115,9 @@ class Machine(RuleBasedStateMachine):
             job = Job(f"j{next(self.numbers)}", queue, priority, tenant, limits)
             self.jobs[job.name] = job
             self.model.publish(job)
-            self.client.lpush(list_of(queue, priority), message(job.name, tenant or None))
+            self.client.lpush(
+                KEYS.kombu_list(queue, priority), build_message(job.name, tenant or None)
+            )
 
     @rule(
         worker=st.sampled_from(WORKERS),
@@ -117,50 +134,51 @@ class Machine(RuleBasedStateMachine):
         self.forget(at)
         order = self.model.order(strategy, QUEUES, self.turns[worker])
         expected = self.model.next_jobs(worker, order)
-        job = self.jobs[name_of(found.message)] if found else None
+        job = self.jobs[get_name(found.message)] if found else None
         assert job in expected, f"{job} instead of one of {expected}"
         if job:
             self.model.fetch(worker, slot, job)
             self.tags[at] = found.tag
             self.turns[worker] = QUEUES.index(job.queue) + 1
-            assert [found.limit] * bool(found.limit) == self.model.held[at].entered, job
-            self.enter(at)
+            assert ([found.throttled_by.name] if found.throttled_by else []) == self.model.held[
+                at
+            ].acquired, job
+            self.acquire(at)
 
-    def enter(self, at: tuple[str, int], is_repeated: bool = False) -> None:
-        """Ask for room in the limits of a job."""
+    def acquire(self, at: tuple[str, int], is_repeated: bool = False) -> None:
+        """Acquire the limits of a job."""
         held = self.model.held[at]
         limits = [LIMITS[name] for name in held.job.limits]
         if not limits:
             return
-        new = [name for name in held.job.limits if name not in held.entered]
-        has_room = all(self.model.has_room(name) for name in new)
-        if self.store.enter(self.ids[at[0]], at[1], self.tags[at], limits):
-            assert has_room
-            held.entered += new
+        new = [name for name in held.job.limits if name not in held.acquired]
+        has_capacity = all(self.model.has_capacity(name) for name in new)
+        if self.store.acquire_limits(self.tags[at], limits):
+            assert has_capacity
+            held.acquired += new
             return
-        assert new, "it had entered them all"
+        assert new, "it had acquired them all"
         self.forget(at)
         tenant = self.model.home(held.job).tenant
         [limit] = [
             name
             for name in new
-            if held.job.name
-            in self.names_in(f"jobs:{held.job.priority}:{tenant}\n{name}", held.job)
+            if held.job.name in self.names_in(SubqueueId(tenant, LimitId.for_task(name)), held.job)
         ]
-        place = self.model.home(held.job)._replace(limit=limit)
-        self.model.places[place].append(held.job)
+        subqueue = self.model.home(held.job)._replace(limit=limit)
+        self.model.subqueues[subqueue].append(held.job)
 
-    def names_in(self, what: str, job: Job) -> list[str]:
-        key = self.store.keys.of_queue(job.queue, what)
-        return [name_of(raw.encode()) for raw in self.client.lrange(key, 0, -1)]
+    def names_in(self, subqueue: SubqueueId, job: Job) -> list[str]:
+        key = self.store.keys.jobs(job.queue, job.priority, subqueue)
+        return [get_name(raw.encode()) for raw in self.client.lrange(key, 0, -1)]
 
     @precondition(lambda self: self.tags)
     @rule(data=st.data())
-    def enter_again(self, data: st.DataObject) -> None:
+    def acquire_again(self, data: st.DataObject) -> None:
         """The reply was lost, so the slot asks again."""
         at = data.draw(st.sampled_from(sorted(self.tags)))
         if not self.model.held[at].is_acknowledged:
-            self.enter(at)
+            self.acquire(at)
 
     @precondition(lambda self: any(len(calls) > 1 for calls in self.sent.values()))
     @rule(data=st.data())
@@ -168,42 +186,42 @@ class Machine(RuleBasedStateMachine):
         """A connection that broke delivers a call after a newer one."""
         late = [call for calls in self.sent.values() for call in calls[-4:-1]]
         with pytest.raises(ResponseError, match="LATE"):
-            self.store.fetch(*late[data.draw(st.integers(0, len(late) - 1))])
+            late[data.draw(st.integers(0, len(late) - 1))]()
 
     @precondition(lambda self: self.tags)
     @rule(data=st.data())
-    def acknowledge_early(self, data: st.DataObject) -> None:
+    def ack_early(self, data: st.DataObject) -> None:
         at = data.draw(st.sampled_from(sorted(self.tags)))
-        self.store.acknowledge_early(self.tags[at])
-        self.store.link.call("PING")
+        self.store.ack_early(self.tags[at])
+        self.store.connection.execute("PING")
         self.model.held[at].is_acknowledged = True
 
     @precondition(lambda self: self.tags)
     @rule(
         data=st.data(),
-        where=st.sampled_from(["done", "back", "last", "lost", "delayed", "dead"]),
+        where=st.sampled_from(list(SETTLEMENTS)),
         is_repeated=st.booleans(),
     )
-    def move(
+    def settle(
         self,
         data: st.DataObject,
-        where: Literal["done", "back", "last", "lost", "delayed", "dead"],
+        where: str,
         is_repeated: bool,
     ) -> None:
         at = data.draw(st.sampled_from(sorted(self.tags)))
-        detail = {"lost": 0, "delayed": 1_000_000, "dead": "a reason"}.get(where, "")
-        call = self.ids[at[0]], at[1], self.tags[at], where, detail
-        assert self.store.move(*call)
-        assert not is_repeated or not self.store.move(*call)
+        assert SETTLEMENTS[where](self.store, self.tags[at])
+        assert not is_repeated or not SETTLEMENTS[where](self.store, self.tags[at])
         held = self.model.held[at]
         self.forget(at)
-        if held.is_acknowledged or where == "done":
+        if held.is_acknowledged or where == "ack":
             pass
-        elif where == "back" or (where in ("last", "lost") and held.job.queue == "single"):
-            self.model.put_back(held)  # Where there is one consumer, order goes first.
-        elif where == "delayed":
-            self.model.delayed.append(held.job)
-        elif where == "dead":
+        elif where == "not started" or (
+            where in ("rejected", "crashed") and held.job.queue == "single"
+        ):
+            self.model.requeue_front(held)  # Where there is one consumer, order goes first.
+        elif where == "schedule":
+            self.model.scheduled.append(held.job)
+        elif where == "dead letter":
             self.model.dead.append(held.job)
         else:
             self.model.publish(held.job)
@@ -216,13 +234,13 @@ class Machine(RuleBasedStateMachine):
             found = self.call(at, "priority")
             self.forget(at)
             if found:
-                self.model.fetch(worker, slot, self.jobs[name_of(found.message)])
-        returned, dead = self.store.leave(self.ids[worker], deaths=0)
+                self.model.fetch(worker, slot, self.jobs[get_name(found.message)])
+        returned, dead = self.store.unregister(self.ids[worker], max_deliveries=0)
         assert returned == sum(
             at[0] == worker and not held.is_acknowledged for at, held in self.model.held.items()
         )
         assert dead == 0
-        assert self.store.leave(self.ids[worker], deaths=0) == (-1, 0)
+        assert self.store.unregister(self.ids[worker], max_deliveries=0) is None
         self.model.end_worker(worker)
         for other in [at for at in self.tags if at[0] == worker]:
             del self.tags[other]
@@ -233,59 +251,66 @@ class Machine(RuleBasedStateMachine):
         }
         self.turns[worker] = 0
         self.ids[worker] = f"{worker}-{next(self.numbers)}"
-        self.store.beat(self.ids[worker], queues=QUEUES)
+        self.fleet.heartbeat(self.ids[worker], queues=QUEUES)
 
     @rule(at=st.sampled_from(CAPPED), cap=st.sampled_from([0, 1, 2, None]))
     def cap(self, at: tuple[str, str], cap: int | None) -> None:
         queue, tenant = at
-        self.store.set_limit(Limit(tenant, cap), queue, "nobody" if cap is None else "people")
+        self.store.override_limit(
+            LimitId.for_selection(queue, tenant or None), None if cap is None else LimitRule(cap)
+        )
         self.model.set_cap(queue, tenant, cap)
 
     @rule(at=st.sampled_from(CAPPED), is_paused=st.booleans())
     def pause(self, at: tuple[str, str], is_paused: bool) -> None:
-        self.store.pause(*at, 9_999_999_999_999 if is_paused else None)
+        if is_paused:
+            self.store.pause(at[0], at[1] or None, 9_999_999_999_999)
+        else:
+            self.store.resume(at[0], at[1] or None)
         (self.model.paused.add if is_paused else self.model.paused.discard)(at)
 
-    @rule(limit=st.sampled_from(["one", "two"]), most=st.sampled_from([0, 1, 3, None]))
-    def change_limit(self, limit: str, most: int | None) -> None:
-        """People set the limit of a task, or leave it to the code again."""
-        new = LIMITS[limit] if most is None else Limit(limit, most)
-        self.store.set_limit(new, who="nobody" if most is None else "people")
-        self.model.most[limit] = new.most or 0
+    @rule(limit=st.sampled_from(["one", "two"]), concurrency=st.sampled_from([0, 1, 3, None]))
+    def change_limit(self, limit: str, concurrency: int | None) -> None:
+        """An operator overrides a task limit, or clears the override."""
+        override = None if concurrency is None else LimitRule(concurrency)
+        self.store.override_limit(LimitId.for_task(limit), override)
+        self.store.set_default_limit(LimitId.for_task(limit), LIMITS[limit].rule)
+        self.model.concurrency[limit] = (override or LIMITS[limit].rule).concurrency
 
     @rule(queue=st.sampled_from(QUEUES))
     def purge(self, queue: str) -> None:
-        assert self.store.purge(queue, most=3) == self.model.purge(queue)
+        assert self.store.purge(queue, batch_size=3) == self.model.purge(queue)
 
     @rule(tenant=st.sampled_from(TENANTS))
     def purge_tenant(self, tenant: str) -> None:
-        self.assign(200)
-        assert self.store.purge_tenant("fair", tenant, LIMITS) == self.model.purge("fair", tenant)
+        self.classify(200)
+        subqueues = [SubqueueId(tenant, limit) for limit in (None, *map(LimitId.for_task, LIMITS))]
+        assert self.store.purge_subqueues("fair", subqueues) == self.model.purge("fair", tenant)
 
     @rule()
-    def come_due(self) -> None:
-        """The time of all delayed messages has come."""
+    def promote_scheduled(self) -> None:
+        """The time of all scheduled messages has come."""
         for queue in QUEUES:
-            key = self.store.keys.of_queue(queue, "delayed")
+            key = self.store.keys.scheduled(queue)
             for number, member in enumerate(self.client.zrange(key, 0, -1)):
                 self.client.zadd(key, {member: number})
-        self.store.due(QUEUES)
-        self.model.come_due()
+        self.store.promote_scheduled(QUEUES)
+        self.model.promote_scheduled()
 
     @rule(tenant=st.sampled_from(TENANTS), weight=st.sampled_from([1, 3, 0.5, None]))
     def weigh(self, tenant: str, weight: float | None) -> None:
         self.store.set_weight("fair", tenant, weight)
 
     @rule()
-    def assign(self, most: int = 2) -> None:
-        self.store.assign("w1", Queue("fair", "03"), most)
+    def classify(self, batch_size: int = 2) -> None:
+        self.store.classify("w1", QueueSpec("fair", (0, 3)), batch_size)
 
     @rule()
     def lose_the_counts(self) -> None:
-        """Somebody deletes them; the next look counts anew."""
+        """The running counts are deleted from outside, and then reconciled."""
         self.client.delete("strategies:running")
-        wait_until(lambda: not self.client.exists("strategies:recounted"))
-        self.store.recount(1)
+        wait_until(lambda: not self.client.exists("strategies:reconciled"))
+        self.store.reconcile_running(1)
 
     # What always holds
 
@@ -293,33 +318,37 @@ class Machine(RuleBasedStateMachine):
     def each_message_is_in_one_place(self) -> None:
         found: Counter[str] = Counter()
         for key in self.client.scan_iter(count=1000, _type="list"):
-            found.update(name_of(raw.encode()) for raw in self.client.lrange(key, 0, -1))
+            found.update(get_name(raw.encode()) for raw in self.client.lrange(key, 0, -1))
         for queue in QUEUES:
-            found.update(task["headers"]["id"] for task in self.store.delayed(queue))
-            letters = self.client.xrange(self.store.keys.of_queue(queue, "dead"))
-            found.update(name_of(fields["message"].encode()) for _, fields in letters)
+            found.update(task["headers"]["id"] for task in self.store.get_scheduled(queue))
+            letters = self.client.xrange(self.store.keys.dead(queue))
+            found.update(get_name(fields["message"].encode()) for _, fields in letters)
         held = {
             tag: json.loads(record)[0]["headers"]["id"]
             for tag, record in self.client.hgetall("unacked").items()
         }
         found.update(held[tag] for tag in self.client.zrange("unacked_index", 0, -1))
-        assert held.keys() == set(self.tags.values())
+        assert held.keys() == {tag.encode() for tag in self.tags.values()}
 
         model = self.model
-        expected = [job for jobs in model.places.values() for job in jobs]
-        expected += [*model.delayed, *model.dead]
+        expected = [job for jobs in model.subqueues.values() for job in jobs]
+        expected += [*model.scheduled, *model.dead]
         expected += [one.job for one in model.held.values() if not one.is_acknowledged]
         assert found == Counter(job.name for job in expected)
         for queue in QUEUES:
-            delayed = sum(job.queue == queue for job in model.delayed)
-            assert self.store.depth(Queue(queue, "03")) == model.length(queue) + delayed
+            scheduled = sum(job.queue == queue for job in model.scheduled)
+            assert (
+                self.store.get_backlog(QueueSpec(queue, (0, 3))) == model.length(queue) + scheduled
+            )
 
     @invariant()
     def counts_are_right(self) -> None:
         counts: Counter[str] = Counter()
         for held in self.model.held.values():
-            counts.update(held.entered)
-            counts.update(f"\n{queue}\n{tenant}" for queue, tenant in held.caps)
+            counts.update(LimitId.for_task(name).encode() for name in held.acquired)
+            counts.update(
+                LimitId.for_selection(queue, tenant or None).encode() for queue, tenant in held.caps
+            )
         found = {
             field: int(count) for field, count in self.client.hgetall("strategies:running").items()
         }
@@ -334,24 +363,24 @@ class Machine(RuleBasedStateMachine):
             self.change_limit(limit, None)
         for tenant in TENANTS:
             self.weigh(tenant, None)
-        self.come_due()
+        self.promote_scheduled()
 
         def run_all() -> bool:
-            self.store.due(QUEUES)
+            self.store.promote_scheduled(QUEUES)
             for worker, slot in itertools.product(WORKERS, SLOTS):
                 self.fetch(worker, slot, "priority")
-            return not any(self.model.places.values()) and not self.model.held
+            return not any(self.model.subqueues.values()) and not self.model.held
 
         wait_until(run_all, f"all jobs have run; there are {self.model}", timeout=5, interval=0)
-        self.store.leave("worker")
+        self.store.unregister("worker")
         for name in self.ids.values():
-            self.store.leave(name)
-        self.store.due(QUEUES)
+            self.store.unregister(name)
+        self.store.promote_scheduled(QUEUES)
         ours = self.client.keys("*")
         left = {key for key in ours if self.client.ttl(key) < 0 and not key.endswith(":dead")}
         assert left <= STAYING, left
         for queue in QUEUES:
-            fields = self.client.hkeys(self.store.keys.of_queue(queue, "state"))
+            fields = self.client.hkeys(self.store.keys.state(queue))
             assert queue == "single" or set(fields) <= STAYING_FIELDS, fields
 
 

@@ -1,11 +1,15 @@
-"""Which queue is next, and which priority."""
+"""The order of queues under each strategy, and of priorities within a queue."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from celery_strategies.broker.keys import Queue
-from celery_strategies.settings import STRATEGIES
+from celery_strategies.broker.models import (
+    QueueSpec,
+)
+from celery_strategies.settings import STRATEGIES, LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
 
@@ -25,7 +29,7 @@ def test_a_strategy_picks_the_queue(
 ) -> None:
     if tenants:
         for queue in queues.split():
-            fleet.store.set_queue(queue, **FAIR)
+            fleet.store.set_queue_options(queue, FAIR)
     fleet.publish("e*3", "emails")
     fleet.publish("a*2", "alerts")
     fleet.publish("r*1", "reports")
@@ -39,8 +43,8 @@ def test_empty_queues_yield_nothing(fleet: Fleet, strategy: str) -> None:
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_a_queue_in_which_nothing_may_run_is_passed_over(fleet: Fleet, strategy: str) -> None:
-    fleet.store.set_queue("full", **FAIR, limits={"a": {"most": 0}})
+def test_a_queue_in_which_nothing_may_run_is_skipped(fleet: Fleet, strategy: str) -> None:
+    fleet.store.set_queue_options("full", replace(FAIR, tenant_limits={"a": LimitRule(0)}))
     fleet.publish("a*2", "full")
     fleet.publish("b*1", "jobs")
     assert fleet.drain("full jobs", strategy) == "b1"
@@ -55,16 +59,16 @@ def test_the_lengths_of_queues_decide(fleet: Fleet, strategy: str, expected: str
     assert fleet.slot("empty a b c d", strategy).fetch() == expected
 
 
-def test_a_length_counts_all_that_waits(fleet: Fleet) -> None:
-    fleet.store.set_queue("fair", **FAIR)
+def test_a_length_counts_classified_and_new_jobs(fleet: Fleet) -> None:
+    fleet.store.set_queue_options("fair", FAIR)
     fleet.publish("a*2", "fair")
-    fleet.assign("fair")
+    fleet.classify("fair")
     fleet.publish("b*2", "fair", priority=9)
     fleet.publish("c*3", "jobs")
     assert fleet.drain("jobs fair", "max_len") == "a1 c1 a2 c2 b1 c3 b2"
 
 
-def test_round_robin_passes_over_empty_queues(fleet: Fleet) -> None:
+def test_round_robin_skips_empty_queues(fleet: Fleet) -> None:
     slot = fleet.slot("a b c d e", "round_robin")
     assert slot.fetch() is None
     fleet.publish("d*1000", "d")
@@ -82,7 +86,7 @@ def test_the_slots_of_a_worker_share_one_round(fleet: Fleet) -> None:
 @pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
 def test_urgent_jobs_go_first_within_their_queue(fleet: Fleet, tenants: bool) -> None:
     if tenants:
-        fleet.store.set_queue("jobs", **FAIR)
+        fleet.store.set_queue_options("jobs", FAIR)
     for priority in (9, 3, 0, 1):
         fleet.publish(f"p{priority}-*2", "jobs", priority)
     fleet.publish("other*1", "other")
@@ -90,11 +94,11 @@ def test_urgent_jobs_go_first_within_their_queue(fleet: Fleet, tenants: bool) ->
     assert fleet.drain("jobs other") == f"{expected} other1"
 
 
-def test_a_job_that_comes_back_keeps_its_priority(fleet: Fleet) -> None:
+def test_a_requeued_job_keeps_its_priority(fleet: Fleet) -> None:
     fleet.publish("later*1", priority=2)
     assert fleet.fetch() == "later1"
     fleet.publish("urgent*1", priority=1)
-    fleet.slots["later1"].move("back")
+    fleet.slots["later1"].requeue()
     assert fleet.drain() == "urgent1 later1"
 
 
@@ -102,5 +106,5 @@ def test_a_slot_reads_only_the_priorities_of_its_steps(fleet: Fleet) -> None:
     fleet.publish("a*1", priority=3)
     fleet.publish("b*1", priority=4)
     slot = fleet.slot()
-    slot.queues = [Queue("jobs", "0369")]
+    slot.queues = [QueueSpec("jobs", (0, 3, 6, 9))]
     assert [slot.fetch(), slot.fetch()] == ["a1", None]

@@ -12,7 +12,7 @@ from typing import Any
 import redis
 from celery import signals
 
-from celery_strategies import fencing_term
+from celery_strategies import fencing_token
 from tests.support.project import LOG, app
 
 client = redis.Redis.from_url(json.loads(os.environ["TEST_PROJECT"])["log_url"])
@@ -28,7 +28,7 @@ def early(name: str, seconds: float = 0) -> None:
 @app.task(name="ordered", acks_late=True, reject_on_worker_lost=True)
 def ordered(name: str, seconds: float = 0) -> None:
     """Log the start, with the fencing token and PID, and the end. Only the first attempt sleeps."""
-    client.rpush(LOG, f"{name} begins {fencing_term()} {os.getpid()}")
+    client.rpush(LOG, f"{name} begins {fencing_token()} {os.getpid()}")
     if client.incr(f"tries of {name}") == 1:
         time.sleep(seconds)
     client.rpush(LOG, f"{name} ends")
