@@ -1,4 +1,4 @@
-"""What the page costs, and how soon it shows something: with a million jobs of 10,000 tenants.
+"""Measure the dashboard's load time, Redis CPU use and memory with a million jobs of 10,000 tenants.
 
     python3 benchmarks/page.py [--jobs 1000000] [--tenants 10000] [--seconds 20]
 
@@ -23,61 +23,63 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate("test")
 
-from celery_strategies.admin.connect import reach  # noqa: E402
-from celery_strategies.broker.keys import Queue  # noqa: E402
+from celery_strategies.admin import connect  # noqa: E402
+from celery_strategies.broker.models import QueueOptions, QueueSpec  # noqa: E402
 from tests.support.project import make_app  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
-from tests.web.browser import Reader, Site, start_browser  # noqa: E402
+from tests.web.browser import DashboardPage, DashboardServer, start_browser  # noqa: E402
 
 
-def fill(redis: RedisServer, jobs: int, tenants: int) -> None:
-    """Queue jobs, and have each tenant's with it, as workers do."""
+def fill_queue(redis: RedisServer, jobs: int, tenants: int) -> None:
+    """Publish jobs and classify them by tenant, as workers would."""
     app = make_app(redis.url, {"broker_url": redis.url})
     app.tasks["work"].apply_async(("a",), queue="jobs", headers={"fair_key": "tenant0"})
     message = redis.client.rpop("jobs")
-    with reach(app) as store:
-        store.set_queue("jobs", tenant="fair_key")
+    with connect(app) as store:
+        store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
         for _ in range(jobs // tenants):
             names = (f"tenant{number}" for number in range(tenants))
             redis.client.lpush("jobs", *(message.replace("tenant0", name) for name in names))
-            while store.assign("benchmark", Queue("jobs"), 1000):
+            while store.classify("benchmark", QueueSpec("jobs"), 1000):
                 pass
 
 
-def cpu(redis: RedisServer) -> float:
+def get_cpu_seconds(redis: RedisServer) -> float:
     """Return the seconds of CPU that Redis has used."""
     used = redis.client.info("cpu")
     return float(used["used_cpu_user"] + used["used_cpu_sys"])
 
 
 def main() -> None:
-    """Print the figures."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--jobs", type=int, default=1_000_000)
     parser.add_argument("--tenants", type=int, default=10_000)
     parser.add_argument("--seconds", type=int, default=20)
-    chosen = parser.parse_args()
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory() as name, closing(RedisServer(Path(name))) as redis:
-        fill(redis, chosen.jobs, chosen.tenants)
+        fill_queue(redis, args.jobs, args.tenants)
         browser = start_browser()
         try:
-            with closing(Site(Path(name), redis.url, {"broker_url": redis.url})) as site:
-                page = Reader(browser, site.address)
+            with closing(
+                DashboardServer(Path(name), redis.url, {"broker_url": redis.url})
+            ) as dashboard:
+                page = DashboardPage(browser, dashboard.address)
                 page.open()
-                page.see("jobs wait")
+                page.wait_for_text("jobs waiting")
                 begin = time.monotonic()
                 page.open()
-                page.see("jobs wait")
+                page.wait_for_text("jobs waiting")
                 print(f"first view: {time.monotonic() - begin:.1f} s")
-                for view in ("now", "tenants"):
+                for view in ("overview", "tenants"):
                     page.open(view)
-                    begin, before = time.monotonic(), cpu(redis)
-                    time.sleep(chosen.seconds)
-                    share = (cpu(redis) - before) / (time.monotonic() - begin)
+                    begin, before = time.monotonic(), get_cpu_seconds(redis)
+                    time.sleep(args.seconds)
+                    share = (get_cpu_seconds(redis) - before) / (time.monotonic() - begin)
                     print(f"{view}: {share:.1%} of a core of Redis")
-                status = Path(f"/proc/{site.process.pid}/status").read_text()
+                status = Path(f"/proc/{dashboard.process.pid}/status").read_text()
                 memory = re.search(r"VmHWM:\s+(\d+)", status)
                 assert memory
                 print(f"memory: {int(memory[1]) / 1000:.0f} MB")

@@ -1,13 +1,12 @@
-# One image for workers, beat, the exporter and the page. Build it in the folder of the clone:
+# One image for workers, beat, the exporter and the dashboard. Build it from the repository root:
 #   docker build -t proj -f deploy/Dockerfile .
 FROM python:3.13-slim
 
-# The first process of a container ignores SIGTERM until Celery has started, and leaves zombie processes behind.
-# tini does neither.
+# As PID 1, Celery would ignore SIGTERM during start-up and would not reap zombie processes. tini handles both.
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /app
-# For your project, put the clone of celery-strategies into its folder, and write this instead of the next four lines:
+# For your own project, clone celery-strategies into it and replace the next four lines with:
 #   COPY . .
 #   RUN pip install --no-cache-dir -r requirements.txt "./celery-strategies[metrics,web]"
 COPY pyproject.toml setup.cfg README.md LICENSE /celery-strategies/
@@ -15,7 +14,7 @@ COPY celery_strategies /celery-strategies/celery_strategies
 RUN pip install --no-cache-dir "/celery-strategies[metrics,web]"
 COPY deploy/proj.py .
 
-# Whoever runs jobs need not be root. A number, so that Kubernetes can check it.
+# Do not run jobs as root. A numeric user id lets Kubernetes verify runAsNonRoot.
 RUN useradd --uid 1000 --user-group --create-home proj
 USER 1000
 ENTRYPOINT ["tini", "--"]

@@ -9,7 +9,7 @@ x-proj: &proj
 services:
   redis:
     image: redis:8
-    # Jobs are on disk within a second, and a full Redis refuses new ones rather than deleting old ones.
+    # Persist jobs within a second. When memory is full, reject new jobs instead of evicting queues.
     command: redis-server --appendonly yes --maxmemory 1gb --maxmemory-policy noeviction
     volumes: [redis:/data]
     restart: unless-stopped
@@ -18,14 +18,14 @@ services:
     <<: *proj
     # Without -c, Celery starts a process for each core of the machine.
     command: celery -A proj worker -P strategies -c 4 -l INFO
-    # Longer than your longest job. Docker kills what has not ended by then, and waits for 10 s only by default.
+    # Longer than your longest job. Docker then kills the container; the default is only 10 s.
     stop_grace_period: 10m
-    # A busy worker is healthy. A frozen one is not, nor one without Redis. Compose shows this, and restarts nothing.
+    # Passes for a busy worker; fails if it is frozen or Redis is down. Compose only reports the result.
     healthcheck:
       test: [CMD, celery, -A, proj, strategies, alive]
       start_period: 1m
 
-  # One beat only: two would queue everything twice.
+  # Run only one beat: two would publish every periodic task twice.
   beat:
     <<: *proj
     command: celery -A proj beat -s /tmp/schedule

@@ -1,6 +1,6 @@
-"""Make the pictures of the page, from a shop with two busy workers: ``python docs/pictures.py``.
+"""Take the documentation's dashboard screenshots, with two busy workers: ``python docs/pictures.py``.
 
-With the name of a folder, it takes all views there, on a phone and a desktop, light and dark, for you to look at.
+Given a directory, it saves every view there for review: phone and desktop, light and dark.
 
 Needs redis-server, chromium and chromedriver.
 """
@@ -29,7 +29,7 @@ if __name__ == "__main__":
 from tests.support.project import make_app  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.worker import Worker  # noqa: E402
-from tests.web.browser import Reader, Site, start_browser  # noqa: E402
+from tests.web.browser import DashboardPage, DashboardServer, start_browser  # noqa: E402
 
 TENANTS = {"whale": 40, "minnow": 3, "acme": 8, "globex": 8, "initech": 5, "hooli": 2, "stark": 2}
 CHANGES = (
@@ -37,26 +37,26 @@ CHANGES = (
         "action": "pause",
         "queue": "reports",
         "tenant": "stark",
-        "value": {"until": 1000 * time.time() + 3_600_000},
+        "params": {"until_ms": 1000 * time.time() + 3_600_000},
     },
-    {"action": "limit", "queue": "reports", "tenant": "hooli", "value": {"to": 1}},
-    {"action": "weight", "queue": "reports", "tenant": "whale", "value": {"weight": 2}},
+    {"action": "limit", "queue": "reports", "tenant": "hooli", "params": {"to": 1}},
+    {"action": "weight", "queue": "reports", "tenant": "whale", "params": {"weight": 2}},
 )
 VIEWS = (
-    ("now", "now"),
+    ("overview", "overview"),
     ("tenants", "tenants&queue=reports"),
     ("job", "job={job}"),
     ("tenant", "tenants&queue=reports&tenant=whale"),
-    ("letters", "letters"),
-    ("changes", "changes"),
+    ("dead-letters", "dead-letters"),
+    ("audit-log", "audit-log"),
     ("simulator", "simulator"),
 )
 SCHEMES = ("light", "dark")
 SIZES = {"": (1280, 860), "-phone": (400, 860)}
 
 
-def main(folder: Path, seconds: float, is_for_pages: bool) -> None:
-    """Have people publish for some seconds, and take pictures: those of the pages here, or all."""
+def main(folder: Path, seconds: float, docs_only: bool) -> None:
+    """Generate load for *seconds*, then take the documentation's screenshots, or all of them."""
     folder.mkdir(exist_ok=True)
     with ExitStack() as stack:
         home = Path(stack.enter_context(TemporaryDirectory()))
@@ -72,65 +72,69 @@ def main(folder: Path, seconds: float, is_for_pages: bool) -> None:
             worker = Worker(home, redis.url, settings, queues, "-n", name, pool="threads", slots=12)
             stack.enter_context(closing(worker))
         ann = {"LOGNAME": "ann"}
-        site = stack.enter_context(closing(Site(home, redis.url, settings, "--arguments", env=ann)))
-        shop = Shop(app)
-        stack.callback(shop.close)
+        dashboard = stack.enter_context(
+            closing(DashboardServer(home, redis.url, settings, "--arguments", env=ann))
+        )
+        load = LoadGenerator(app)
+        stack.callback(load.close)
         time.sleep(seconds / 2)
         for change in CHANGES:
-            steer(site, change)
+            post_action(dashboard, change)
         app.send_task("reports.old", ("a",), queue="exports")
         time.sleep(seconds / 2)
-        for scheme in SCHEMES[: 1 if is_for_pages else 2]:
+        for scheme in SCHEMES[: 1 if docs_only else 2]:
             browser = start_browser()
             stack.callback(browser.quit)
-            page = Reader(browser, site.address)
-            scheme_of = [{"name": "prefers-color-scheme", "value": scheme}]
-            browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": scheme_of})
-            for size, (width, height) in list(SIZES.items())[: 1 if is_for_pages else 2]:
+            page = DashboardPage(browser, dashboard.address)
+            features = [{"name": "prefers-color-scheme", "value": scheme}]
+            browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
+            for size, (width, height) in list(SIZES.items())[: 1 if docs_only else 2]:
                 screen = {"width": width, "height": height, "deviceScaleFactor": 1}
                 browser.execute_cdp_cmd(
                     "Emulation.setDeviceMetricsOverride", {**screen, "mobile": width < 500}
                 )
-                for name, view in VIEWS[: 3 if is_for_pages else None]:
-                    page.open(view.format(job=shop.newest))
-                    time.sleep(2)  # Curves come a moment later.
+                for name, view in VIEWS[: 3 if docs_only else None]:
+                    page.open(view.format(job=load.newest))
+                    time.sleep(2)  # Charts render asynchronously.
                     browser.save_screenshot(str(folder / f"{name}{size}-{scheme}.png"))
-            print(*page.errors(), sep="\n")
+            print(*page.get_console_errors(), sep="\n")
 
 
-def steer(site: Site, change: dict[str, Any]) -> None:
-    """Change something as the page does."""
+def post_action(dashboard: DashboardServer, change: dict[str, Any]) -> None:
+    """Apply an action through the dashboard's API."""
     headers = {"Content-Type": "application/json", "X-Strategies": "page"}
-    urlopen(Request(f"{site.address}steer", json.dumps(change).encode(), headers)).close()
+    urlopen(
+        Request(f"{dashboard.address}api/control", json.dumps(change).encode(), headers)
+    ).close()
 
 
-class Shop(Thread):
-    """Customers who order more than two workers can do."""
+class LoadGenerator(Thread):
+    """Publishes more jobs than two workers can run."""
 
     def __init__(self, app: Any) -> None:
         super().__init__()
-        self.app, self.is_open, self.newest = app, True, ""
+        self.app, self.is_running, self.newest = app, True, ""
         self.start()
 
     def run(self) -> None:
-        chance = random.Random(1)
-        while self.is_open:
-            (tenant,) = chance.choices(list(TENANTS), list(TENANTS.values()))
+        rng = random.Random(1)
+        while self.is_running:
+            (tenant,) = rng.choices(list(TENANTS), list(TENANTS.values()))
             result = self.app.tasks["work"].apply_async(
-                (tenant, chance.uniform(0.5, 3)),
-                queue=chance.choice(("alerts", "reports", "reports", "reports", "exports")),
-                priority=chance.choice((0, 1, 2)),
+                (tenant, rng.uniform(0.5, 3)),
+                queue=rng.choice(("alerts", "reports", "reports", "reports", "exports")),
+                priority=rng.choice((0, 1, 2)),
                 headers={"fair_key": tenant},
             )
             self.newest = result.id if tenant == "whale" else self.newest
             time.sleep(0.03)
 
     def close(self) -> None:
-        """Have no more customers."""
-        self.is_open = False
+        """Stop publishing."""
+        self.is_running = False
         self.join()
 
 
 if __name__ == "__main__":
     folder = Path(sys.argv[1]) if len(sys.argv) > 1 else ROOT / "docs" / "pictures"
-    main(folder, 40, is_for_pages=len(sys.argv) == 1)
+    main(folder, 40, docs_only=len(sys.argv) == 1)

@@ -1,4 +1,48 @@
-"""Looking at a running system and steering it: one module for each question.
+"""The Python API for inspecting and controlling queues. The commands and the dashboard are built on it.
 
-The functions return plain data, print nothing, and need no worker. Commands show what they return.
+It talks to Redis directly, so it needs no running worker. It returns typed values and prints nothing.
+
+Example:
+    ```python
+    from celery_strategies.admin import Control, collect_snapshot, connect
+
+    with connect(app) as store:
+        if collect_snapshot(app, store).get_queue("reports").counts.failed > 100:
+            Control(app, store).pause("reports")
+    ```
 """
+
+from __future__ import annotations
+
+from celery_strategies.admin.collect import collect_snapshot, find_live_workers
+from celery_strategies.admin.connection import connect
+from celery_strategies.admin.control import Control
+from celery_strategies.admin.dead_letters import DeadLetter, iter_dead_letters
+from celery_strategies.admin.doctor import Finding, run_checks
+from celery_strategies.admin.explain import FetchStep, Reason, explain_job
+from celery_strategies.admin.jobs import Job, JobNotFoundError, find_job, peek_jobs
+from celery_strategies.admin.repair import repair_indexes
+from celery_strategies.admin.simulate import simulate_strategy
+from celery_strategies.admin.snapshot import JobState, Snapshot
+
+__all__ = [
+    "Control",
+    "DeadLetter",
+    "FetchStep",
+    "Finding",
+    "Job",
+    "JobNotFoundError",
+    "JobState",
+    "Reason",
+    "Snapshot",
+    "collect_snapshot",
+    "connect",
+    "explain_job",
+    "find_job",
+    "find_live_workers",
+    "iter_dead_letters",
+    "peek_jobs",
+    "repair_indexes",
+    "run_checks",
+    "simulate_strategy",
+]

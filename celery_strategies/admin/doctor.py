@@ -1,161 +1,171 @@
-"""What is wrong with a setup: each check knows one thing that really happens, and what helps."""
+"""System checks for the settings, the Redis server and the queues."""
 
 from __future__ import annotations
 
 import json
-import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Literal
 
 import kombu
+from celery import Celery
 from redis.exceptions import OutOfMemoryError, ResponseError
 
-from celery_strategies.admin import words
-from celery_strategies.admin.connect import reach
-from celery_strategies.admin.repair import repair
-from celery_strategies.admin.system import System, look
-from celery_strategies.broker.keys import Queue
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
+from celery_strategies.admin.formatting import format_count
+from celery_strategies.admin.repair import repair_indexes
+from celery_strategies.admin.snapshot import Queue, Snapshot
+from celery_strategies.broker import diagnostics
+from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.store import Store
-from celery_strategies.consumer.queues import options_of
+from celery_strategies.consumer.queues import build_queue_options
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
+
+Check = Literal[
+    "settings",
+    "broker",
+    "server",
+    "memory",
+    "disk",
+    "permissions",
+    "keys",
+    "consumers",
+    "priorities",
+    "fair share",
+    "limits",
+    "dead letters",
+]
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing that is wrong, and what helps. An error loses jobs, or keeps them from running."""
+    """A problem that a check found, and a hint on how to fix it."""
 
-    check: str
-    is_error: bool
-    text: str
-    remedy: str
+    check: Check
+    message: str
+    hint: str
+    #: True if jobs could be lost or cannot run; False for a warning.
+    is_error: bool = True
 
 
-def examine(app: Any) -> Iterator[Finding]:
-    """Yield what is wrong."""
-    settings, wrong = read_settings(app.conf)
-    for mistake in wrong:
-        yield Finding("settings", True, mistake.message, "correct the setting")
+def run_checks(app: Celery) -> Iterator[Finding]:
+    """Check an app's settings, its Redis server and its queues.
+
+    Args:
+        app: The Celery app.
+
+    Yields:
+        Each problem found. An unusable broker is a finding, not an exception.
+    """
+    settings, errors = read_settings(app.conf)
+    for invalid in errors:
+        yield Finding("settings", invalid.message, "correct the setting")
     try:
-        with reach(app) as store:
+        with connect(app) as store:
             yield from _check_server(store)
-            yield from _check_rights(store)
-            for damage in repair(store, write=False):
-                yield Finding("keys", True, damage, "celery strategies repair")
-            system = look(app, store)
-            yield from _check_readers(app, system)
-            yield from _check_priorities(app, settings, system)
-            yield from _check_queues(settings, system)
+            yield from _check_permissions(store)
+            for problem in repair_indexes(store, dry_run=True):
+                yield Finding("keys", problem, "celery strategies repair")
+            snapshot = collect_snapshot(app, store)
+            yield from _check_consumers(app, snapshot)
+            yield from _check_priorities(app, settings, snapshot)
+            for queue in snapshot.queues.values():
+                yield from _check_queue(settings, queue)
     except (StrategiesError, ImproperlyConfigured) as error:
-        yield Finding("broker", True, str(error), "look at broker_url and at the server")
+        yield Finding("broker", str(error), "check broker_url and the server")
 
 
 def _check_server(store: Store) -> Iterator[Finding]:
-    """Look at the version of Redis, at its role, and at what it does when memory or disk are full."""
-    lines = store.link.call("INFO").decode().splitlines()
-    info = dict(line.split(":", 1) for line in lines if ":" in line)
-    version = info["redis_version"]
-    if tuple(map(int, version.split(".")[:2])) < (6, 2):
-        yield Finding("server", True, f"this is Redis {version}", "it needs Redis 6.2 or later")
-    if info.get("role") == "slave":
-        primary = f"{info.get('master_host')}:{info.get('master_port')}"
-        yield Finding("server", True, "this Redis is a replica", f"use its primary, {primary}")
-    policy = info.get("maxmemory_policy", "")
-    if policy.startswith("allkeys"):
-        text = f"maxmemory-policy is {policy}: a full Redis drops queues"
-        yield Finding("memory", info.get("maxmemory") != "0", text, "set it to noeviction")
-    if "err" in (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status")):
-        yield Finding("disk", True, "Redis cannot write to its disk", "make room; see its log")
+    """Check the server's version, role, eviction policy and persistence."""
+    info = diagnostics.get_server_info(store)
+    if tuple(map(int, info.version.split(".")[:2])) < (6, 2):
+        yield Finding("server", f"Redis {info.version} is too old", "upgrade to Redis 6.2 or later")
+    if info.replica_of:
+        yield Finding("server", "this Redis is a replica", f"use its primary, {info.replica_of}")
+    if info.eviction_policy.startswith("allkeys"):
+        message = f"maxmemory-policy is {info.eviction_policy}: a full Redis evicts queues"
+        yield Finding("memory", message, "set it to noeviction", is_error=info.has_memory_limit)
+    if info.persistence_failed:
+        yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
 
 
-def _check_rights(store: Store) -> Iterator[Finding]:
-    """Do what a worker does, on a queue of our own."""
-    worker, queue = f"doctor-{uuid.uuid4().hex[:8]}", "strategies-doctor"
-    keys, link = store.keys, store.link
+def _check_permissions(store: Store) -> Iterator[Finding]:
+    """Check that Redis accepts the commands that workers use."""
     try:
-        store.beat(worker)
-        store.set_queue(queue, tenant="tenant", weight="weight")
-        link.call("LPUSH", keys.prefix + queue, json.dumps({"headers": {"tenant": "a"}}))
-        if reservation := store.fetch(worker, 0, "", "max_len", [Queue(queue)]):
-            store.move(worker, 0, reservation.tag, "delayed", 0)
-        store.due([queue])
-        store.purge(queue)
-        store.leave(worker)
-        link.call("PUBLISH", keys.alive(worker), "")
-        link.call("HDEL", keys.queues, queue)
-        link.call("DEL", *(keys.of_queue(queue, name) for name in ("state", "signal")))
+        diagnostics.probe_worker_commands(store)
     except OutOfMemoryError:
-        text = "Redis is full, and refuses new jobs"
-        yield Finding("memory", True, text, "raise its maxmemory, or start more workers")
+        message = "Redis is out of memory and refuses new jobs"
+        yield Finding("memory", message, "raise maxmemory, or start more workers")
     except ResponseError as error:
-        remedy = "allow the user of broker_url all commands; Redis's ACL LOG names what it refused"
-        yield Finding("rights", True, f"a worker could not work: {error}", remedy)
+        hint = "allow all commands for the user in broker_url; ACL LOG shows what was denied"
+        yield Finding("permissions", f"Redis refused a command that workers need: {error}", hint)
     try:
-        link.call("CLIENT", "TRACKING", "ON", "OPTIN")
-        link.call("CLIENT", "TRACKING", "OFF")
+        diagnostics.probe_client_tracking(store)
     except ResponseError as error:
-        yield Finding("rights", False, f"idle workers must poll: {error}", "allow CLIENT TRACKING")
+        message = f"idle workers must poll: {error}"
+        yield Finding("permissions", message, "allow CLIENT TRACKING", is_error=False)
 
 
-def _check_readers(app: Any, system: System) -> Iterator[Finding]:
-    """Find queues with jobs that no worker reads, or that their stock workers cannot see."""
-    unread = [
+def _check_consumers(app: Celery, snapshot: Snapshot) -> Iterator[Finding]:
+    """Report queues that have jobs but no consumer, or jobs that their stock workers cannot see."""
+    unconsumed = [
         queue
-        for queue in system.queues.values()
-        if not queue.readers and (system.ready(queue) or queue.hidden)
+        for queue in snapshot.queues.values()
+        if not queue.consumers
+        and (snapshot.count_ready_jobs(queue) or queue.hidden_from_stock_workers)
     ]
-    if not unread:
+    if not unconsumed:
         return
-    answers = app.control.inspect(timeout=1).active_queues() or {}
-    read_by_stock = {queue["name"] for queues in answers.values() for queue in queues or ()}
-    for queue in unread:
+    replies = app.control.inspect(timeout=1).active_queues() or {}
+    stock_queues = {queue["name"] for queues in replies.values() for queue in queues or ()}
+    for queue in unconsumed:
         name = queue.name
-        if name in read_by_stock and queue.hidden:
-            text = (
-                f"only stock workers read {name}, and they cannot see {words.count(queue.hidden)}"
-            )
-            yield Finding("readers", True, text, f"celery strategies rollback {name}")
-        elif name not in read_by_stock and system.ready(queue):
-            yield Finding("readers", True, f"no worker reads {name}", f"start one with -Q {name}")
+        if name in stock_queues and queue.hidden_from_stock_workers:
+            hidden = format_count(queue.hidden_from_stock_workers)
+            message = f"only stock workers consume {name}, and they cannot see {hidden}"
+            yield Finding("consumers", message, f"celery strategies rollback {name}")
+        elif name not in stock_queues and snapshot.count_ready_jobs(queue):
+            yield Finding("consumers", f"no worker consumes {name}", f"start one with -Q {name}")
 
 
-def _check_priorities(app: Any, settings: Settings, system: System) -> Iterator[Finding]:
-    """Find jobs in lists that a worker with the settings of this app does not read."""
+def _check_priorities(app: Celery, settings: Settings, snapshot: Snapshot) -> Iterator[Finding]:
+    """Report jobs in priority lists that a worker with this app's settings does not consume."""
     with app.connection_for_read() as connection:
-        steps = connection.transport_options.get("priority_steps", DEFAULT_PRIORITY_STEPS)
-    for queue in system.queues.values():
-        read = settings.get_priority_steps(app.amqp.queues.get(queue.name, queue.name), steps)
-        for priority, count in enumerate(queue.new):
-            if count and priority not in read:
-                text = f"{queue.name} has {words.count(count)} with priority {priority}, which no worker reads"
-                remedy = "strategies_priority_levels must be the same for producers and workers"
-                yield Finding("priorities", True, text, remedy)
+        steps = (connection.transport_options or {}).get("priority_steps", DEFAULT_PRIORITY_STEPS)
+    for queue in snapshot.queues.values():
+        consumed = settings.get_priority_steps(app.amqp.queues.get(queue.name, queue.name), steps)
+        for job_list in queue.kombu_lists:
+            if job_list.priority not in consumed:
+                jobs = f"{format_count(job_list.length)} with priority {job_list.priority}"
+                message = f"{queue.name} has {jobs}, which no worker consumes"
+                hint = "strategies_priority_levels must be the same for producers and workers"
+                yield Finding("priorities", message, hint)
 
 
-def _check_queues(settings: Settings, system: System) -> Iterator[Finding]:
-    """Find workers that do not share a queue as the settings of this app say, and dead letters."""
-    for queue in system.queues.values():
-        if settings.fair_share and queue.readers and not queue.has_tenants:
-            text = f"workers serve {queue.name} without fair share, which is set here"
-            remedy = "restart them with the same settings"
-            yield Finding("fair share", False, text, remedy)
-        limits = options_of(kombu.Queue(queue.name), settings)["limits"]
-        if queue.readers and _rounded(limits) != _rounded(queue.options.get("limits")):
-            text = f"workers serve {queue.name} with other strategies_limits than are set here"
-            remedy = "give all of them the same settings: those of the last one to start count"
-            yield Finding("limits", False, text, remedy)
-        nobody = queue.tenants.get("")
-        if queue.has_tenants and nobody and nobody.waiting:
-            text = f"{queue.name} has {words.count(nobody.waiting)} with no tenant"
-            remedy = "import celery_strategies where jobs are queued, and check what strategies_fair_share returns"
-            yield Finding("fair share", False, text, remedy)
-        if queue.dead_letters:
-            remedy = f"celery strategies dead-letters {queue.name}"
-            text = f"{queue.name} has {queue.dead_letters:,}"
-            yield Finding("dead letters", False, text, remedy)
+def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
+    """Warn about workers whose settings differ from this app's, jobs without a tenant, and dead letters."""
+    if settings.fair_share and queue.consumers and not queue.has_tenants:
+        message = f"the workers of {queue.name} do not use fair share, but this app enables it"
+        yield Finding("fair share", message, "restart them with the same settings", is_error=False)
+    expected = build_queue_options(kombu.Queue(queue.name), settings)
+    if queue.consumers and _normalize_limits(expected) != _normalize_limits(queue.options):
+        message = f"the workers of {queue.name} and this app have different strategies_limits"
+        hint = "use the same settings everywhere: those of the last worker to start apply"
+        yield Finding("limits", message, hint, is_error=False)
+    no_tenant = queue.tenants.get(None)
+    if queue.has_tenants and no_tenant and no_tenant.backlog:
+        message = f"{queue.name} has {format_count(no_tenant.backlog)} with no tenant"
+        hint = "import celery_strategies in producers, and check what strategies_fair_share returns"
+        yield Finding("fair share", message, hint, is_error=False)
+    if queue.counts.failed:
+        message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
+        hint = f"celery strategies dead-letters {queue.name}"
+        yield Finding("dead letters", message, hint, is_error=False)
 
 
-def _rounded(limits: Any) -> Any:
-    """Return limits with numbers as exact as Redis keeps them."""
+def _normalize_limits(options: QueueOptions) -> object:
+    """Return the configured limits in a comparable form. Floats are rounded, since Lua stores fewer digits."""
+    limits = (options.queue_limit, options.tenant_default_limit, dict(options.tenant_limits))
     return json.loads(json.dumps(limits), parse_float=lambda text: round(float(text), 6))

@@ -1,185 +1,221 @@
-"""Why a job does not run now, in the order in which a fetch decides."""
+"""Explain why a queued job is not running, by replaying the decisions of ``fetch.lua`` on a snapshot."""
 
 from __future__ import annotations
 
-import json
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from enum import Enum
 
-from celery_strategies.admin import words
-from celery_strategies.admin.dead import task_id, task_name
-from celery_strategies.admin.find import Found
-from celery_strategies.admin.system import Job, Place, Queue, System, ask
+from celery_strategies.admin.formatting import (
+    format_count,
+    format_duration,
+    format_pause,
+    format_tenant,
+)
+from celery_strategies.admin.jobs import Job, Position
+from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot, Worker
+from celery_strategies.broker.queries import LOCK_TTL_MS, JobList
 from celery_strategies.broker.store import Store
 
-#: How many jobs or queues a reason names.
-NAMED = 3
+#: The maximum number of jobs, queues, tenants or workers that a reason lists.
+MAX_LISTED_NAMES = 3
+
+
+class FetchStep(str, Enum):
+    """The conditions that a job must pass to be fetched, in order."""
+
+    WORKERS = "workers"
+    PAUSE = "pause"
+    SINGLE_ACTIVE_CONSUMER = "single active consumer"
+    CONSUMER_PRIORITY = "consumer priority"
+    STRATEGY = "strategy"
+    PRIORITY = "priority"
+    FAIR_SHARE = "fair share"
+    LIMITS = "limits"
+    POSITION = "position"
+    SLOTS = "slots"
 
 
 @dataclass(frozen=True)
 class Reason:
-    """One thing that keeps a job from running now, with the decision in which it does."""
+    """Why a job does not pass one fetch step."""
 
-    decision: str
-    text: str
+    step: FetchStep
+    message: str
 
 
-def explain(store: Store, system: System, found: Found) -> list[Reason]:
-    """Return what keeps a waiting job from running; nothing for one that does not wait."""
-    if found.where != "waiting":
+def explain_job(store: Store, snapshot: Snapshot, job: Job) -> list[Reason]:
+    """List everything that keeps a queued job from running now.
+
+    Args:
+        store: A connection from :func:`~celery_strategies.admin.connect`.
+        snapshot: The snapshot that was passed to :func:`~celery_strategies.admin.find_job`.
+        job: The result of that call.
+
+    Returns:
+        At least one reason, in fetch order; or none if the job is scheduled, running or failed.
+    """
+    if job.position is None:
         return []
-    case = _Case(store, system, found)
-    reasons = [Reason(name, text) for name, decide in DECISIONS.items() for text in decide(case)]
-    return reasons or [Reason("slots", "it is next: the first free slot runs it")]
+    explainer = _Explainer(store, snapshot, snapshot.queues[job.queue], job.position)
+    reasons = [Reason(step, message) for step in FetchStep for message in _CHECKS[step](explainer)]
+    return reasons or [Reason(FetchStep.SLOTS, "the job is next, and runs in the first free slot")]
 
 
-class _Case:
-    """One waiting job, and all that a fetch would look at."""
+class _Explainer:
+    """Checks one queued job. Each ``check_*`` method yields a message for every obstacle at its step."""
 
-    def __init__(self, store: Store, system: System, found: Found) -> None:
-        self.store, self.system, self.found = store, system, found
-        self.queue = system.queues[found.queue]
-        self.place = found.place
-        self.limits = system.limits_of(self.queue, found.place)
+    def __init__(self, store: Store, snapshot: Snapshot, queue: Queue, position: Position) -> None:
+        self.store = store
+        self.snapshot = snapshot
+        self.queue = queue
+        self.job_list, self.jobs_ahead = position
+        self.limits = snapshot.get_limits(queue, self.job_list)
+        self.eligible = self._get_eligible_subqueues(queue)
 
-    def nobody_reads(self) -> Iterator[str]:
-        if not self.queue.readers:
+    def check_workers(self) -> Iterator[str]:
+        """Report a queue that has no consumer."""
+        if not self.queue.consumers:
             name = self.queue.name
-            yield f"no worker with -P strategies reads {name}: start one with -Q {name}"
+            yield f"no worker with -P strategies consumes {name}: start one with -Q {name}"
 
-    def paused(self) -> Iterator[str]:
+    def check_pause(self) -> Iterator[str]:
+        """Report a paused queue or tenant."""
         for limit in self.limits:
-            if limit.paused_until:
-                yield f"{limit.name} is {words.pause(limit.paused_until)}"
+            if limit.paused_until_ms:
+                yield f"{limit.name} is {format_pause(limit.paused_until_ms)}"
 
-    def locked(self) -> Iterator[str]:
-        queue = self.queue
-        if queue.is_single and queue.jobs:
-            yield f"{queue.name} runs one job at a time: {self._name(queue.jobs)}"
-        elif queue.locked_by and any(one.name != queue.locked_by for one in queue.readers):
-            yield f"only {queue.locked_by} may fetch from {queue.name}, until it is idle for 2 s"
+    def check_lock(self) -> Iterator[str]:
+        """Report the running job or the lock holder of a queue with a single active consumer."""
+        queue, holder = self.queue, self.queue.lock_holder
+        if queue.options.single_active and queue.running_jobs:
+            yield f"{queue.name} runs one job at a time: {self._describe_jobs(queue.running_jobs)}"
+        elif holder and any(worker.name != holder for worker in queue.consumers):
+            expiry = f"expires {LOCK_TTL_MS / 1000:g} s after its last renewal"
+            yield f"{holder} holds the lock of {queue.name}, which {expiry}"
 
-    def stands_by(self) -> Iterator[str]:
-        queue = self.queue
-        for worker in queue.standing_by:
-            others = ", ".join(f"{one.name} ({one.consumer_priority})" for one in queue.readers)
-            yield f"{worker.name} ({worker.consumer_priority}) stands by while {others} reads"
+    def check_consumer_priority(self) -> Iterator[str]:
+        """Report workers that are on standby because others have a higher consumer priority."""
+        active = ", ".join(
+            f"{worker.name} ({worker.consumer_priority})" for worker in self.queue.consumers
+        )
+        for worker in self.queue.standby:
+            yield f"{worker.name} ({worker.consumer_priority}) is on standby for {active}"
 
-    def other_queues(self) -> Iterator[str]:
-        """Yield which queues the strategies of the readers prefer now."""
-        for worker in self.queue.readers:
-            queues = [self.system.queues[name] for name in worker.queues]
-            # A strategy counts what waits for a limit, too, but goes on if nothing may run.
-            lengths = {queue.name: queue.waiting + queue.over_limit for queue in queues}
-            own, place = lengths[self.queue.name], queues.index(self.queue)
-            first = [
-                f"{queue.name} ({lengths[queue.name]:,} waiting)"
-                for other, queue in enumerate(queues)
-                if _goes_first(worker.strategy, lengths[queue.name] - own, other - place)
-                and self._has_next(queue)
-                and queue.locked_by in ("", worker.name)
+    def check_strategy(self) -> Iterator[str]:
+        """Report the queues that each consumer's strategy would serve first."""
+        for worker in self.queue.consumers:
+            preferred = [
+                f"{queue.name} ({format_count(queue.counts.backlog)})"
+                for queue in map(self.snapshot.get_queue, worker.queues)
+                if _is_preferred(worker, queue, self.queue)
+                and self._has_fetchable_job(queue)
+                and queue.lock_holder in (None, worker.name)
             ]
-            if first:
-                yield f"{worker.name} ({worker.strategy}) takes from {_some(first)} first"
+            if preferred:
+                yield f"{worker.name} ({worker.strategy}) fetches from {_format_names(preferred)} first"
 
-    def more_urgent(self) -> Iterator[str]:
-        priority = self.found.priority
-        places = [one.waiting for one in self._open_places(self.queue) if one.priority < priority]
-        if count := sum(self.queue.new[:priority]) + sum(places):
-            yield f"{self.queue.name} has {words.count(count, 'more urgent job')}"
+    def check_priority(self) -> Iterator[str]:
+        """Report fetchable jobs of a higher priority in the same queue."""
+        lists = self.queue.kombu_lists + self.eligible
+        if count := sum(other.length for other in lists if other.priority < self.job_list.priority):
+            yield f"{self.queue.name} has {format_count(count, 'higher-priority job')}"
 
-    def other_tenants(self) -> Iterator[str]:
-        own, places = self.place, self._open_places(self.queue)
-        if own in places:
-            before = [
-                place.tenant or "(no tenant)"
-                for place in places
-                if place.priority == own.priority and place.tag < own.tag
+    def check_fair_share(self) -> Iterator[str]:
+        """Report the tenants whose turn comes first."""
+        own = self.job_list
+        if own in self.eligible:
+            ahead = [
+                format_tenant(other.tenant)
+                for other in self.eligible
+                if other.priority == own.priority
+                and other.virtual_finish_time < own.virtual_finish_time
             ]
-            if before:
-                yield f"{_some(before)} before {own.tenant or '(no tenant)'}"
+            if ahead:
+                yield f"{format_tenant(own.tenant)} is served after {_format_names(ahead)}"
 
-    def over_limit(self) -> Iterator[str]:
-        """Yield which limits it waits for, and who has the places."""
+    def check_limits(self) -> Iterator[str]:
+        """Report exhausted limits, and the running jobs that fill them."""
         for limit in self.limits:
-            if limit.most is not None and len(limit.jobs) >= limit.most:
-                yield f"{limit.name} allows {limit.most} at once: {self._name(limit.jobs)}"
-            elif limit.free_at > self.system.now:
-                wait = words.span((limit.free_at - self.system.now) / 1000)
-                yield f"{limit.name} lets the next one start in {wait}"
-        if self.place and self.place.tag == math.inf and self.system.room(self.queue, self.place):
-            yield "others have waited longer for the same limit"
+            if limit.concurrency is not None and len(limit.running_jobs) >= limit.concurrency:
+                jobs = self._describe_jobs(limit.running_jobs)
+                yield f"{limit.name} is at its concurrency limit of {limit.concurrency}: {jobs}"
+            elif limit.available_at_ms > self.snapshot.now_ms:
+                delay = format_duration((limit.available_at_ms - self.snapshot.now_ms) / 1000)
+                yield f"{limit.name} allows the next start in {delay}"
+        if self.job_list.is_blocked and self.snapshot.get_capacity(self.queue, self.job_list):
+            yield "other jobs are ahead on the limit's wait list"
 
-    def older(self) -> Iterator[str]:
-        before = self.found.before
-        if not self.place and not self.queue.has_tenants:
-            # Jobs that have waited for a limit, and have room now, go before new ones.
-            places = self._open_places(self.queue)
-            before += sum(one.waiting for one in places if one.priority == self.found.priority)
-        if before:
-            of = f" of {self.place.tenant}" if self.place and self.place.tenant else ""
-            yield f"it is behind {words.count(before)}{of}"
+    def check_position(self) -> Iterator[str]:
+        """Report older jobs of the same priority and tenant."""
+        own, ahead = self.job_list, self.jobs_ahead
+        if not own.is_subqueue and not self.queue.has_tenants:
+            # Throttled jobs whose limit has capacity again go before new jobs.
+            ahead += sum(other.length for other in self.eligible if other.priority == own.priority)
+        if ahead:
+            yield f"behind {format_count(ahead)}" + (f" of {own.tenant}" if own.tenant else "")
 
-    def busy(self) -> Iterator[str]:
-        readers = self.queue.readers
-        if readers and all(len(worker.jobs) >= worker.slots for worker in readers):
-            yield f"all slots of {_some([worker.name for worker in readers])} are busy"
+    def check_slots(self) -> Iterator[str]:
+        """Report that no consumer has a free slot."""
+        consumers = self.queue.consumers
+        if consumers and all(len(worker.running_jobs) >= worker.slots for worker in consumers):
+            yield f"all slots of {_format_names([worker.name for worker in consumers])} are busy"
 
-    def _open_places(self, queue: Queue) -> list[Place]:
-        """Return the places of a queue from which a fetch could take a job now."""
+    def _get_eligible_subqueues(self, queue: Queue) -> list[JobList]:
+        """Return the subqueues from which a fetch could take a job now."""
+        # A limit unblocks one waiter per queue at a time, so a subqueue can be blocked despite free capacity.
         return [
-            place
-            for place in queue.places
-            # A limit with room calls one place of each queue after the other.
-            if place.tag < math.inf and self.system.room(queue, place)
+            subqueue
+            for subqueue in queue.subqueues
+            if not subqueue.is_blocked and self.snapshot.get_capacity(queue, subqueue)
         ]
 
-    def _has_next(self, queue: Queue) -> bool:
-        """Whether a fetch would find a job in a queue now."""
-        is_open = queue.limit.room(self.system.now) and not (queue.is_single and queue.jobs)
-        return bool(is_open) and bool(any(queue.new) or self._open_places(queue))
+    def _has_fetchable_job(self, queue: Queue) -> bool:
+        """Return whether a fetch from this queue would return a job now."""
+        if queue.options.single_active and queue.running_jobs:
+            return False
+        has_jobs = queue.kombu_lists or self._get_eligible_subqueues(queue)
+        return bool(has_jobs and queue.limit.get_capacity(self.snapshot.now_ms))
 
-    def _name(self, jobs: Sequence[Job]) -> str:
-        """Return jobs in words, with the workers that run them."""
-        records = ask(
-            self.store, [("HGET", self.store.keys.unacked, job.tag) for job in jobs[:NAMED]]
-        )
-        names = []
-        for job, record in zip(jobs, records, strict=False):
-            message = json.loads(record)[0] if record else {}  # It may have ended meanwhile.
-            ago = words.span((self.system.now - job.since) / 1000)
-            worker = job.worker if job.is_alive else f"{job.worker}, which is dead,"
-            names.append(f"{task_name(message)} {task_id(message)} on {worker} for {ago}")
-        return _some(names, len(jobs))
+    def _describe_jobs(self, jobs: Sequence[RunningJob]) -> str:
+        """List the task, id, worker and runtime of the first few running jobs."""
+        descriptions = []
+        for job in jobs[:MAX_LISTED_NAMES]:
+            envelope, _ = self.store.get_reserved_message(job.delivery_tag)
+            message = summarize_message(envelope or {})  # The job may have finished meanwhile.
+            task = " ".join(filter(None, (message.task, message.task_id)))
+            worker = job.worker if job.worker_is_alive else f"{job.worker} (dead)"
+            runtime = format_duration((self.snapshot.now_ms - job.started_at_ms) / 1000)
+            descriptions.append(f"{task} on {worker} for {runtime}")
+        return _format_names(descriptions, len(jobs))
 
 
-#: What a fetch decides, in its order, and what says why a job does not pass.
-DECISIONS = {
-    "workers": _Case.nobody_reads,
-    "pause": _Case.paused,
-    "single active consumer": _Case.locked,
-    "consumer priority": _Case.stands_by,
-    "strategy": _Case.other_queues,
-    "priority": _Case.more_urgent,
-    "fair share": _Case.other_tenants,
-    "limits": _Case.over_limit,
-    "oldest": _Case.older,
-    "slots": _Case.busy,
+_CHECKS = {
+    FetchStep.WORKERS: _Explainer.check_workers,
+    FetchStep.PAUSE: _Explainer.check_pause,
+    FetchStep.SINGLE_ACTIVE_CONSUMER: _Explainer.check_lock,
+    FetchStep.CONSUMER_PRIORITY: _Explainer.check_consumer_priority,
+    FetchStep.STRATEGY: _Explainer.check_strategy,
+    FetchStep.PRIORITY: _Explainer.check_priority,
+    FetchStep.FAIR_SHARE: _Explainer.check_fair_share,
+    FetchStep.LIMITS: _Explainer.check_limits,
+    FetchStep.POSITION: _Explainer.check_position,
+    FetchStep.SLOTS: _Explainer.check_slots,
 }
 
 
-def _goes_first(strategy: str, longer: int, later: int) -> bool:
-    """Whether a queue goes before another: it is so much longer, and so much later in the list."""
-    if strategy == "priority":
-        return later < 0
-    if strategy == "round_robin":
-        return False  # They take turns.
-    longer = longer if strategy == "max_len" else -longer
-    return longer > 0 or (longer == 0 and later < 0)
+def _is_preferred(worker: Worker, queue: Queue, other: Queue) -> bool:
+    """Return whether a worker's strategy tries *queue* before *other*. Round robin has no preference."""
+    if worker.strategy == "round_robin":
+        return False
+    difference = queue.counts.backlog - other.counts.backlog
+    if worker.strategy == "priority" or difference == 0:
+        return worker.queues.index(queue.name) < worker.queues.index(other.name)
+    return difference > 0 if worker.strategy == "max_len" else difference < 0
 
 
-def _some(names: Sequence[str], count: int = 0) -> str:
-    """Return a list in words, cut short."""
-    more = max(count, len(names)) - NAMED
-    return ", ".join(names[:NAMED]) + (f" and {more:,} more" if more > 0 else "")
+def _format_names(names: Sequence[str], total: int | None = None) -> str:
+    """Join the first few names, as in ``a, b, c and 7 more``. Pass *total* if *names* is already truncated."""
+    omitted = (total or len(names)) - MAX_LISTED_NAMES
+    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted:,} more" if omitted > 0 else "")

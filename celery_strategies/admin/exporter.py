@@ -1,73 +1,106 @@
-"""Figures for Prometheus, and for what scales workers by them. Each scrape reads them from Redis."""
+"""Prometheus metrics. Every scrape takes a new snapshot."""
 
 from __future__ import annotations
 
 import logging
-from typing import Any
+from collections.abc import Iterator
+from typing import NamedTuple
 
+from celery import Celery
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from celery_strategies.admin.connect import reach
-from celery_strategies.admin.system import STATES, look
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
+from celery_strategies.admin.snapshot import JobState, Queue, Snapshot
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 
 logger = logging.getLogger(__name__)
 
-#: The label of all tenants that have no figures of their own.
-OTHERS = "(others)"
+#: The label under which the tenants that have no series of their own are summed.
+OTHER_TENANTS = "(others)"
 
 
-class Exporter(Collector):
-    """Collect the figures of an app's Redis. At most *most* tenants of a queue have some of their own."""
+class Metric(NamedTuple):
+    """The help text and the label names of a gauge."""
 
-    def __init__(self, app: Any, most: int) -> None:
-        self.app, self.most = app, most
+    description: str
+    labels: tuple[str, ...] = ()
+
+
+#: All gauges, by their name without the prefix ``celery_strategies_``.
+METRICS = {
+    "up": Metric("1 if Redis is reachable. If 0, no other metric is exported."),
+    "workers": Metric("Live workers."),
+    "slots": Metric("Slots of all live workers."),
+    "jobs": Metric(
+        "Jobs by state: waiting, scheduled, throttled, paused, running or failed.",
+        ("queue", "state"),
+    ),
+    "slots_wanted": Metric("Running jobs plus jobs that are ready to start.", ("queue",)),
+    "longest_run_seconds": Metric("Runtime of the oldest running job.", ("queue",)),
+    "consumers": Metric("Workers that consume a queue, excluding standby workers.", ("queue",)),
+    "tenant_backlog": Metric("Waiting, throttled and paused jobs.", ("queue", "tenant")),
+    "limit_running_jobs": Metric("Running jobs that count toward a limit.", ("limit",)),
+    "limit_backlog": Metric("Queued jobs that a limit applies to.", ("limit",)),
+}
+
+#: A key of ``METRICS``, the label values, and the value.
+_Sample = tuple[str, tuple[str, ...], float]
+
+
+class MetricsCollector(Collector):
+    """A ``prometheus_client`` collector for an app's broker.
+
+    Args:
+        app: The Celery app.
+        max_series: How many limits, and how many tenants of each queue, get their own time series.
+    """
+
+    def __init__(self, app: Celery, max_series: int) -> None:
+        self.app = app
+        self.max_series = max_series
 
     def collect(self) -> list[GaugeMetricFamily]:
-        """Return all figures; without Redis only that it is away, rather than wrong ones."""
-        up = "1 if Redis has answered. If it is 0, there are no other metrics."
+        """Return all metrics. Without Redis, return only ``up``: zeros would make an autoscaler stop workers."""
+        gauges = {
+            name: GaugeMetricFamily(f"celery_strategies_{name}", description, labels=labels)
+            for name, (description, labels) in METRICS.items()
+        }
         try:
-            with reach(self.app) as store:
-                system = look(self.app, store)
+            with connect(self.app) as store:
+                snapshot = collect_snapshot(self.app, store)
         except (StrategiesError, ImproperlyConfigured) as error:
-            logger.warning("The exporter has no metrics: %s", error)
-            return [_gauge("up", up, value=0)]
+            logger.warning("Cannot collect metrics: %s", error)
+            gauges["up"].add_metric((), 0)
+            return [gauges["up"]]
+        for name, labels, value in self._iter_samples(snapshot):
+            gauges[name].add_metric(labels, value)
+        return list(gauges.values())
 
-        alive = [worker for worker in system.workers if worker.is_alive]
-        jobs = _gauge("jobs", "Jobs of a queue by where they are.", "queue", "state")
-        wanted = _gauge(
-            "slots_wanted", "Jobs that run, and jobs that more slots could start now.", "queue"
-        )
-        longest = _gauge("longest_run_seconds", "How long the oldest running job has run.", "queue")
-        readers = _gauge("readers", "Workers that read a queue and do not stand by.", "queue")
-        waiting = _gauge("tenant_jobs_waiting", "Jobs that wait, by tenant.", "queue", "tenant")
-        for queue in system.queues.values():
-            for state in STATES:
-                jobs.add_metric((queue.name, state), getattr(queue, state))
-            running = sum(job.is_alive for job in queue.jobs)
-            wanted.add_metric((queue.name,), running + system.ready(queue))
-            begin = min((job.since for job in queue.jobs), default=system.now)
-            longest.add_metric((queue.name,), (system.now - begin) / 1000)
-            readers.add_metric((queue.name,), len(queue.readers))
-            tenants = list(queue.tenants.values()) if queue.has_tenants else []
-            for tenant in tenants[: self.most]:
-                waiting.add_metric((queue.name, tenant.name), tenant.waiting)
-            if others := tenants[self.most :]:
-                waiting.add_metric((queue.name, OTHERS), sum(one.waiting for one in others))
-        limits = _gauge(
-            "limit_jobs", "Jobs that run under a limit, or wait for it.", "limit", "state"
-        )
-        for limit in system.rules()[: self.most]:
-            limits.add_metric((limit.name, "running"), len(limit.jobs))
-            limits.add_metric((limit.name, "waiting"), limit.waiting)
-        return [
-            _gauge("up", up, value=1),
-            _gauge("workers", "Workers that are alive.", value=len(alive)),
-            _gauge("slots", "Slots of these workers.", value=sum(one.slots for one in alive)),
-            *(jobs, wanted, longest, readers, waiting, limits),
-        ]
+    def _iter_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
+        workers = [worker for worker in snapshot.workers if worker.is_alive]
+        yield "up", (), 1
+        yield "workers", (), len(workers)
+        yield "slots", (), sum(worker.slots for worker in workers)
+        for queue in snapshot.queues.values():
+            yield from self._iter_queue_samples(snapshot, queue)
+        for limit in snapshot.get_active_limits()[: self.max_series]:
+            yield "limit_running_jobs", (limit.name,), len(limit.running_jobs)
+            yield "limit_backlog", (limit.name,), limit.backlog
 
-
-def _gauge(name: str, text: str, *labels: str, value: float | None = None) -> GaugeMetricFamily:
-    return GaugeMetricFamily(f"celery_strategies_{name}", text, value, labels or None)
+    def _iter_queue_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
+        for state in JobState:
+            yield "jobs", (queue.name, state.value), queue.counts[state]
+        running = sum(job.worker_is_alive for job in queue.running_jobs)
+        yield "slots_wanted", (queue.name,), running + snapshot.count_ready_jobs(queue)
+        oldest_ms = min((job.started_at_ms for job in queue.running_jobs), default=snapshot.now_ms)
+        yield "longest_run_seconds", (queue.name,), (snapshot.now_ms - oldest_ms) / 1000
+        yield "consumers", (queue.name,), len(queue.consumers)
+        tenants = list(queue.tenants.values()) if queue.has_tenants else []
+        for tenant in tenants[: self.max_series]:
+            # Prometheus treats an empty label as absent.
+            yield "tenant_backlog", (queue.name, tenant.name or ""), tenant.backlog
+        if others := tenants[self.max_series :]:
+            backlog = sum(tenant.backlog for tenant in others)
+            yield "tenant_backlog", (queue.name, OTHER_TENANTS), backlog

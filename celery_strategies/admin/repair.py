@@ -1,43 +1,40 @@
-"""Find jobs again that no fetch would find, since somebody has deleted keys."""
+"""Recover jobs that became unreachable because index keys were deleted or evicted."""
 
 from __future__ import annotations
 
-import re
-from collections import defaultdict
-
 from celery.utils.functional import chunks
 
-from celery_strategies.admin import words
-from celery_strategies.admin.system import read_places, scan
+from celery_strategies.admin.formatting import format_count
+from celery_strategies.broker import maintenance
 from celery_strategies.broker.store import Store
 
-#: How many lists one call looks at.
-AT_ONCE = 100
+#: Subqueues per script call.
+REINDEX_BATCH_SIZE = 100
 
 
-def repair(store: Store, write: bool = True) -> list[str]:
-    """Say what is broken, one line for each thing; mend it unless *write* is false."""
-    found, lists = [], defaultdict[str, dict[str, tuple[int, str]]](dict)
-    for key in scan(store, "strategies:{*}:jobs:*"):
-        # A queue, a priority, and the place of a tenant.
-        match = re.fullmatch(r"strategies:\{(.+?)\}:jobs:(\d):(.*)", key, re.DOTALL)
-        if match:
-            lists[match[1]][store.keys.prefix + key] = int(match[2]), match[3]
-    for queue, places in sorted(lists.items()):
-        for place in read_places(store, queue):
-            places.pop(place.key, None)
-        lost = chunks(iter(places.values()), AT_ONCE)
-        if count := sum(store.repair(queue, some, write) for some in lost):
-            found.append(f"{queue}: no worker finds the jobs of {words.count(count, 'tenant')}")
-        if write and (wrong := store.count(queue)):
-            found.append(f"{queue}: {wrong:,} jobs were not counted")
+def repair_indexes(store: Store, *, dry_run: bool = False) -> list[str]:
+    """Rebuild the subqueue indexes, the job counters and the worker registry from the remaining keys.
 
-    known = [worker.decode() for worker in store.link.call("ZRANGE", store.keys.workers, 0, -1)]
-    there = [key.removeprefix("strategies:worker:") for key in scan(store, "strategies:worker:*")]
-    forgotten = set(there).difference(known)
-    if forgotten:
-        found.append(f"{len(forgotten):,} workers are forgotten, with what they held")
-    for worker in forgotten if write else ():
-        # As if it had been silent since 1970: living workers return what it held.
-        store.link.call("ZADD", store.keys.workers, "NX", 0, worker)
-    return found
+    Args:
+        store: A connection from :func:`~celery_strategies.admin.connect`.
+        dry_run: Only report problems. The job counters are not checked in this mode.
+
+    Returns:
+        One line for each problem found.
+    """
+    problems = []
+    for queue, unindexed in sorted(maintenance.find_unindexed_subqueues(store).items()):
+        batches = chunks(iter(unindexed), REINDEX_BATCH_SIZE)
+        if count := sum(
+            store.reindex_subqueues(queue, batch, dry_run=dry_run) for batch in batches
+        ):
+            problems.append(f"{queue}: unreachable jobs of {format_count(count, 'tenant')}")
+        if not dry_run and (difference := store.reconcile_size(queue)):
+            problems.append(f"{queue}: job counter off by {difference:,}")
+
+    if worker_ids := maintenance.find_unregistered_workers(store):
+        problems.append(f"{format_count(len(worker_ids), 'worker')} missing from the registry")
+    if not dry_run:
+        for worker_id in worker_ids:
+            maintenance.register_as_expired(store, worker_id)
+    return problems

@@ -1,49 +1,69 @@
-"""Which queue each free slot takes from, and why: the strategies of ``fetch.lua`` without Redis."""
+"""Simulate the queue selection strategies of ``fetch.lua`` without Redis."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from celery_strategies.settings import Strategy
+
 
 @dataclass(frozen=True)
-class Pick:
-    """One free slot: how many jobs it finds in each queue, where it takes one, and why."""
+class SimulatedFetch:
+    """One fetch: the queue lengths before it, the chosen queue, and the reason for the choice."""
 
-    slot: int
-    waiting: dict[str, int]
+    number: int
+    lengths: dict[str, int]
     queue: str
-    why: str
+    reason: str
 
 
-def simulate(strategy: str, backlog: Mapping[str, int]) -> Iterator[Pick]:
-    """Yield the picks until nothing waits. *backlog* has the queues in the order of the worker."""
-    names, waiting = list(backlog), dict(backlog)
+def simulate_strategy(strategy: Strategy, backlog: Mapping[str, int]) -> Iterator[SimulatedFetch]:
+    """Simulate a worker that drains its queues.
+
+    Args:
+        strategy: The queue selection strategy.
+        backlog: The number of jobs in each queue, in rank order.
+
+    Yields:
+        One fetch for each job.
+    """
+    names, lengths = list(backlog), dict(backlog)
     turn = 0
-    for slot in range(1, sum(waiting.values()) + 1):
+    for number in range(1, sum(lengths.values()) + 1):
         order = names[turn:] + names[:turn] if strategy == "round_robin" else names
-        ready = [name for name in order if waiting[name]]
+        candidates = [name for name in order if lengths[name]]
         if strategy == "max_len":
-            queue = max(ready, key=lambda name: waiting[name])
+            queue = max(candidates, key=lambda name: lengths[name])
         elif strategy == "min_len":
-            queue = min(ready, key=lambda name: waiting[name])
+            queue = min(candidates, key=lambda name: lengths[name])
         else:
-            queue = ready[0]
-        yield Pick(slot, dict(waiting), queue, _why(strategy, order, ready, queue, waiting))
-        waiting[queue] -= 1
+            queue = candidates[0]
+        yield SimulatedFetch(
+            number,
+            dict(lengths),
+            queue,
+            _describe_choice(strategy, order, candidates, queue, lengths),
+        )
+        lengths[queue] -= 1
         turn = (names.index(queue) + 1) % len(names)
 
 
-def _why(
-    strategy: str, order: list[str], ready: list[str], queue: str, waiting: Mapping[str, int]
+def _describe_choice(
+    strategy: Strategy,
+    order: list[str],
+    candidates: list[str],
+    queue: str,
+    lengths: Mapping[str, int],
 ) -> str:
-    if len(ready) == 1:
-        return "nothing else waits"
+    """Describe why the strategy chose *queue* among the non-empty *candidates*."""
+    if len(candidates) == 1:
+        return "only non-empty queue"
     if strategy in ("max_len", "min_len"):
         reason = "longest" if strategy == "max_len" else "shortest"
-        equal = [name for name in ready if waiting[name] == waiting[queue] and name != queue]
-        return f"as long as {', '.join(equal)}, and first in the list" if equal else reason
+        equal = [name for name in candidates if lengths[name] == lengths[queue] and name != queue]
+        return f"tied with {', '.join(equal)}; first in the list" if equal else reason
     skipped = order[: order.index(queue)]
     if skipped:
         return f"{', '.join(skipped)} {'is' if len(skipped) == 1 else 'are'} empty"
-    return "its turn" if strategy == "round_robin" else "first in the list"
+    return "next in turn" if strategy == "round_robin" else "first in the list"

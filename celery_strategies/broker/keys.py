@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from celery_strategies.broker.models import LimitId, QueueSpec, SubqueueId
@@ -40,9 +41,17 @@ class Keys:
             for priority in queue.priorities
         ]
 
+    def kombu_bindings(self, exchange: str) -> str:
+        """Return the key of the set in which Kombu stores an exchange's bindings."""
+        return f"{self.prefix}_kombu.binding.{exchange}"
+
     def worker(self, worker_id: str) -> str:
         """Return the key of the hash with a worker's description and reservations."""
         return f"{self.root}worker:{worker_id}"
+
+    def parse_worker(self, key: str) -> str:
+        """Return the worker id in a result of :meth:`worker`."""
+        return key.removeprefix(self.worker(""))
 
     def presence_channel(self, worker_id: str) -> str:
         """Return the Pub/Sub channel to which a worker subscribes while connected."""
@@ -63,6 +72,15 @@ class Keys:
     def jobs(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
         """Return the key of the list with a subqueue's messages."""
         return self._queue_key(queue, f"jobs:{priority}:{subqueue.encode()}")
+
+    def jobs_pattern(self) -> str:
+        """Return a glob pattern that matches every result of :meth:`jobs`."""
+        return self._queue_key("*", "jobs:*")
+
+    def parse_jobs(self, key: str) -> tuple[str, int, SubqueueId] | None:
+        """Return the queue, priority and subqueue in a result of :meth:`jobs`, or None for another key."""
+        match = re.fullmatch(r"\{(.+?)\}:jobs:(\d):(.*)", key.removeprefix(self.root), re.DOTALL)
+        return (match[1], int(match[2]), SubqueueId.parse(match[3])) if match else None
 
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of messages that wait for their ETA."""

@@ -1,52 +1,51 @@
-"""``celery strategies``: thin commands around ``operate``.
+"""The ``celery strategies`` command group: argument parsing and output around :mod:`celery_strategies.admin`.
 
-Celery loads this for each of its commands, also in projects that do not use the package. So it
-changes nothing but the choices of ``celery worker``, and imports a command when it is called.
+Celery imports this module for every ``celery`` command, even in projects that do not use the package. It therefore
+only extends the options of ``celery worker``, and imports subcommands (and Rich) on demand.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Any
 
 import click
 
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.install import add_worker_options
 
-#: Each command, and the module here that has it.
+#: Subcommand name -> the module of this package that defines it.
 COMMANDS = {
-    **dict.fromkeys(("status", "tenants", "limits", "explain"), "look"),
-    **dict.fromkeys(("pause", "resume", "weight", "limit", "purge"), "steer"),
-    **dict.fromkeys(("dead-letters", "rollback"), "steer"),
-    **dict.fromkeys(("doctor", "alive", "repair", "exporter", "simulate"), "check"),
-    "web": "web",
+    **dict.fromkeys(("status", "tenants", "limits", "explain"), "inspect"),
+    **dict.fromkeys(("pause", "resume", "weight", "limit", "purge"), "control"),
+    **dict.fromkeys(("dead-letters", "rollback"), "control"),
+    **dict.fromkeys(("doctor", "alive", "repair", "simulate"), "diagnostics"),
+    **dict.fromkeys(("exporter", "web"), "servers"),
 }
 
 
-class Commands(click.Group):
-    """The commands by name. What goes wrong is one line."""
+class LazyGroup(click.Group):
+    """A command group that imports subcommands on demand and prints our errors without a traceback."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
         if name not in COMMANDS:
-            ctx.fail(f"there is no command {name}; {suggest_name(name, COMMANDS)}")
+            ctx.fail(f"unknown command {name}; {suggest_name(name, COMMANDS)}")
         module = import_module(f"{__name__}.{COMMANDS[name]}")
         command: click.Command = getattr(module, name.replace("-", "_"))
         return command
 
-    def invoke(self, ctx: click.Context) -> Any:
+    def invoke(self, ctx: click.Context) -> object:
         try:
             return super().invoke(ctx)
         except StrategiesError as error:
             raise click.ClickException(str(error)) from None
 
 
-@click.group(cls=Commands)
+@click.group(cls=LazyGroup)
 def strategies() -> None:
-    """Look at queues that workers read with -P strategies, and steer them."""
+    """Inspect and control the queues of workers that run with -P strategies."""
 
 
 add_worker_options()

@@ -1,65 +1,89 @@
-"""Print data: tables for people, JSON for programs."""
+"""Print lines, tables, progress and JSON.
+
+Rich is imported inside the functions that need it, so that probes such as ``alive`` do not pay for loading it.
+"""
 
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, is_dataclass
-from typing import Any
 
 import click
 
-AS_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-ROWS = click.option(
-    "-n", "most", metavar="N", default=20, show_default=True, help="Print at most N rows."
-)
-#: Of commands that serve something.
-HOST = click.option(
-    "--host",
-    metavar="ADDRESS",
-    default="127.0.0.1",
-    show_default=True,
-    help="The address to serve on. 0.0.0.0 lets other machines in.",
-)
+Cell = str | int | None
+
+#: Console width at which Rich never wraps or truncates, so that each row stays one line for grep.
+UNLIMITED_WIDTH = 1_000_000
 
 
-def example(line: str) -> str:
-    """Return an example for the end of a command's help, such as ``pause reports``."""
-    return f"\b\nExample: celery -A proj strategies {line}"  # \b: it stays on one line.
+def print_line(text: str) -> None:
+    """Print one line, with control characters replaced."""
+    click.echo(_sanitize(text))
 
 
-def print_table(titles: Sequence[str], rows: Sequence[Sequence[Any]], most: int = 0) -> None:
-    """Print rows below their titles, numbers to the right; only the first ones if *most* is not 0."""
-    shown = [titles, *(rows[:most] if most else rows)]
-    columns = []
-    for column in zip(*shown, strict=True):
-        cells = [_cell(value) for value in column]
-        width, is_number = max(map(len, cells)), any(isinstance(one, int) for one in column)
-        columns.append([cell.rjust(width) if is_number else cell.ljust(width) for cell in cells])
-    for row in zip(*columns, strict=True):
-        click.echo("  ".join(row).rstrip())
-    if len(rows) >= len(shown):
-        click.echo(f"and {len(rows) - len(shown) + 1:,} more: -n {len(rows)} prints all")
+def print_json(data: object) -> None:
+    """Print *data* as JSON. Dataclasses and named tuples become objects."""
+    click.echo(json.dumps(_to_json_value(data), indent=2))
 
 
-def _cell(value: Any) -> str:
-    return printable(f"{value:,}" if isinstance(value, int) else str(value))
+def print_table(
+    headers: Sequence[str], rows: Sequence[Sequence[Cell]], max_rows: int | None = None
+) -> None:
+    """Print a borderless table.
+
+    Args:
+        headers: The column titles.
+        rows: The cells. Integers are right-aligned, and None is left blank.
+        max_rows: Print only this many rows, followed by the number omitted. None or 0 prints all.
+    """
+    from rich.console import Console
+    from rich.table import Table
+
+    visible = rows[: max_rows or None]
+    table = Table(*map(_sanitize, headers), box=None, pad_edge=False)
+    for index, column in enumerate(table.columns):
+        if any(isinstance(row[index], int) for row in visible):
+            column.justify = "right"
+    for row in visible:
+        table.add_row(*map(_format_cell, row))
+    # Names such as "sync[acme]" or "a:smile:b" are data, not Rich markup. Rich ignores a width
+    # without a height on dumb terminals.
+    console = Console(width=UNLIMITED_WIDTH, height=1, markup=False, emoji=False)
+    with console.capture() as capture:
+        console.print(table)
+    for line in capture.get().splitlines():
+        click.echo(line.rstrip())
+    if len(rows) > len(visible):
+        click.echo(f"and {len(rows) - len(visible):,} more: -n {len(rows)} prints all")
 
 
-def printable(text: str) -> str:
-    """Return a text without what a terminal would obey: others chose the names in it."""
-    return "".join(letter if letter.isprintable() else "?" for letter in text)
+def show_progress(description: str) -> AbstractContextManager[object]:
+    """Return a context manager that shows a spinner on stderr, if stderr is a terminal."""
+    if not sys.stderr.isatty():
+        return nullcontext()
+    from rich.console import Console
+
+    return Console(stderr=True).status(description)
 
 
-def say(text: str) -> None:
-    """Print a line."""
-    click.echo(printable(text))
+def _to_json_value(value: object) -> object:
+    """Recursively convert dataclasses and named tuples to dicts."""
+    if is_dataclass(value) and not isinstance(value, type):
+        value = asdict(value)
+    elif hasattr(value, "_asdict"):
+        value = value._asdict()
+    if isinstance(value, dict):
+        return {key: _to_json_value(item) for key, item in value.items()}
+    return [_to_json_value(item) for item in value] if isinstance(value, (list, tuple)) else value
 
 
-def print_json(data: Any) -> None:
-    """Print data classes, and lists and dicts of them."""
-    click.echo(json.dumps(data, default=_plain, indent=2))
+def _format_cell(value: Cell) -> str:
+    return f"{value:,}" if isinstance(value, int) else _sanitize(value or "")
 
 
-def _plain(value: Any) -> Any:
-    return asdict(value) if is_dataclass(value) and not isinstance(value, type) else list(value)
+def _sanitize(text: str) -> str:
+    """Replace control characters: queue and tenant names are untrusted and could contain escape sequences."""
+    return "".join(char if char.isprintable() else "?" for char in text)

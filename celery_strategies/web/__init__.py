@@ -1,11 +1,11 @@
-"""The page that shows who waits, who runs, and why: a WSGI application, and what it remembers.
+"""The dashboard: a WSGI application on top of :mod:`celery_strategies.admin`.
 
-It looks and steers with ``operate``, as the commands do. What a command could use as well belongs there, and what a
-browser can do for itself belongs to the files in ``static``, which need no build.
+Logic that a command could also use belongs in ``admin``. Presentation belongs in ``static``, which has no build step.
 """
 
 from __future__ import annotations
 
+from celery_strategies.web import auth
 from celery_strategies.web.app import create_app
 
-__all__ = ["create_app"]
+__all__ = ["auth", "create_app"]

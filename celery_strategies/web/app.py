@@ -1,32 +1,20 @@
-"""The WSGI application: what a browser can ask for, and who may."""
+"""The application factory: routing, authorization, security headers and error responses."""
 
 from __future__ import annotations
 
-import time
-from itertools import islice
-from threading import Lock
-from typing import Any
-
+from celery import Celery
 from flask import Flask, Response, abort, g, request
+from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import HTTPException
 
-from celery_strategies.admin.connect import reach
-from celery_strategies.admin.dead import read_dead_letters
-from celery_strategies.admin.explain import explain
-from celery_strategies.admin.find import find
-from celery_strategies.admin.system import look
-from celery_strategies.broker.connection import Link
-from celery_strategies.broker.store import Store
+from celery_strategies.admin import JobNotFoundError
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.web import access, views
-from celery_strategies.web.history import ALL, STEPS, History
-from celery_strategies.web.sampler import SHARE, Sampler
-from celery_strategies.web.steer import ACTIONS, Steering
+from celery_strategies.web import auth
+from celery_strategies.web.api import Api
+from celery_strategies.web.history import History
 
-#: Seconds that a search may take. Redis has no index of ids, so it reads messages.
-SEARCH = 10
-#: The browser loads nothing from elsewhere, runs nothing that stands in the page, and keeps nothing.
-PROTECTION = {
+#: Forbid third-party resources, inline scripts, framing and caching.
+SECURITY_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
     " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -36,157 +24,78 @@ PROTECTION = {
 
 
 def create_app(
-    celery: Any,
-    history: str = "strategies-web.db",
-    who: access.Who = access.local,
+    app: Celery,
+    *,
+    authenticator: auth.Authenticator = auth.local,
+    history_path: str = "strategies-web.db",
     read_only: bool = False,
-    arguments: bool = False,
+    show_arguments: bool = False,
 ) -> Flask:
-    """Return a WSGI application that shows the queues of a Celery app.
+    """Create the dashboard for a Celery app.
 
-    *history* is the file in which it keeps curves and changes. *who* names who sends a request, and refuses others by
-    returning None. With *read_only* nobody can change anything; with *arguments* people see those of tasks.
+    Args:
+        app: The Celery app whose broker the dashboard shows.
+        authenticator: Called with every request. Returns the user name, or None to reject the request.
+        history_path: The SQLite file for the charts and the audit log. It is created if missing.
+        read_only: Reject all actions that change queues.
+        show_arguments: Show task arguments, which may contain sensitive data.
+
+    Returns:
+        A WSGI application that can be mounted under any path.
+
+    Raises:
+        StrategiesError: The history file cannot be opened.
+
+    Example:
+        ```python
+        dashboard = create_app(app, authenticator=auth.password(os.environ["DASHBOARD_PASSWORD"]))
+        ```
     """
-    web = Flask(__name__)
-    answers = Answers(celery, History(history), read_only, arguments)
-    web.extensions["sampler"] = answers.sampler
-    web.before_request(lambda: _check(who, read_only))
-    web.after_request(_protect)
-    web.register_error_handler(Exception, _fail)
-    web.add_url_rule("/", "page", lambda: web.send_static_file("index.html"))
-    for answer in (
-        *(answers.now, answers.tenants, answers.jobs, answers.history),
-        *(answers.job, answers.letters, answers.changes),
-    ):
-        web.get(f"/{answer.__name__}")(answer)
-    web.post("/steer")(answers.steer)
-    return web
+    dashboard = Flask(__name__)
+    api = Api(app, History(history_path), read_only, show_arguments)
+    dashboard.extensions["sampler"] = api.sampler
+    dashboard.before_request(lambda: _authorize_request(authenticator, read_only))
+    dashboard.after_request(_add_security_headers)
+    dashboard.register_error_handler(Exception, _build_error_response)
+    dashboard.add_url_rule("/", "index", lambda: dashboard.send_static_file("index.html"))
+    dashboard.get("/api/overview")(api.get_overview)
+    dashboard.get("/api/tenants")(api.list_tenants)
+    dashboard.get("/api/jobs")(api.list_jobs)
+    dashboard.get("/api/history")(api.get_history)
+    dashboard.get("/api/job")(api.get_job)
+    dashboard.get("/api/dead-letters")(api.list_dead_letters)
+    dashboard.get("/api/audit-log")(api.get_audit_log)
+    dashboard.post("/api/control")(api.control)
+    return dashboard
 
 
-def _check(who: access.Who, read_only: bool) -> None:
-    origin = request.headers.get("Sec-Fetch-Site", "none")
-    if origin not in ("same-origin", "none") and request.endpoint not in ("page", "static"):
-        abort(403, "Another site's page has sent this.")
-    g.who = who(request)
-    if g.who is None:
-        abort(403, "You may not see this page under this address.")
+def _authorize_request(authenticator: auth.Authenticator, read_only: bool) -> None:
+    """Store the user name in ``g.user``, or abort if the current request is not allowed."""
+    site = request.headers.get("Sec-Fetch-Site", "none")
+    if site not in ("same-origin", "none") and request.endpoint not in ("index", "static"):
+        abort(403, "Cross-site requests are not allowed.")
+    g.user = authenticator(request)
+    if g.user is None:
+        abort(403, "Access denied.")
     if request.method == "POST":
         if read_only:
-            abort(403, "Here you can only look.")
-        # No form of another site can send these.
+            abort(403, "The dashboard is read-only.")
+        # CSRF protection: a cross-site form can set neither this content type nor a custom header.
         if not request.is_json or "X-Strategies" not in request.headers:
-            abort(403, "Only the page itself can change something.")
+            abort(403, "Changes require a JSON body and the X-Strategies header.")
 
 
-def _protect(response: Response) -> Response:
-    response.headers.update(PROTECTION)
+def _add_security_headers(response: Response) -> Response:
+    response.headers.update(SECURITY_HEADERS)
     return response
 
 
-def _fail(error: Exception) -> Any:
+def _build_error_response(error: Exception) -> ResponseReturnValue:
+    """Convert an expected error to a JSON response, and re-raise any other."""
     if isinstance(error, HTTPException):
-        # Its headers may ask for a password.
-        return {"error": error.description}, error.code, error.get_headers()[1:]
+        # Keep WWW-Authenticate, which makes the browser prompt for the password.
+        headers = [(name, value) for name, value in error.get_headers() if name != "Content-Type"]
+        return {"error": error.description}, error.code or 500, headers
     if isinstance(error, (StrategiesError, ImproperlyConfigured, KeyError, ValueError)):
-        return {"error": str(error)}, 400
+        return {"error": str(error)}, 404 if isinstance(error, JobNotFoundError) else 400
     raise error
-
-
-class Brief(Link):
-    """A link that ends what takes too long."""
-
-    def __init__(self, link: Link) -> None:
-        self.link, self.end = link, time.monotonic() + SEARCH
-
-    def ask(self, *commands: tuple[Any, ...]) -> list[Any]:
-        if time.monotonic() > self.end:
-            rest = "the command `celery strategies explain` searches to the end"
-            raise StrategiesError(f"not found in {SEARCH} s; {rest}")
-        return self.link.ask(*commands)
-
-
-class Answers:
-    """What a browser gets under each address."""
-
-    def __init__(self, celery: Any, memory: History, read_only: bool, arguments: bool) -> None:
-        self.celery, self.memory = celery, memory
-        self.read_only, self.arguments = read_only, arguments
-        self.sampler = Sampler(celery, memory)
-        self.searching = Lock()
-        #: The last look, and what all browsers get of it.
-        self.shown: tuple[Any, dict[str, Any]] = (None, {})
-
-    def now(self) -> Any:
-        system = self.sampler.latest()
-        if self.shown[0] is not system:
-            self.shown = system, views.now(system)
-        about = {"problem": self.sampler.problem, "read_only": self.read_only}
-        return {**self.shown[1], **about}
-
-    def tenants(self) -> Any:
-        queue, search = request.args.get("queue", ""), request.args.get("search", "")
-        return views.tenants(self.sampler.latest(), self.sampler.shares, queue, search)
-
-    def jobs(self) -> Any:
-        system, tenant = self.sampler.latest(), request.args.get("tenant", ALL)
-        with reach(self.celery) as store:
-            return {"rows": views.jobs(store, system, system.queue(request.args["queue"]), tenant)}
-
-    def history(self) -> Any:
-        step, queue = int(request.args["step"]), request.args["queue"]
-        if step not in STEPS:
-            raise StrategiesError(f"step must be one of {', '.join(map(str, STEPS))}")
-        now = self.sampler.latest().now // 1000
-        found = self.memory.read(queue, request.args.get("tenant", ALL), step, now)
-        return {**found, "changes": self.memory.changes(50, queue, now - STEPS[step])}
-
-    def job(self) -> Any:
-        system, begin = self.sampler.latest(), time.thread_time()
-        task = request.args.get("id") or abort(400, "Name the id of a task.")
-        if not self.searching.acquire(timeout=1):
-            abort(503, "Somebody else searches for a job now. Yours is next.")
-        try:
-            with reach(self.celery) as store:
-                brief = Store(Brief(store.link), store.keys.prefix)
-                found = find(brief, system, task)
-                if found is None:
-                    abort(404, "It has ended, or was never published, or went to another Redis.")
-                reasons = explain(store, system, found)
-        finally:
-            self.searching.release()
-        pause = max(2, SHARE * (time.thread_time() - begin))  # Then the page looks again.
-        return {**views.job(found, reasons, self.arguments), "again": pause}
-
-    def letters(self) -> Any:
-        counts = {
-            queue.name: queue.dead_letters
-            for queue in self.sampler.latest().queues.values()
-            if queue.dead_letters
-        }
-        hidden = {} if self.arguments else {"arguments": ""}
-        with reach(self.celery) as store:
-            rows = [
-                {**vars(letter), **hidden}
-                for queue in counts
-                for letter in islice(read_dead_letters(store, queue, views.ROWS), views.ROWS)
-            ]
-        return {"rows": rows, "counts": counts}
-
-    def changes(self) -> Any:
-        return {"rows": self.memory.changes()}
-
-    def steer(self) -> Any:
-        asked = request.get_json()
-        queue, tenant = str(asked.get("queue") or ""), str(asked.get("tenant") or "")
-        action = asked["action"]
-        if action not in ACTIONS:
-            raise StrategiesError(f"there is no action {action}")
-        with reach(self.celery) as store:
-            system = look(
-                self.celery, store
-            )  # The last look may not know yet what is to be changed.
-            change = Steering(store, system, queue, tenant, asked.get("value") or {})
-            value = getattr(change, action)()
-        self.memory.note(time.time(), g.who, action, queue, tenant, value)
-        self.sampler.hurry()
-        return {"action": action, "queue": queue, "tenant": tenant, "value": value}

@@ -1,8 +1,8 @@
 # kubectl apply -k deploy/kubernetes
 resources:
-  - redis.yaml # If you have a Redis, remove this line, and write its address below.
+  - redis.yaml # To use an existing Redis, remove this line and set its URL below.
   - worker.yaml
-  - once.yaml
+  - singletons.yaml
   # - scale.yaml # needs KEDA and Prometheus
 
 images:
@@ -10,7 +10,7 @@ images:
     newName: registry.example.com/proj # your image, see deploy/Dockerfile
     newTag: "1"
 
-# Its name changes with what is in it. So a new address starts new workers.
+# The generated name includes a hash of the contents, so changing a value restarts the workers.
 secretGenerator:
   - name: proj
     literals:

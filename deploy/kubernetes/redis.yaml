@@ -1,4 +1,4 @@
-# One Redis with a disk. It has no replica and no password: every pod of the cluster can reach it.
+# A single persistent Redis. It has no replica and no password: every pod of the cluster can reach it.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -14,7 +14,7 @@ spec:
       containers:
         - name: redis
           image: redis:8
-          # Jobs are on disk within a second, and a full Redis refuses new ones rather than deleting old ones.
+          # Persist jobs within a second. When memory is full, reject new jobs instead of evicting queues.
           args: [redis-server, --appendonly, "yes", --maxmemory, 1gb, --maxmemory-policy, noeviction]
           volumeMounts:
             - { name: data, mountPath: /data, subPath: redis }

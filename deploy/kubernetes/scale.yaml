@@ -1,4 +1,4 @@
-# Start workers when jobs wait, and end all of them when there is nothing to do.
+# Scale workers with demand, down to zero when idle.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -11,8 +11,8 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus-server.monitoring
-        # The queues that this Deployment reads. Jobs count that run, that could start now, and whose ETA has come.
+        # List the queues that this Deployment consumes. The metric counts running, ready and due jobs.
         query: sum(max by (queue) (celery_strategies_slots_wanted{queue=~"celery"}))
-        threshold: "4" # the slots of a worker: its -c
-        # Without this, KEDA would end all workers when it gets no figures, as when Redis or the exporter is away.
+        threshold: "4" # slots per worker (-c)
+        # Otherwise KEDA would scale to zero when the metric is missing because Redis or the exporter is down.
         ignoreNullValues: "false"

@@ -5,15 +5,15 @@ metadata:
 spec:
   replicas: 2 # Remove this line if you use scale.yaml.
   strategy:
-    rollingUpdate: { maxUnavailable: 0 } # By default, a quarter of the old workers ends at once.
+    rollingUpdate: { maxUnavailable: 0 } # By default, a quarter of the old workers stop immediately.
   selector:
     matchLabels: { app: worker }
   template:
     metadata:
       labels: { app: worker }
     spec:
-      # A worker that is told to end fetches no more jobs, and ends after those that it runs. Kubernetes kills it after
-      # this many seconds: say more than your longest job takes.
+      # On SIGTERM a worker stops fetching and finishes its running jobs. Kubernetes kills it after this
+      # period, so set it longer than your longest job.
       terminationGracePeriodSeconds: 3600
       containers:
         - name: worker
@@ -22,15 +22,15 @@ spec:
           args: [celery, -A, proj, worker, -P, strategies, -Q, celery, -c, "4", -l, INFO]
           envFrom:
             - secretRef: { name: proj }
-          # Old workers end only after the new ones have reached Redis. While Redis is away, this waits for an hour.
+          # Old workers stop only after the new ones have reached Redis. This tolerates a Redis outage of an hour.
           startupProbe:
             exec:
               command: [celery, -A, proj, strategies, alive]
-            initialDelaySeconds: 5 # A worker that has just died in this pod had the same name.
+            initialDelaySeconds: 5 # A previous worker in this pod had the same name and may still appear alive.
             periodSeconds: 5
-            timeoutSeconds: 30 # Python has to start first.
+            timeoutSeconds: 30 # Allows for Python's start-up time.
             failureThreshold: 720
-          # Only exit code 3 says that the worker is dead or frozen. If Redis is away or slow, a restart does not help.
+          # Only exit code 3 means that the worker is dead or frozen. A restart does not help if Redis is down.
           livenessProbe:
             exec:
               command: [sh, -c, "timeout 25 celery -A proj strategies alive; test $? != 3"]

@@ -1,81 +1,61 @@
-"""What looks and steers: commands as people call them, and readers of queues that run nothing."""
+"""Fixtures that put jobs into any state without running a worker."""
 
 from __future__ import annotations
 
-import shlex
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 from celery import Celery
 
-from celery_strategies.admin.connect import reach
-from celery_strategies.broker.keys import Limit, Queue
-from celery_strategies.broker.store import Reservation, Store
+from celery_strategies.admin import connect
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    QueueSpec,
+    Reservation,
+    TaskLimit,
+    WorkerInfo,
+)
+from celery_strategies.broker.store import Store
 from tests.support.redis_server import RedisServer
-from tests.support.worker import project_environment
-
-
-@pytest.fixture
-def terminal(app: Celery, redis: RedisServer) -> Callable[..., str]:
-    """Call ``celery -A ... strategies`` in a process of its own, with no terminal to ask, and return what it prints."""
-
-    def call(line: str) -> str:
-        return subprocess.run(
-            [
-                *(sys.executable, "-m", "celery", "-A", "tests.support.project"),
-                "strategies",
-                *shlex.split(line),
-            ],
-            env=project_environment(redis.url, app.conf.changes),
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            check=True,
-            text=True,
-        ).stdout
-
-    return call
 
 
 @pytest.fixture
 def store(app: Celery) -> Iterator[Store]:
-    with reach(app) as store:
+    with connect(app) as store:
         yield store
 
 
-class Reader:
-    """A worker as Redis sees it. What it fetches runs until it says that it is done."""
+class FakeWorker:
+    """A worker that is registered in Redis but executes nothing. A fetched job runs until the test acks it."""
 
-    def __init__(self, redis: RedisServer, store: Store, name: str, queues: str, **about: Any):
-        self.store, self.name, self.queues = store, name, queues.split()
-        about = {"name": name, "queues": self.queues, "strategy": "priority", "slots": 4, **about}
-        self.strategy = about["strategy"]
-        # Whoever listens there lives.
-        self.listener = redis.client.pubsub()
-        self.listener.subscribe(store.keys.alive(name))
-        store.beat(
-            name, about=about, priority=about.get("consumer_priority", 0), queues=self.queues
-        )
+    def __init__(self, redis: RedisServer, store: Store, info: WorkerInfo):
+        self.store, self.info = store, info
+        # Closing this subscription simulates a crash.
+        self.presence = redis.client.pubsub()
+        self.presence.subscribe(store.keys.presence_channel(info.name))
+        store.heartbeat(info.name, info)
 
-    def fetch(self, slot: int = 0, done: str = "") -> Reservation | None:
-        queues = [Queue(queue) for queue in self.queues]
-        return self.store.fetch(self.name, slot, done, self.strategy, queues)
+    def fetch(self, slot: int = 0, ack: DeliveryTag | None = None) -> Reservation | None:
+        queues = [QueueSpec(queue) for queue in self.info.queues]
+        return self.store.fetch(self.info.name, slot, queues, self.info.strategy, ack=ack)
 
-    def enter(self, reservation: Reservation, limit: Limit, slot: int = 0) -> bool:
-        return self.store.enter(self.name, slot, reservation.tag, [limit])
+    def acquire(self, reservation: Reservation, limit: TaskLimit) -> bool:
+        return self.store.acquire_limits(reservation.tag, [limit])
 
 
 @pytest.fixture
-def reader(redis: RedisServer, store: Store) -> Iterator[Callable[..., Reader]]:
-    """Start to read queues: ``reader("web1", "alerts jobs", slots=2)``."""
-    readers = []
+def fake_worker(redis: RedisServer, store: Store) -> Iterator[Callable[..., FakeWorker]]:
+    """Register a fake worker: ``fake_worker("web1", "alerts jobs", slots=2)``."""
+    workers = []
 
-    def start(name: str = "web1", queues: str = "jobs", **about: Any) -> Reader:
-        readers.append(Reader(redis, store, name, queues, **about))
-        return readers[-1]
+    def register(
+        name: str = "web1", queues: str = "jobs", slots: int = 4, **fields: Any
+    ) -> FakeWorker:
+        info = WorkerInfo(name, queues=tuple(queues.split()), slots=slots, **fields)
+        workers.append(FakeWorker(redis, store, info))
+        return workers[-1]
 
-    yield start
-    for one in readers:
-        one.listener.close()
+    yield register
+    for worker in workers:
+        worker.presence.close()

@@ -1,4 +1,4 @@
-"""The doctor finds what really goes wrong, and a repair mends what deleted keys have broken."""
+"""``doctor`` detects real misconfigurations, and ``repair`` recovers from deleted keys."""
 
 from __future__ import annotations
 
@@ -6,97 +6,103 @@ import json
 
 import pytest
 
+from celery_strategies.broker.models import QueueOptions
+
 
 @pytest.fixture
 def doctor(command):
-    """Return what is wrong, by check."""
+    """Run ``doctor`` and return its messages by check."""
 
-    def examine(exit_code: int = 1) -> dict[str, str]:
+    def run_doctor(exit_code: int = 1) -> dict[str, str]:
         found = json.loads(command("doctor --json", exit_code))
-        return {finding["check"]: finding["text"] for finding in found}
+        return {finding["check"]: finding["message"] for finding in found}
 
-    return examine
+    return run_doctor
 
 
-def test_the_trial_of_the_doctor_leaves_nothing(command, redis):
+def test_the_permission_check_leaves_no_keys_behind(command, redis):
     before = set(redis.client.keys())
-    assert command("doctor") == "Nothing is wrong.\n"
+    assert command("doctor") == "No problems found.\n"
     assert set(redis.client.keys()) == before
 
 
-def test_a_wrong_setting_is_named(doctor, app):
+def test_an_invalid_setting_is_reported(doctor, app):
     app.conf.strategies_strategy = "fastest"
     assert doctor()["settings"].startswith("strategies_strategy = 'fastest': must be one of")
 
 
-def test_jobs_that_nobody_reads_are_found(doctor, send, start_worker):
+def test_a_queue_without_consumers_is_reported(doctor, send, start_worker):
     start_worker("stock", stock=True)
     send("a", "stock")
     send("a", "mistyped")
-    assert doctor() == {"readers": "no worker reads mistyped"}
+    assert doctor() == {"consumers": "no worker consumes mistyped"}
 
 
-def test_priorities_that_workers_do_not_read_are_found(doctor, send, reader, redis):
+def test_an_unconsumed_priority_is_reported(doctor, send, fake_worker, redis):
     send("a", priority=2)
     redis.client.rename("jobs", "jobs\x06\x162")  # by a producer with more levels
-    reader()
-    assert doctor() == {"priorities": "jobs has 1 job with priority 2, which no worker reads"}
+    fake_worker()
+    assert doctor() == {"priorities": "jobs has 1 job with priority 2, which no worker consumes"}
 
 
-def test_workers_with_other_settings_and_dead_letters_are_found(doctor, send, reader, store, app):
+def test_a_fair_share_mismatch_and_dead_letters_are_reported(doctor, send, fake_worker, store, app):
     app.conf.strategies_fair_share = True
     send("a")
-    store.move("web1", 0, reader().fetch().tag, "dead", "nobody knows it")
+    store.dead_letter(fake_worker().fetch().tag, "unknown task")
     assert doctor(exit_code=0) == {
-        "fair share": "workers serve jobs without fair share, which is set here",
-        "dead letters": "jobs has 1",
+        "fair share": "the workers of jobs do not use fair share, but this app enables it",
+        "dead letters": "jobs has 1 failed job",
     }
 
 
-def test_workers_with_other_limits_are_found(doctor, start_worker, app):
+def test_a_limits_mismatch_is_reported(doctor, start_worker, app):
     tenants = {"*": {"rate": "100/m"}}
     app.conf.strategies_limits = {"queues": {"jobs": {"rate": "7/s"}}, "tenants": tenants}
     start_worker()
     assert doctor(exit_code=0) == {}
     start_worker(strategies_limits={"queues": {"jobs": {"rate": "3/s"}}})
     assert doctor(exit_code=0) == {
-        "limits": "workers serve jobs with other strategies_limits than are set here"
+        "limits": "the workers of jobs and this app have different strategies_limits"
     }
 
 
-def test_jobs_without_a_tenant_are_found(doctor, send, reader, store):
-    store.set_queue("jobs", tenant="fair_key")
+def test_jobs_without_a_tenant_are_reported(doctor, send, fake_worker, store):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     send("a b c")
-    reader().fetch()
+    fake_worker().fetch()
     assert doctor(exit_code=0) == {"fair share": "jobs has 2 jobs with no tenant"}
 
 
-def test_jobs_are_found_again_after_keys_were_deleted(doctor, command, send, reader, store, redis):
-    store.set_queue("jobs", tenant="fair_key")
+def test_repair_recovers_jobs_after_keys_were_deleted(
+    doctor, command, send, fake_worker, store, redis
+):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     send("a b c", tenant="acme")
-    web1 = reader()
+    web1 = fake_worker()
     done = web1.fetch().tag
-    for key in ("strategies:queues", "strategies:{jobs}:keys:0", "strategies:{jobs}:state"):
+    for key in ("strategies:queues", "strategies:{jobs}:subqueues:0", "strategies:{jobs}:state"):
         redis.client.delete(key)
-    assert web1.fetch(done=done) is None
-    broken = "jobs: no worker finds the jobs of 1 tenant"
+    assert web1.fetch(ack=done) is None
+    broken = "jobs: unreachable jobs of 1 tenant"
     assert doctor()["keys"] == broken
     assert command("repair").splitlines() == [
-        f"mended: {broken}",
-        "mended: jobs: 2 jobs were not counted",
+        f"repaired: {broken}",
+        "repaired: jobs: job counter off by 2",
     ]
     assert doctor(exit_code=0) == {}
     first = web1.fetch()
     assert first
-    assert web1.fetch(done=first.tag)
+    assert web1.fetch(ack=first.tag)
 
 
-def test_what_a_forgotten_worker_held_is_returned(command, send, start_worker, reader, redis, log):
+def test_repair_recovers_the_jobs_of_an_unregistered_worker(
+    command, send, start_worker, fake_worker, redis, log
+):
     send("a")
-    reader("web1").fetch()
+    fake_worker("web1").fetch()
     redis.client.delete("strategies:workers")
     start_worker("jobs")
-    assert command("repair") == "mended: 1 workers are forgotten, with what they held\n"
+    assert command("repair") == "repaired: 1 worker missing from the registry\n"
     assert log.wait(1) == ["a"]
 
 
@@ -104,26 +110,26 @@ def test_an_eviction_policy_that_drops_queues_is_an_error(doctor, redis):
     redis.client.config_set("maxmemory-policy", "allkeys-lru")
     redis.client.config_set("maxmemory", "1gb")
     try:
-        assert doctor() == {"memory": "maxmemory-policy is allkeys-lru: a full Redis drops queues"}
+        assert doctor() == {"memory": "maxmemory-policy is allkeys-lru: a full Redis evicts queues"}
     finally:
         redis.client.config_set("maxmemory", "0")
         redis.client.config_set("maxmemory-policy", "noeviction")
 
 
-def test_missing_rights_are_found_by_a_trial(doctor, redis, app):
-    rights = {"keys": ["*"], "channels": ["*"], "commands": ["+@all", "-lmove"]}
-    redis.client.acl_setuser("weak", enabled=True, passwords=["+pw"], **rights)
+def test_missing_acl_permissions_are_reported(doctor, redis, app):
+    permissions = {"keys": ["*"], "channels": ["*"], "commands": ["+@all", "-lmove"]}
+    redis.client.acl_setuser("weak", enabled=True, passwords=["+pw"], **permissions)
     app.conf.broker_url = redis.url.replace("//", "//weak:pw@")
-    assert doctor()["rights"].startswith("a worker could not work")
+    assert doctor()["permissions"].startswith("Redis refused a command that workers need")
     redis.client.acl_deluser("weak")
 
 
-def test_a_full_redis_is_named(doctor, app, start_redis):
+def test_a_full_redis_is_reported(doctor, app, start_redis):
     app.conf.broker_url = start_redis("--maxmemory", "1").url
-    assert doctor() == {"memory": "Redis is full, and refuses new jobs"}
+    assert doctor() == {"memory": "Redis is out of memory and refuses new jobs"}
 
 
-def test_a_forgotten_rollback_is_found(doctor, send, log, start_worker, command):
+def test_a_missing_rollback_is_reported(doctor, send, log, start_worker, command):
     send("later", countdown=3600)
     send("now")
     ours = start_worker()
@@ -132,6 +138,6 @@ def test_a_forgotten_rollback_is_found(doctor, send, log, start_worker, command)
     start_worker(stock=True, pool="solo")
     send("stock")
     log.wait(2)
-    assert doctor() == {"readers": "only stock workers read jobs, and they cannot see 1 job"}
+    assert doctor() == {"consumers": "only stock workers consume jobs, and they cannot see 1 job"}
     command("rollback jobs")
     assert doctor(exit_code=0) == {}

@@ -1,4 +1,4 @@
-"""Figures for Prometheus."""
+"""Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from celery_strategies.admin.exporter import Exporter
-from celery_strategies.broker.keys import Limit
+from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
+from celery_strategies.settings import LimitRule
 
 
 def scrape(app, tenants: int = 1) -> dict[tuple[str, ...], float]:
-    """Return all figures, by name and labels."""
+    """Return all metrics, by name and labels."""
     registry = CollectorRegistry()
-    registry.register(Exporter(app, tenants))
+    registry.register(MetricsCollector(app, tenants))
     families = text_string_to_metric_families(generate_latest(registry).decode())
     return {
         (sample.name.removeprefix("celery_strategies_"), *sample.labels.values()): sample.value
@@ -22,54 +23,58 @@ def scrape(app, tenants: int = 1) -> dict[tuple[str, ...], float]:
     }
 
 
-def test_figures_are_those_of_now_and_few_tenants_have_their_own(app, send, store, reader):
-    store.set_queue("jobs", tenant="fair_key", limits={"whale": {"most": 1}})
+def test_metrics_are_current_and_tenant_series_are_capped(app, send, store, fake_worker):
+    store.set_queue_options(
+        "jobs", QueueOptions(tenant_header="fair_key", tenant_limits={"whale": LimitRule(1)})
+    )
     send("a b c", tenant="whale")
     send("d f", tenant="minnow")
     send("e", tenant="fish")
-    web1 = reader(slots=3)
+    web1 = fake_worker(slots=3)
     web1.fetch()
-    web1.fetch(1, done=web1.fetch(1).tag)  # No room for the whale: a minnow and a fish.
-    figures = scrape(app)
-    assert figures["up",] == figures["workers",] == figures["readers", "jobs"] == 1
-    assert figures["slots",] == 3
-    assert figures["jobs", "jobs", "running"] == 2
-    assert figures["slots_wanted", "jobs"] == 3
+    web1.fetch(1, ack=web1.fetch(1).tag)  # Skips whale, which is at its limit.
+    metrics = scrape(app)
+    assert metrics["up",] == metrics["workers",] == metrics["consumers", "jobs"] == 1
+    assert metrics["slots",] == 3
+    assert metrics["jobs", "jobs", "running"] == 2
+    assert metrics["slots_wanted", "jobs"] == 3
     tenants = {
-        labels[2]: value for labels, value in figures.items() if labels[0] == "tenant_jobs_waiting"
+        labels[2]: value for labels, value in metrics.items() if labels[0] == "tenant_backlog"
     }
     assert tenants == {"whale": 2, "(others)": 1}
-    assert figures["limit_jobs", "whale in jobs", "running"] == 1
-    assert figures["limit_jobs", "whale in jobs", "waiting"] == 2
+    assert metrics["limit_running_jobs", "whale in jobs"] == 1
+    assert metrics["limit_backlog", "whale in jobs"] == 2
 
 
-def test_jobs_over_a_limit_want_no_more_slots_than_it_has_room_for(app, send, store, reader):
-    store.set_queue("jobs", tenant="fair_key")
-    web1 = reader(slots=9)
+def test_slots_wanted_is_capped_by_the_capacity_of_a_limit(app, send, store, fake_worker):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    web1 = fake_worker(slots=9)
     for number in range(6):
         send("a", tenant=f"customer-{number}")
-        web1.enter(web1.fetch(number), Limit("api", most=2), number)
+        web1.acquire(web1.fetch(number), TaskLimit("api", LimitRule(2)))
     assert scrape(app)["slots_wanted", "jobs"] == 2
-    store.set_limit(Limit("api", most=3))
+    store.set_default_limit(LimitId.for_task("api"), LimitRule(3))
     assert scrape(app)["slots_wanted", "jobs"] == 3
 
 
-@pytest.mark.parametrize(("every", "wanted"), [(3_600_000, 2), (10, 9)], ids=["1/h", "100/s"])
-def test_a_rate_wants_as_many_slots_as_it_can_keep_busy(app, send, store, every, wanted):
-    store.set_queue("jobs", limits={"": {"every": every, "burst": 2}})
+@pytest.mark.parametrize(("interval_ms", "wanted"), [(3_600_000, 2), (10, 9)], ids=["1/h", "100/s"])
+def test_slots_wanted_is_capped_by_a_rate_limit(app, send, store, interval_ms, wanted):
+    store.set_queue_options(
+        "jobs", QueueOptions(queue_limit=LimitRule(interval_ms=interval_ms, burst=2))
+    )
     send("a " * 9)
     assert scrape(app)["slots_wanted", "jobs"] == wanted
 
 
-def test_a_limit_that_a_dead_worker_fills_wants_a_new_worker(app, send, store, reader):
-    store.set_queue("jobs", limits={"": {"most": 1}})
+def test_slots_wanted_includes_capacity_held_by_a_dead_worker(app, send, store, fake_worker):
+    store.set_queue_options("jobs", QueueOptions(queue_limit=LimitRule(1)))
     send("a b c")
-    reader(stale_after=0).fetch()
-    figures = scrape(app)
-    assert (figures["workers",], figures["slots_wanted", "jobs"]) == (0, 1)
+    fake_worker(stale_after=0).fetch()
+    metrics = scrape(app)
+    assert (metrics["workers",], metrics["slots_wanted", "jobs"]) == (0, 1)
 
 
-def test_without_redis_there_is_no_figure_but_that(app, caplog):
+def test_only_the_up_metric_is_exported_without_redis(app, caplog):
     app.conf.broker_url = "redis://127.0.0.1:1/0"
     assert scrape(app) == {("up",): 0}
-    assert "The exporter has no metrics: Redis does not answer" in caplog.text
+    assert "Cannot collect metrics: Redis is unreachable" in caplog.text

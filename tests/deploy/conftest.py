@@ -1,4 +1,4 @@
-"""The programs that the files in ``deploy`` start, run as their commands stand there."""
+"""Fixtures that run the commands of the files in ``deploy`` as local processes."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ from tests.support.worker import ROOT
 DEPLOY = ROOT / "deploy"
 
 
-def read(name: str) -> list[Any]:
+def load_yaml(name: str) -> list[Any]:
     """Return the documents of a YAML file."""
     return list(yaml.safe_load_all((DEPLOY / name).read_text()))
 
 
-def containers() -> dict[str, Any]:
-    """Return those of Kubernetes, by their names."""
-    files = [read(f"kubernetes/{name}.yaml")[0] for name in ("worker", "once", "redis")]
+def get_containers() -> dict[str, Any]:
+    """Return the container specs of the Kubernetes manifests, by name."""
+    files = [load_yaml(f"kubernetes/{name}.yaml")[0] for name in ("worker", "singletons", "redis")]
     found = [file["spec"]["template"]["spec"] for file in files]
     return {container["name"]: container for pod in found for container in pod["containers"]}
 
 
-def steps(page: str) -> list[list[str]]:
+def get_doc_commands(page: str) -> list[list[str]]:
     """Return the lines of each block of a page that has no language. ``tests/docs`` runs the other blocks."""
     found = blocks(ROOT / "docs" / "how-to" / page)
     return [block.text.splitlines() for block in found if not block.language]
 
 
 class Program:
-    """A program that runs, and what it has printed."""
+    """A running process and its captured output."""
 
     def __init__(self, command: list[str], folder: Path, env: dict[str, str]) -> None:
         self.log = folder / f"output-{len(list(folder.glob('output-*')))}"
@@ -51,21 +51,21 @@ class Program:
                 command, cwd=folder, env=env, stdout=log, stderr=log, start_new_session=True
             )
 
-    def said(self, text: str) -> bool:
-        """Whether it has printed that."""
+    def has_printed(self, text: str) -> bool:
+        """Return whether the output contains *text*."""
         return text in self.log.read_text()
 
     def wait_for(self, text: str) -> None:
-        """Wait until it has printed that."""
-        wait_until(lambda: self.said(text), f"{self.process.args} says {text!r}")
+        """Wait until the output contains *text*."""
+        wait_until(lambda: self.has_printed(text), f"{self.process.args} prints {text!r}")
 
     def output(self) -> str:
-        """Wait until it has ended without an error, and return what it has printed."""
+        """Wait for a successful exit and return the output."""
         assert self.process.wait(100) == 0, self.log.read_text()
         return self.log.read_text()
 
-    def end(self) -> int:
-        """End it as Docker, Kubernetes and systemd do."""
+    def terminate(self) -> int:
+        """Send SIGTERM, as Docker, Kubernetes and systemd do, and return the exit code."""
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(30)
 
@@ -74,7 +74,7 @@ class Program:
 def start(redis, tmp_path) -> Iterator[Callable[..., Program]]:
     """Start a command in a folder that has the project of ``deploy``. It listens on *port* of this machine only.
 
-    That folder is also the ``/tmp`` of a container. *more* is added to the environment.
+    That folder is also the ``/tmp`` of a container. *extra_env* is added to the environment.
     """
     (tmp_path / "proj.py").write_text((DEPLOY / "proj.py").read_text())
     programs: list[Program] = []
@@ -87,14 +87,14 @@ def start(redis, tmp_path) -> Iterator[Callable[..., Program]]:
     }
 
     def start(
-        command: str | list[str], url: str = redis.url, port: int | None = None, **more: str
+        command: str | list[str], url: str = redis.url, port: int | None = None, **extra_env: str
     ) -> Program:
-        words = shlex.split(command) if isinstance(command, str) else command
-        words = ["127.0.0.1" if word == "0.0.0.0" else word for word in words]
-        words = [re.sub(r"^/tmp/(?=[^/]+$)", f"{tmp_path}/", word) for word in words]
-        if words[0] == "celery" and {"exporter", "web"} & {*words}:
-            words += ["--port", str(port or free_port())]
-        programs.append(Program(words, tmp_path, {**env, "CELERY_BROKER_URL": url, **more}))
+        argv = shlex.split(command) if isinstance(command, str) else command
+        argv = ["127.0.0.1" if word == "0.0.0.0" else word for word in argv]
+        argv = [re.sub(r"^/tmp/(?=[^/]+$)", f"{tmp_path}/", word) for word in argv]
+        if argv[0] == "celery" and {"exporter", "web"} & {*argv}:
+            argv += ["--port", str(port or free_port())]
+        programs.append(Program(argv, tmp_path, {**env, "CELERY_BROKER_URL": url, **extra_env}))
         return programs[-1]
 
     yield start

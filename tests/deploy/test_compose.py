@@ -1,4 +1,4 @@
-"""Compose reads its file and the commands of the page. No Docker engine runs: services are processes."""
+"""Compose accepts its file and the documented commands. Services run as processes, without a Docker engine."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import json
 import shlex
 from pathlib import Path
 
-from tests.deploy.conftest import DEPLOY, steps
+from tests.deploy.conftest import DEPLOY, get_doc_commands
 
 
-def test_the_page_works_with_what_compose_reads(start, tmp_path):
+def test_documented_compose_commands_work(start, tmp_path):
     config = start(["docker-compose", "-f", f"{DEPLOY}/compose.yaml", "config", "--format", "json"])
     services = json.loads(config.output())["services"]  # A warning would not be JSON.
     build = services["worker"]["build"]
@@ -18,13 +18,13 @@ def test_the_page_works_with_what_compose_reads(start, tmp_path):
     worker.wait_for(" ready.")
 
     (tmp_path / "deploy").symlink_to(DEPLOY)
-    for block in steps("docker.md"):
+    for block in get_doc_commands("docker.md"):
         for line in block:
             # Compose gets as far as the engine.
-            words = shlex.split(line.replace("docker compose", "docker-compose"))
-            start(words, DOCKER_HOST="unix:///no-engine", DOCKER_CONTEXT="").wait_for("no-engine")
-            if "exec" in words:
-                service, *command = words[words.index("exec") + 1 :]
+            argv = shlex.split(line.replace("docker compose", "docker-compose"))
+            start(argv, DOCKER_HOST="unix:///no-engine", DOCKER_CONTEXT="").wait_for("no-engine")
+            if "exec" in argv:
+                service, *command = argv[argv.index("exec") + 1 :]
                 assert service in services
                 start(command).output()
     worker.wait_for("Hello Ann")

@@ -31,7 +31,7 @@ def copy(source: Path, target: Path) -> None:
 @pytest.mark.parametrize("project", ["example", "own"])
 def test_the_image_runs_a_job(start, tmp_path, tmp_path_factory, project):
     text, context = (DEPLOY / "Dockerfile").read_text(), ROOT
-    if project == "own":  # Do what the comment says.
+    if project == "own":  # Follow the instructions in the Dockerfile's comment.
         text, found = re.subn(r"# +(COPY .*\n)# +(RUN .*\n)(?:.+\n){4}", r"\1\2", text)
         assert found
         context = tmp_path_factory.mktemp("project")
@@ -65,4 +65,4 @@ def test_the_image_runs_a_job(start, tmp_path, tmp_path_factory, project):
     worker = start(command, **inside)
     worker.wait_for("Hello 1")
     worker.wait_for(" ready.")
-    assert worker.end() == 0
+    assert worker.terminate() == 0

@@ -1,6 +1,6 @@
 """Follow the Kubernetes page with a real API server and its controllers.
 
-The cluster has no node. So the test says that pods are ready, and runs their commands as processes.
+The cluster has no node. The test therefore marks pods as ready, and runs their commands as processes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.deploy.conftest import DEPLOY, Program, steps
+from tests.deploy.conftest import DEPLOY, Program, get_doc_commands
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
 
@@ -30,7 +30,7 @@ READY = '{"status": {"phase": "Running", "conditions": [{"type": "Ready", "statu
 
 @pytest.fixture
 def run(start, tmp_path) -> Callable[[str], Program]:
-    """Start a command that knows a new cluster, and no other."""
+    """Start a new cluster, and return a function that runs a command against it."""
     etcd, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     port, token = free_port(), secrets.token_hex()
     (tmp_path / "tokens").write_text(f"{token},test,test,system:masters\n")
@@ -61,7 +61,7 @@ def run(start, tmp_path) -> Callable[[str], Program]:
     return run
 
 
-def follow(run: Callable[[str], Program], lines: list[str]) -> str:
+def run_steps(run: Callable[[str], Program], lines: list[str]) -> str:
     """Run commands of the page, and return what the last one prints."""
 
     def has_ended(program: Program) -> bool:
@@ -78,14 +78,14 @@ def follow(run: Callable[[str], Program], lines: list[str]) -> str:
             program = run(line.partition(" -- ")[2])
         elif "rollout status" in line:
             wait_until(lambda program=program: has_ended(program), line, 60, 0.1)
-        said = program.output()
-        assert "Warning" not in said or "rollout undo" in line
-    return said
+        output = program.output()
+        assert "Warning" not in output or "rollout undo" in line
+    return output
 
 
 @pytest.mark.slow
 def test_deploy_update_and_roll_back(run, start, command, tmp_path):
-    (build, push), deploy, look, update, undo, stock = steps("kubernetes.md")
+    (build, push), deploy, inspect, update, undo, stock = get_doc_commands("kubernetes.md")
     folder = shutil.copytree(DEPLOY, tmp_path / "deploy") / "kubernetes"
 
     def edit(name: str, pattern: str, new: str) -> None:
@@ -93,26 +93,29 @@ def test_deploy_update_and_roll_back(run, start, command, tmp_path):
         assert found
         (folder / name).write_text(text)
 
-    def containers(apps: str) -> list[dict]:
+    def get_containers(apps: str) -> list[dict]:
         pods = json.loads(run(f"kubectl get pods -o json -l 'app in ({apps})'").output())["items"]
         return [container for pod in pods for container in pod["spec"]["containers"]]
 
     def wait_for_image(name: str) -> None:
-        wait_until(lambda: [one["image"] for one in containers("worker,once")] == [name] * 5, name)
+        wait_until(
+            lambda: [one["image"] for one in get_containers("worker,singletons")] == [name] * 5,
+            name,
+        )
 
     image = push.split()[-1]
     assert build == f"docker build -t {image} -f deploy/Dockerfile ."  # see test_image.py
-    follow(run, deploy)
+    run_steps(run, deploy)
     wait_for_image(image)
-    wait_until(lambda: containers("redis"), "Redis has a pod")
-    worker = start(containers("worker")[0]["args"])
-    follow(run, look)
+    wait_until(lambda: get_containers("redis"), "Redis has a pod")
+    worker = start(get_containers("worker")[0]["args"])
+    run_steps(run, inspect)
     worker.wait_for("Hello Ann")
 
     edit("kustomization.yaml", 'newTag: "1"', 'newTag: "2"')
-    follow(run, update)
+    run_steps(run, update)
     wait_for_image(image.replace(":1", ":2"))
-    follow(run, undo)
+    run_steps(run, undo)
     wait_for_image(image)
     edit("kustomization.yaml", 'newTag: "2"', 'newTag: "1"')
 
@@ -121,11 +124,11 @@ def test_deploy_update_and_roll_back(run, start, command, tmp_path):
         .output()
         .strip()
     )
-    wait_until(lambda: '"delayed": 1' in command("status --json"), "the job waits for its time")
-    assert worker.end() == 0
+    wait_until(lambda: '"scheduled": 1' in command("status --json"), "the job waits for its time")
+    assert worker.terminate() == 0
     edit("worker.yaml", r"-P, strategies,|( +)\w+Probe:\n(\1 .*\n)+", "")
-    assert follow(run, stock).startswith("1 job")
-    container = containers("worker")[0]
+    assert run_steps(run, stock).startswith("1 job")
+    container = get_containers("worker")[0]
     assert "strategies" not in json.dumps(container)
     start(container["args"]).wait_for(f"[{job}] received")
 

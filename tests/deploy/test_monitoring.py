@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.deploy.conftest import DEPLOY, containers, read
+from tests.deploy.conftest import DEPLOY, get_containers, load_yaml
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
@@ -27,16 +27,16 @@ scrape_configs: [{{job_name: celery, static_configs: [{{targets: ["127.0.0.1:{po
 
 @pytest.fixture
 def prometheus(start, tmp_path) -> Callable[[str], Any]:
-    """Ask Prometheus for something below ``/api/v1/``."""
+    """Start Prometheus, and return a function that calls a path under ``/api/v1/``."""
     exporter, port = free_port(), free_port()
-    start(containers()["exporter"]["args"], port=exporter)
+    start(get_containers()["exporter"]["args"], port=exporter)
     config = tmp_path / "prometheus.yml"
     config.write_text(CONFIG.format(alerts=DEPLOY / "alerts.yaml", port=exporter))
     start(
         [
             "prometheus",
             f"--config.file={config}",
-            f"--storage.tsdb.path={tmp_path / 'figures'}",
+            f"--storage.tsdb.path={tmp_path / 'metrics'}",
             f"--web.listen-address=127.0.0.1:{port}",
         ]
     )
@@ -50,12 +50,12 @@ def prometheus(start, tmp_path) -> Callable[[str], Any]:
             return False
         return True
 
-    def ask(path: str) -> Any:
+    def call_api(path: str) -> Any:
         with urlopen(f"{address}/api/v1/{path}", timeout=5) as answer:
             return json.load(answer)["data"]
 
     wait_until(is_ready, "Prometheus is ready")
-    return ask
+    return call_api
 
 
 @pytest.fixture
@@ -66,27 +66,29 @@ def query(prometheus) -> Callable[[str], list[float]]:
         found = prometheus(f"query?query={quote(text)}")["result"]
         return [float(one["value"][1]) for one in found]
 
-    wait_until(lambda: query("celery_strategies_up") == [1], "Prometheus has figures")
+    wait_until(lambda: query("celery_strategies_up") == [1], "Prometheus has metrics")
     return query
 
 
 @pytest.mark.slow
-def test_a_job_whose_eta_has_come_starts_a_worker_where_none_runs(start, query):
+def test_a_due_job_scales_workers_up_from_zero(start, query):
     """KEDA starts workers when this is above 0."""
-    wanted = read("kubernetes/scale.yaml")[0]["spec"]["triggers"][0]["metadata"]["query"]
-    worker = start(containers()["worker"]["args"])
-    wait_until(lambda: worker.said(" ready."), "the worker is ready")
+    wanted = load_yaml("kubernetes/scale.yaml")[0]["spec"]["triggers"][0]["metadata"]["query"]
+    worker = start(get_containers()["worker"]["args"])
+    wait_until(lambda: worker.has_printed(" ready."), "the worker is ready")
     for name, seconds in {"soon": 5, "late": 3600}.items():
         start(f"""celery -A proj call proj.hello --args '["{name}"]' --countdown {seconds}""")
-    wait_until(lambda: query('celery_strategies_jobs{state="delayed"}') == [2], "both are delayed")
-    assert worker.end() == 0
+    wait_until(
+        lambda: query('celery_strategies_jobs{state="scheduled"}') == [2], "both jobs are scheduled"
+    )
+    assert worker.terminate() == 0
     wait_until(lambda: query("celery_strategies_workers") == [0], "no worker runs")
     wait_until(lambda: query(wanted) == [1], "one job is due")
-    worker = start(containers()["worker"]["args"])
-    wait_until(lambda: worker.said("Hello soon"), "the job has run")
+    worker = start(get_containers()["worker"]["args"])
+    wait_until(lambda: worker.has_printed("Hello soon"), "the job has run")
 
 
-def test_the_dashboard_has_something_to_show(prometheus, query, start_worker, send, log):
+def test_every_grafana_panel_has_data(prometheus, query, start_worker, send, log):
     dashboard = json.loads((DEPLOY / "dashboard.json").read_text())
     start_worker(strategies_fair_share=True, strategies_limits={"tenants": {"*": {"to": 1}}})
     send("a b c", "jobs", "work", 60, tenant="whale")
@@ -99,7 +101,7 @@ def test_the_dashboard_has_something_to_show(prometheus, query, start_worker, se
     assert {rule["health"] for rule in rules} == {"ok"}
 
 
-def test_a_job_that_hangs_is_ended_as_the_page_says(start, start_worker, app, send, log):
+def test_the_documented_commands_terminate_a_stuck_job(start, start_worker, app, send, log):
     page = (ROOT / "docs/how-to/monitoring.md").read_text()
     find, end = re.findall(r"`(celery -A proj (?:inspect|control) .*?)`", page)
     start_worker()
@@ -112,10 +114,10 @@ def test_a_job_that_hangs_is_ended_as_the_page_says(start, start_worker, app, se
 
 
 def test_alerts_fire_when_they_should():
-    said = subprocess.run(
+    result = subprocess.run(
         ["promtool", "test", "rules", ROOT / "tests/deploy/alerts.yaml"],
         capture_output=True,
         check=False,
         text=True,
     )
-    assert said.returncode == 0, said.stdout
+    assert result.returncode == 0, result.stdout

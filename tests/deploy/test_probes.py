@@ -1,4 +1,4 @@
-"""The probes of Kubernetes and the health check of Compose tell a busy worker from a dead one."""
+"""The Kubernetes probes and the Compose health check distinguish a busy worker from a dead one."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import signal
 
 import pytest
 
-from tests.deploy.conftest import containers, read
+from tests.deploy.conftest import get_containers, load_yaml
 from tests.support.waiting import wait_until
 
-WORKER = containers()["worker"]
+WORKER = get_containers()["worker"]
 STARTUP, LIVENESS = (WORKER[name]["exec"]["command"] for name in ("startupProbe", "livenessProbe"))
-HEALTH = read("compose.yaml")[0]["services"]["worker"]["healthcheck"]["test"][1:]
+HEALTH = load_yaml("compose.yaml")[0]["services"]["worker"]["healthcheck"]["test"][1:]
 
 pytestmark = pytest.mark.slow
 
 
-def test_busy_workers_live_and_a_frozen_one_does_not(start, start_worker, send, log, command):
+def test_busy_workers_pass_and_a_frozen_worker_fails(start, start_worker, send, log, command):
     busy = [start_worker(pool=pool) for pool in ("prefork", "threads", "solo")]
     frozen = start_worker("jobs", "-n", "celery@%h")
     send("a b c d", "jobs", "work", 600)
@@ -30,14 +30,14 @@ def test_busy_workers_live_and_a_frozen_one_does_not(start, start_worker, send, 
         os.kill(process, signal.SIGSTOP)
     wait_until(lambda: start(LIVENESS).process.wait(30), "the probe fails", interval=2)
     assert start(HEALTH).process.wait(30) == 3
-    # The others have been busy for longer than that one has been silent.
+    # By now the other workers have been busy for longer than the lease lasts.
     for worker in busy:
         assert command(f"alive {worker.name}") == f"{worker.name} is alive\n"
 
 
 def test_a_dead_worker_of_the_same_name_does_not_count(start, start_worker, command):
     dead = start_worker("jobs", "-n", "celery@%h")
-    # All at once, as in a container: no process is left to tell Redis.
+    # Kill all processes at once, as in a container, so that none can unregister the worker.
     processes = sorted(dead.processes())
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for process in reversed(processes):
@@ -50,26 +50,26 @@ def test_a_dead_worker_of_the_same_name_does_not_count(start, start_worker, comm
     wait_until(lambda: start(STARTUP).process.wait(30) == 0, "the new worker counts")
 
 
-def test_no_worker_is_killed_while_redis_is_away(start, start_redis):
+def test_no_worker_is_killed_while_redis_is_down(start, start_redis):
     redis = start_redis()
     redis.stop()
     worker = start(WORKER["args"], redis.url)
     worker.wait_for("Cannot connect to redis")
     assert start(STARTUP, redis.url).process.wait(30) == 1
-    assert "Redis does not answer" in start(LIVENESS, redis.url).output()
+    assert "Redis is unreachable" in start(LIVENESS, redis.url).output()
     redis.start()
     worker.wait_for(" ready.")
     wait_until(lambda: start(STARTUP, redis.url).process.wait(30) == 0, "the worker has started")
 
     redis.process.send_signal(signal.SIGSTOP)
-    assert "Redis does not answer" in start(LIVENESS, redis.url).output()
+    assert "Redis is unreachable" in start(LIVENESS, redis.url).output()
     redis.process.send_signal(signal.SIGCONT)
     wait_until(lambda: start(STARTUP, redis.url).process.wait(30) == 0, "the worker is back")
 
-    # A full Redis still hears of workers.
+    # A full Redis still accepts heartbeats.
     redis.client.config_set("maxmemory", 1)
     before = redis.client.dump("strategies:workers")
-    wait_until(lambda: redis.client.dump("strategies:workers") != before, "the worker beats")
+    wait_until(lambda: redis.client.dump("strategies:workers") != before, "the next heartbeat")
     assert "is alive" in start(LIVENESS, redis.url).output()
 
 

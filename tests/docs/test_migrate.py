@@ -45,7 +45,7 @@ def test_workers_go_over_one_by_one_and_back(app, redis, send, start_worker, log
         check=True,
         text=True,
     ).stdout
-    assert said == "1 job moved. Stock workers see all jobs of jobs now\n"
+    assert said == "1 job moved. Stock workers can now see all jobs of jobs\n"
     old = start_worker(stock=True)
     wait_until(lambda: f"{later.id}] received" in old.log(), "a stock worker waits for the ETA")
     done = [f"{name} done" for name in together]

@@ -179,7 +179,7 @@ def test_queue_key_of_the_wrong_type_is_logged_once(redis, start_worker, send, l
     redis.client.set("jobs", "unrelated")
     worker = start_worker(slots=3)
     wait_until(lambda: f"Cannot fetch jobs: {problem}" in worker.log(), "the error is logged")
-    assert command("status", exit_code=1) == f"Error: Redis refuses: {problem}\n"
+    assert command("status", exit_code=1) == f"Error: Redis refused a command: {problem}\n"
     redis.client.delete("jobs")
     send("a b c")
     assert len(log.wait(3)) == 3

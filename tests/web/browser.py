@@ -1,4 +1,4 @@
-"""A browser without a window, and the page's server, as a user has them."""
+"""Helpers that run the dashboard server and drive it with headless Chromium."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def start_browser(*options: str) -> Chrome:
     return browser
 
 
-class Site:
-    """The command ``celery strategies web``, running."""
+class DashboardServer:
+    """A running ``celery strategies web`` process."""
 
     def __init__(
         self,
@@ -86,61 +86,61 @@ class Site:
         self.process.wait(20)
 
 
-class Reader:
-    """Somebody who looks at the page."""
+class DashboardPage:
+    """A page object for the dashboard."""
 
     def __init__(self, browser: Chrome, address: str) -> None:
         self.browser, self.address = browser, address
 
-    def open(self, view: str = "now") -> None:
+    def open(self, view: str = "overview") -> None:
         self.browser.get("about:blank")
         self.browser.get(f"{self.address}#{view}")
 
-    def text(self) -> str:
+    def get_text(self) -> str:
         """Return what the page shows, without line breaks."""
         try:
             return " ".join(self.browser.find_element(By.TAG_NAME, "body").text.split())
         except StaleElementReferenceException:
             return ""
 
-    def see(self, pattern: str) -> re.Match[str]:
+    def wait_for_text(self, pattern: str) -> re.Match[str]:
         """Wait until the page shows a text."""
         try:
-            return wait_until(lambda: re.search(pattern, self.text()), interval=0.1)
+            return wait_until(lambda: re.search(pattern, self.get_text()), interval=0.1)
         except AssertionError:
-            raise AssertionError(f"{pattern!r} is not in: {self.text()}") from None
+            raise AssertionError(f"{pattern!r} is not in: {self.get_text()}") from None
 
     def find(self, selector: str, text: str = "") -> WebElement:
         """Return the first element that has a text in it."""
 
-        def look() -> WebElement | None:
+        def find_match() -> WebElement | None:
             found = self.browser.find_elements(By.CSS_SELECTOR, selector)
-            return next((one for one in found if text in one.text), None)
+            return next((element for element in found if text in element.text), None)
 
         try:
-            return wait_until(look, f"{selector} with {text!r}", interval=0.1)
+            return wait_until(find_match, f"{selector} with {text!r}", interval=0.1)
         except StaleElementReferenceException:
             return self.find(selector, text)
 
     def click(self, text: str, where: str = "") -> None:
-        """Press a button, or follow a link. *where* is a part of the row that it stands in."""
+        """Press a button, or follow a link. *where* selects the table row that contains this text."""
         for _ in range(20):
             row = self.find("tr[id]", where) if where else self.browser
             try:
                 found = row.find_elements(By.CSS_SELECTOR, "button, a")
-                return next(one for one in found if one.text == text).click()
+                return next(element for element in found if element.text == text).click()
             except (StopIteration, WebDriverException):  # The page has just changed.
                 continue
-        raise AssertionError(f"no {text!r} to press in: {self.text()}")
+        raise AssertionError(f"no {text!r} to press in: {self.get_text()}")
 
-    def answer(self, button: str, **fields: str) -> None:
+    def confirm_dialog(self, button: str, **fields: str) -> None:
         """Fill in the open dialog, and press its button."""
         for name, value in fields.items():
             self.find(f"dialog input[name={name}]").send_keys(value)
         self.find("dialog #confirm", button).click()
 
-    def errors(self) -> list[str]:
-        """Return what the browser complains about: errors of scripts, and what the policy forbids."""
+    def get_console_errors(self) -> list[str]:
+        """Return script errors and Content Security Policy violations."""
         found = [entry["message"] for entry in self.browser.get_log("browser")]
-        # What the server refuses, the page shows.
-        return [one for one in found if "Failed to load resource" not in one]
+        # HTTP errors are expected: the dashboard displays them.
+        return [message for message in found if "Failed to load resource" not in message]

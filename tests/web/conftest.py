@@ -1,4 +1,4 @@
-"""A page in a browser, and queues to look at."""
+"""Fixtures for the dashboard server and the browser."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from celery import Celery
 from selenium.webdriver import Chrome
 
-from celery_strategies.admin.connect import reach
+from celery_strategies.admin import connect
 from celery_strategies.broker.store import Store
 from tests.support.redis_server import RedisServer
-from tests.web.browser import Reader, Site, start_browser
+from tests.web.browser import DashboardPage, DashboardServer, start_browser
 
 
 @pytest.fixture(scope="session")
@@ -24,57 +24,59 @@ def browser() -> Iterator[Chrome]:
 
 
 @pytest.fixture(scope="session")
-def shared_site(
+def shared_dashboard(
     session_redis: RedisServer, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Site]:
-    """The page that most tests share. Its history goes on from one to the next."""
+) -> Iterator[DashboardServer]:
+    """The server that most tests share. Its history persists between tests."""
     settings = {"broker_url": session_redis.url}
-    site = Site(tmp_path_factory.mktemp("web"), session_redis.url, settings)
-    yield site
-    site.close()
+    dashboard = DashboardServer(tmp_path_factory.mktemp("web"), session_redis.url, settings)
+    yield dashboard
+    dashboard.close()
 
 
 @pytest.fixture
-def site(shared_site: Site, redis: RedisServer) -> Site:
-    """The page, with nothing in Redis."""
-    return shared_site
+def dashboard(shared_dashboard: DashboardServer, redis: RedisServer) -> DashboardServer:
+    """The shared server, with an empty Redis."""
+    return shared_dashboard
 
 
 @pytest.fixture
-def start_site(app: Celery, tmp_path: Path) -> Iterator[Callable[..., Site]]:
-    """Serve the page of the test's app, with the options of the command."""
-    sites = []
+def start_dashboard(app: Celery, tmp_path: Path) -> Iterator[Callable[..., DashboardServer]]:
+    """Start a server for the test's app, with the given command-line options."""
+    dashboards = []
 
-    def start(*options: str, **more: Any) -> Site:
+    def start(*options: str, **kwargs: Any) -> DashboardServer:
         settings = app.conf.changes
-        sites.append(Site(tmp_path, settings["broker_url"], settings, *options, **more))
-        return sites[-1]
+        dashboards.append(
+            DashboardServer(tmp_path, settings["broker_url"], settings, *options, **kwargs)
+        )
+        return dashboards[-1]
 
     yield start
-    for site in sites:
-        site.close()
-        print(site.log_file.read_text())
+    for dashboard in dashboards:
+        dashboard.close()
+        print(dashboard.log_file.read_text())
 
 
 @pytest.fixture
-def read(
-    browser: Chrome, site: Site, start_site: Callable[..., Site]
-) -> Iterator[Callable[..., Reader]]:
-    """Look at a page: ``read(address)``. The browser must have nothing to complain about."""
+def open_page(
+    browser: Chrome, dashboard: DashboardServer, start_dashboard: Callable[..., DashboardServer]
+) -> Iterator[Callable[..., DashboardPage]]:
+    """Return a factory of page objects. The test fails if the browser logs an error."""
     browser.get_log("browser")
-    yield lambda address: Reader(browser, address)
-    errors = Reader(browser, "").errors()
+    yield lambda address: DashboardPage(browser, address)
+    errors = DashboardPage(browser, "").get_console_errors()
     browser.get("about:blank")
     assert errors == []
 
 
 @pytest.fixture
-def page(read: Callable[..., Reader], site: Site) -> Reader:
-    """Somebody who looks at the page."""
-    return read(site.address)
+def page(open_page: Callable[..., DashboardPage], dashboard: DashboardServer) -> DashboardPage:
+    """A page object for the dashboard."""
+    return open_page(dashboard.address)
 
 
 @pytest.fixture
 def store(app: Celery) -> Iterator[Store]:
-    with reach(app) as store:
+    with connect(app) as store:
         yield store

@@ -1,4 +1,4 @@
-"""A site of somebody's own, which has the page in a folder."""
+"""A WSGI application that mounts the dashboard under /queues."""
 
 from __future__ import annotations
 
@@ -12,4 +12,8 @@ from celery_strategies.web import create_app
 from tests.support.project import app
 
 print("http://", flush=True)
-serve(DispatcherMiddleware(NotFound(), {"/queues": create_app(app)}), port=int(sys.argv[2]))
+serve(
+    DispatcherMiddleware(NotFound(), {"/queues": create_app(app)}),
+    host="127.0.0.1",
+    port=int(sys.argv[2]),
+)

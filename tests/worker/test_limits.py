@@ -70,7 +70,7 @@ def test_a_limit_changes_while_jobs_wait(app, send, start_worker, log, command):
     wait_until(lambda: re.search("^jobs +1/h", command("limits"), re.MULTILINE))
     app.control.broadcast("limit", {"name": "work", "to": 4}, reply=True, limit=1)
     last = app.tasks["work"].delay("e")
-    assert "jobs lets the next one start in 60 min" in command(f"explain {last.id}")
+    assert "jobs allows the next start in 60 min" in command(f"explain {last.id}")
 
 
 def test_a_retry_keeps_the_order_of_its_group(app, start_worker, log):

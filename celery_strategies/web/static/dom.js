@@ -1,6 +1,7 @@
-// What all views use: elements, words for numbers and times, and the server.
+// Helpers that build and update DOM elements.
+import { buildQuery } from "./api.js";
 
-/** Make an element. Text stays text, whatever somebody has written into a name. */
+/** Create an element (hyperscript style). Strings become text nodes, so untrusted names cannot inject HTML. */
 export function h(tag, attributes, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes ?? {})) {
@@ -10,7 +11,7 @@ export function h(tag, attributes, ...children) {
   return element;
 }
 
-/** Make `old` look like `next`, and leave alone what the reader has focused, pressed or written. */
+/** Update `old` in place to match `next`, preserving focus and form input. */
 export function patch(old, next) {
   if (old.nodeName !== next.nodeName || old.id !== next.id) return old.replaceWith(next);
   if (old.nodeType === Node.TEXT_NODE) {
@@ -21,76 +22,37 @@ export function patch(old, next) {
   for (const { name, value } of next.attributes) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
-  if (old.hasAttribute("data-keep")) return; // Somebody else draws in it.
-  const after = [...next.childNodes];
-  const ids = new Set(after.map((child) => child.id));
+  if (old.hasAttribute("data-keep")) return; // A chart or the simulator owns the children.
+  const children = [...next.childNodes];
+  const ids = new Set(children.map((child) => child.id));
   for (const child of [...old.childNodes]) if (child.id && !ids.has(child.id)) child.remove();
-  after.forEach((child, place) => {
-    const there = old.childNodes[place];
-    if (!there) old.append(child);
-    else if (there.id && there.id !== child.id) there.before(child); // What is there comes later.
-    else patch(there, child);
+  children.forEach((child, index) => {
+    const existing = old.childNodes[index];
+    if (!existing) old.append(child);
+    else if (existing.id && existing.id !== child.id) existing.before(child); // Keep the existing row, which moves down.
+    else patch(existing, child);
   });
-  while (old.childNodes.length > after.length) old.lastChild.remove();
+  while (old.childNodes.length > children.length) old.lastChild.remove();
 }
 
-/** A table that a phone shows as cards. `rows` are lists of cells, each with an id in front. */
-export function table(titles, rows) {
-  const cell = (content, place) => h("td", { "data-title": titles[place] }, content);
+/** Render a table, shown as cards on narrow screens. Each row is an element id followed by its cells. */
+export function renderTable(titles, rows) {
+  const cell = (content, index) => h("td", { "data-title": titles[index] }, content);
   const head = h("tr", {}, titles.map((title) => h("th", { scope: "col" }, title)));
   const body = rows.map(([id, ...cells]) => h("tr", { id }, cells.map(cell)));
   return h("table", {}, h("thead", {}, head), h("tbody", {}, body));
 }
 
-export const link = (view, options, ...text) => h("a", { href: `#${new URLSearchParams({ [view]: "", ...options })}` }, text);
+/** Render a link to another view of the dashboard. */
+export const renderLink = (view, params, ...text) => h("a", { href: `#${[view, buildQuery(params)].filter(Boolean).join("&")}` }, text);
 
-/** A button that asks, and then changes something: see steering.js. */
-export const button = (text, action, about) =>
-  h("button", { type: "button", "data-action": action, "data-about": JSON.stringify(about) }, text);
+export const renderJobLink = (taskId) => taskId && h("a", { href: `#job=${encodeURIComponent(taskId)}` }, taskId);
 
-export const jobLink = (id) => h("a", { href: `#job=${encodeURIComponent(id)}` }, id);
+/** Render a button that opens the confirmation dialog of an action (see actions.js). */
+export const renderActionButton = (text, action, target) =>
+  h("button", { type: "button", "data-action": action, "data-target": JSON.stringify(target) }, text);
 
-/** What to say, and to do next, where there is nothing to show. */
-export const empty = (...text) => h("p", { class: "empty" }, text);
+export const renderPauseToggle = (limit, target) =>
+  limit?.paused_until_ms ? renderActionButton("Resume", "resume", target) : renderActionButton("Pause", "pause", target);
 
-export const number = (value) => value.toLocaleString(undefined, { maximumFractionDigits: value < 10 ? 1 : 0 });
-
-export const jobs = (count) => `${number(count)} ${count === 1 ? "job" : "jobs"}`;
-
-/** A length of time, in seconds. */
-export function span(seconds) {
-  for (const [unit, length] of [["days", 86400], ["h", 3600], ["min", 60]]) {
-    if (seconds >= 2 * length) return `${Math.round(seconds / length)} ${unit}`;
-  }
-  return `${number(Math.max(0, seconds))} s`;
-}
-
-/** A moment, in milliseconds since 1970, as the reader's clock has it. */
-export function clock(time) {
-  const date = new Date(time);
-  const isToday = date.toDateString() === new Date().toDateString();
-  return isToday ? date.toLocaleTimeString() : date.toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
-}
-
-/** The end of a pause that somebody has to end. */
-const FOREVER = 9999999999999;
-export const until = (time) => (time >= FOREVER ? "until somebody resumes it" : `until ${clock(time)}`);
-
-/** "whale in reports", "all of reports", or a limit of tasks. */
-export const name = ({ queue, tenant, task }) => task || (tenant ? `${tenant} in ${queue}` : `all of ${queue}`);
-
-/** Ask the server. All addresses are relative, so a proxy may serve the page under any path. */
-export async function ask(path, options, body) {
-  const request = body && {
-    method: "POST",
-    headers: { "Content-Type": "application/json", "X-Strategies": "page" },
-    body: JSON.stringify(body),
-  };
-  const folder = location.origin + location.pathname; // Without the name and the password that it may have.
-  const response = await fetch(`${folder}${path}?${new URLSearchParams(options)}`, request).catch(() => {
-    throw Object.assign(new Error("The page's own program does not answer. What you see is old."), { status: 0 });
-  });
-  const answer = await response.json().catch(() => ({ error: response.statusText }));
-  if (!response.ok) throw Object.assign(new Error(answer.error), { status: response.status });
-  return answer;
-}
+export const renderEmptyState = (...text) => h("p", { class: "empty" }, text);

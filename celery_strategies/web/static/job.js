@@ -1,60 +1,62 @@
-// A job: where it is, and the decisions that it has to pass, up to the one that holds it back.
-import { ask, empty, h, link } from "./dom.js";
+// The job view: the state of one job, and the fetch step that blocks it.
+import { callApi } from "./api.js";
+import { h, renderEmptyState, renderLink } from "./dom.js";
+import { capitalize } from "./format.js";
 
-/** What people can do about each decision. */
-const REMEDIES = {
-  workers: "Start a worker that reads the queue.",
-  pause: "Resume it.",
-  "single active consumer": "Wait for the job that it names, or end that.",
-  "consumer priority": "End the worker that goes first, if it does not do its work.",
-  strategy: "Give the queue a better rank, or workers of its own.",
-  priority: "Wait, or send it with a more urgent priority.",
+/** How to unblock a job, for each FetchStep in admin/explain.py. */
+const HINTS = {
+  workers: "Start a worker that consumes the queue.",
+  pause: "Resume the queue or tenant.",
+  "single active consumer": "Wait for the running job, or terminate it.",
+  "consumer priority": "Stop the higher-priority worker if it is stuck.",
+  strategy: "Give the queue a lower rank number, or dedicated workers.",
+  priority: "Wait, or publish the job with a higher priority.",
   "fair share": "Raise the tenant’s weight.",
-  limits: "Wait for the jobs that it names, or raise the limit.",
-  oldest: "Add slots.",
+  limits: "Wait for the running jobs, or raise the limit.",
+  position: "Add slots.",
   slots: "Add slots.",
 };
 
-export async function job({ job: id }) {
-  const form = h("form", { id: "find" },
-    h("label", {}, "The id of a task ",
-      h("input", { id: `id ${id}`, name: "task", value: id, required: true, autocomplete: "off", spellcheck: "false" })),
+export async function renderJob({ job: taskId }) {
+  const form = h("form", { id: "job-search" },
+    h("label", {}, "Task id ",
+      h("input", { id: `task-id ${taskId}`, name: "task", value: taskId, required: true, autocomplete: "off", spellcheck: "false" })),
     h("button", {}, "Find"));
-  if (!id) {
-    const what = empty("Paste the id that your program or its log has.");
-    return { content: [h("h1", {}, "Why does a job not run?"), form, what], again: 3600 };
+  if (!taskId) {
+    const hint = renderEmptyState("Paste a task id from your application or its log.");
+    return { content: [h("h1", {}, "Why is a job not running?"), form, hint], refreshSeconds: 3600 };
   }
-  let found;
+  let job;
   try {
-    found = await ask("job", { id });
+    job = await callApi("job", { id: taskId });
   } catch (error) {
     if (error.status !== 404) throw error;
-    return { content: [h("h1", {}, "It is nowhere"), form, empty(error.message)], again: 10 };
+    return { content: [h("h1", {}, "Job not found"), form, renderEmptyState(`${capitalize(error.message)}.`)], refreshSeconds: 10 };
   }
-  const closed = found.gates.findIndex((gate) => gate.text);
+  const { queue, tenant, steps } = job;
+  const blockedIndex = steps.findIndex((step) => step.message);
   const content = [
-    h("h1", {}, `${found.task} ${found.text}`),
+    h("h1", {}, `${job.task} ${job.description}`),
     form,
-    h("p", {}, "It is in ", link("tenants", { queue: found.queue }, found.queue),
-      found.tenant && [", and belongs to ", link("tenants", { queue: found.queue, tenant: found.tenant }, found.tenant)], "."),
-    found.arguments && h("p", {}, "Its arguments: ", h("code", {}, found.arguments)),
-    found.where === "dead" && h("p", {}, link("letters", {}, "Retry or discard it")),
-    closed >= 0 && h("ol", { class: "gates" }, found.gates.map((gate, place) => gateOf(gate, place, closed))),
+    h("p", {}, "Queue: ", renderLink("tenants", { queue }, queue),
+      tenant && [", tenant: ", renderLink("tenants", { queue, tenant }, tenant)]),
+    job.arguments && h("p", {}, "Arguments: ", h("code", {}, job.arguments)),
+    job.state === "failed" && h("p", {}, renderLink("dead-letters", {}, "Retry or discard this job")),
+    blockedIndex >= 0 && h("ol", { class: "fetch-steps" }, steps.map((step, index) => renderFetchStep(step, index, blockedIndex))),
   ];
-  return { content, again: found.again };
+  return { content, refreshSeconds: job.refresh_seconds };
 }
 
-function gateOf({ name, text }, place, closed) {
-  const [state, sign, word] = place < closed ? ["open", "✓", "passed"]
-    : place === closed ? ["closed", "✕", "waits here"]
-      : ["later", text ? "✕" : "·", "later"];
-  return h("li", { class: state },
-    h("span", { class: "sign", role: "img", "aria-label": word }, sign), h("b", {}, name),
-    text && h("span", {}, text), place === closed && h("em", {}, REMEDIES[name]));
+function renderFetchStep({ name, message }, index, blockedIndex) {
+  const status = index < blockedIndex ? "passed" : index === blockedIndex ? "blocked" : "pending";
+  const icon = status === "passed" ? "✓" : message ? "✕" : "·";
+  return h("li", { class: status },
+    h("span", { class: "icon", role: "img", "aria-label": status }, icon), h("b", {}, name),
+    message && h("span", {}, message), status === "blocked" && h("em", {}, HINTS[name]));
 }
 
 addEventListener("submit", (event) => {
-  if (event.target.id !== "find") return;
+  if (event.target.id !== "job-search") return;
   event.preventDefault();
   location.hash = `job=${encodeURIComponent(new FormData(event.target).get("task").trim())}`;
 });

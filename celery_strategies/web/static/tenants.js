@@ -1,101 +1,114 @@
-// Tenants over time: what waits, what runs beside what would be fair, and how long the next job has waited.
-import { draw } from "./charts.js";
-import { ask, button, empty, h, jobLink, jobs, link, number, span, table } from "./dom.js";
-import { MARKS, badge, mark, pause } from "./now.js";
-import { sentence } from "./steering.js";
+// The tenant view: backlog, running jobs and queue latency over time, for a queue or for one tenant.
+import { callApi } from "./api.js";
+import { describeAuditEntry } from "./audit-log.js";
+import { drawChart } from "./charts.js";
+import { COLOR_LETTERS, assignColors, renderBadge } from "./colors.js";
+import { h, renderActionButton, renderEmptyState, renderJobLink, renderLink, renderPauseToggle, renderTable } from "./dom.js";
+import { formatBacklog, formatDuration, formatNumber, formatTenant, formatTime } from "./format.js";
 
-const STEPS = { 1: "10 minutes", 60: "a day", 3600: "100 days" };
-/** Stands for all jobs of a queue, as in history.py. */
-const ALL = "\n";
+/** Resolution in seconds -> the time range it covers, as RETENTION_SECONDS in history.py. */
+const TIME_RANGES = { 1: "10 minutes", 60: "1 day", 3600: "100 days" };
+const CHART_TITLES = { backlog: "Backlog", running: "Running jobs", latency: "Queue latency" };
+const MAX_QUEUE_LINKS = 12;
 
-export async function tenants({ queue = "", tenant = "", search = "", step = "1" }) {
-  const [found, state] = await Promise.all([ask("tenants", { queue, search: tenant || search }), ask("now")]);
-  const longest = [...state.queues].sort((one, other) => other.waiting + other.running - one.waiting - one.running);
-  const chosen = queue || found.rows[0]?.queue || longest[0]?.name;
-  if (!chosen) return { content: [h("h1", {}, "No queue yet"), empty("Publish a task, and its queue appears here.")] };
-  const one = { queue: chosen, ...(tenant && { tenant }) };
-  const [past, some] = await Promise.all([ask("history", { ...one, step }), ask("jobs", one)]);
-  const own = tenant && found.rows.find((row) => row.name === tenant && row.queue === chosen);
-  const steps = Object.entries(STEPS).map(([one, text]) =>
-    one === step ? h("b", {}, text) : link("tenants", { queue: chosen, tenant, search, step: one }, text));
-  const queues = longest.slice(0, 12).map((one) =>
-    one.name === chosen && !tenant ? h("b", {}, one.name) : link("tenants", { queue: one.name, step }, one.name));
-  const marks = mark(past.lines.map((line) => line.tenant).filter((one) => one !== ALL));
+export async function renderTenants({ queue: queueFilter, tenant, search = "", resolution = "1" }) {
+  const [tenants, overview] = await Promise.all([
+    callApi("tenants", { queue: queueFilter, search: tenant || search }),
+    callApi("overview"),
+  ]);
+  const busiestQueues = [...overview.queues].sort((a, b) => b.backlog + b.running - a.backlog - a.running);
+  const queue = queueFilter || tenants.rows[0]?.queue || busiestQueues[0]?.name;
+  if (!queue) return { content: [h("h1", {}, "No queues yet"), renderEmptyState("Publish a task, and its queue appears here.")] };
+  const target = { queue, tenant };
+  const [chart, jobs] = await Promise.all([callApi("history", { ...target, resolution }), callApi("jobs", target)]);
+  const rangeLinks = Object.entries(TIME_RANGES).map(([value, label]) =>
+    value === resolution ? h("b", {}, label) : renderLink("tenants", { ...target, search, resolution: value }, label));
+  const queueLinks = busiestQueues.slice(0, MAX_QUEUE_LINKS).map(({ name }) =>
+    name === queue && !tenant ? h("b", {}, name) : renderLink("tenants", { queue: name, resolution }, name));
+  const colors = assignColors(chart.series.filter((series) => !series.is_total).map((series) => series.tenant));
   const content = [
-    h("h1", {}, tenant ? `${tenant} in ${chosen}` : `Whose jobs are in ${chosen}`),
-    tenant && about(own, tenant, chosen),
-    h("p", { class: "steps" }, "The last", steps),
-    h("p", { class: "steps" }, "Queue", queues),
-    h("div", { class: "charts" }, ["Jobs that wait", "Jobs that run", "How long the next job has waited"].map((title, place) =>
-      h("section", {}, h("h2", {}, title), h("div", { id: `chart${place}`, class: "chart", "data-keep": true })))),
-    h("p", {}, percentiles(past.lines[0].wait, tenant || chosen)),
-    past.changes.length > 0 && h("ol", { class: "log", reversed: true, start: past.changes.length },
-      past.changes.map((change) => h("li", {}, sentence(change)))),
-    !tenant && list(found, search, marks),
-    some.rows.length > 0 && [h("h2", {}, `Some jobs of ${tenant || chosen}`), table(["Task", "Id", ""], some.rows.map(jobOf))],
+    h("h1", {}, tenant ? `${tenant} in ${queue}` : `Tenants of ${queue}`),
+    tenant && renderTenantSummary(tenants.rows.find((row) => row.name === tenant && row.queue === queue), target),
+    h("p", { class: "selector" }, "Time range", rangeLinks),
+    h("p", { class: "selector" }, "Queue", queueLinks),
+    h("div", { class: "charts" }, Object.entries(CHART_TITLES).map(([metric, title]) =>
+      h("section", {}, h("h2", {}, title), h("div", { id: `chart-${metric}`, class: "chart", "data-keep": true })))),
+    h("p", {}, formatLatencyPercentiles(chart.series[0].latency)),
+    chart.audit_log.length > 0 && h("ol", { class: "audit-entries", reversed: true, start: chart.audit_log.length },
+      chart.audit_log.map((entry) =>
+        h("li", {}, h("time", {}, formatTime(entry.time * 1000)), ` ${entry.user} ${describeAuditEntry(entry)}`))),
+    !tenant && renderTenantTable(tenants, search, colors),
+    jobs.rows.length > 0 && [h("h2", {}, "Running and upcoming jobs"), renderTable(["Task", "Id", "State"], jobs.rows.map(buildJobRow))],
   ];
-  return { content, again: step === "1" ? 1 : 20, problem: state.problem, shown: () => drawAll(past, chosen, tenant, marks) };
+  return {
+    content,
+    refreshSeconds: resolution === "1" ? 1 : 20,
+    warning: overview.warning,
+    afterRender: () => drawCharts(chart, target, colors),
+  };
 }
 
-const jobOf = (one) => [
-  `job ${one.id}`, one.task, jobLink(one.id), one.runs_for === null ? "waits" : `runs for ${span(one.runs_for / 1000)}`,
+const buildJobRow = (job) => [
+  `job ${job.task_id}`,
+  job.task,
+  renderJobLink(job.task_id),
+  job.state === "running" ? `running for ${formatDuration(job.runtime_ms / 1000)}` : job.state,
 ];
 
-function about(own, tenant, queue) {
-  const one = { queue, tenant };
-  const limit = own?.limit ?? {};
-  const share = own && own.waiting > own.over_limit ? ` Its share is ${number(own.due)}.` : "";
+/** Render the job counts and action buttons of one tenant. `row` is undefined if the tenant has no jobs. */
+function renderTenantSummary(row, target) {
+  const share = row?.waiting ? ` Fair share ${formatNumber(row.fair_share)}.` : "";
   return [
-    h("p", { class: "figures" }, own
-      ? `${jobs(own.waiting)} waiting, ${number(own.running)} running.${share} Weight ${own.weight}.`
-      : "It has no jobs here now."),
-    h("p", {}, pause(limit, one), button("Weight", "weight", one), button("Limit", "limit", one),
-      button("Delete its jobs", "purge", one)),
+    h("p", { class: "summary" }, row
+      ? `${formatBacklog(row)}, ${formatNumber(row.running)} running.${share} Weight ${row.weight}.`
+      : "This tenant currently has no jobs in this queue."),
+    h("p", {}, renderPauseToggle(row?.limit, target), renderActionButton("Weight", "weight", target),
+      renderActionButton("Limit", "limit", target), renderActionButton("Purge", "purge", target)),
   ];
 }
 
-function list(found, search, marks) {
-  const rows = found.rows.map((row) => [
-    `tenant ${row.queue} ${row.name}`,
-    [badge(marks.get(row.name)), " ", link("tenants", { queue: row.queue, tenant: row.name }, row.name || "(nobody’s)")],
-    row.queue,
-    number(row.waiting),
-    number(row.running),
-    number(row.due),
-    String(row.weight),
-    pause(row.limit, { queue: row.queue, tenant: row.name }),
-  ]);
+function renderTenantTable(tenants, search, colors) {
+  const rows = tenants.rows.map((row) => {
+    const target = { queue: row.queue, tenant: row.name };
+    return [
+      `tenant ${JSON.stringify(target)}`,
+      [renderBadge(colors.get(row.name)), " ", renderLink("tenants", target, formatTenant(row.name))],
+      row.queue,
+      ...[row.waiting, row.throttled, row.paused, row.running, row.fair_share].map(formatNumber),
+      String(row.weight),
+      renderPauseToggle(row.limit, target),
+    ];
+  });
   return [
     h("h2", {}, "Tenants"),
-    h("p", {}, h("label", {}, "Find one of them ", h("input", { type: "search", "data-option": "search", value: search }))),
-    rows.length > 0 && table(["Tenant", "Queue", "Waiting", "Running", "Its share", "Weight", ""], rows),
-    rows.length < found.count && h("p", {}, `and ${number(found.count - rows.length)} more, with fewer jobs.`),
-    rows.length === 0 && empty("None has jobs now. The setting strategies_fair_share says whose a job is."),
+    h("p", {}, h("label", {}, "Search ", h("input", { type: "search", "data-param": "search", value: search }))),
+    rows.length > 0 && renderTable(["Tenant", "Queue", "Waiting", "Throttled", "Paused", "Running", "Fair share", "Weight", ""], rows),
+    rows.length < tenants.total && h("p", {}, `and ${formatNumber(tenants.total - rows.length)} more, with fewer jobs.`),
+    rows.length === 0 && renderEmptyState("No tenants found. The setting strategies_fair_share assigns jobs to tenants."),
   ];
 }
 
-/** Draw a line for each tenant with most jobs; or what one has got beside what was due. */
-function drawAll(past, queue, tenant, marks) {
-  const lines = past.lines.length > 1 ? past.lines.slice(1) : past.lines;
-  const lineOf = (key) => lines.map((line) => ({
-    label: line.tenant === ALL ? queue : `${MARKS[marks.get(line.tenant)]} ${line.tenant || "(nobody’s)"}`,
-    place: marks.get(line.tenant),
-    values: line[key],
-  }));
-  const running = lineOf("running");
-  if (tenant) {
-    running[0].label = "runs";
-    running.push({ label: "its share", place: undefined, values: lines[0].due });
+/** Draw one line per tenant, or the queue total if it has no tenants. A single tenant is compared with its fair share. */
+function drawCharts(chart, { queue, tenant }, colors) {
+  const visible = chart.series.length > 1 ? chart.series.filter((series) => !series.is_total) : chart.series;
+  for (const metric of Object.keys(CHART_TITLES)) {
+    const lines = visible.map((series) => ({
+      label: series.is_total ? queue : `${COLOR_LETTERS[colors.get(series.tenant)]} ${formatTenant(series.tenant)}`,
+      color: colors.get(series.tenant),
+      values: series[metric],
+    }));
+    if (tenant && metric === "running") {
+      lines[0].label = "running";
+      lines.push({ label: "fair share", values: visible[0].fair_share });
+    }
+    const format = metric === "latency" ? formatDuration : formatNumber;
+    drawChart(document.querySelector(`#chart-${metric}`), chart.times, lines, chart.audit_log, format);
   }
-  const show = (place, found, format) => draw(document.querySelector(`#chart${place}`), past.times, found, past.changes, format);
-  show(0, lineOf("waiting"), number);
-  show(1, running, number);
-  show(2, lineOf("wait"), span);
 }
 
-function percentiles(waits, whose) {
-  const sorted = waits.filter((wait) => wait !== null).sort((one, other) => one - other);
-  if (!sorted.length) return "No job has waited, or none says since when: they do with strategies_fair_share.";
-  const at = (part) => span(sorted[Math.floor((sorted.length - 1) * part)]);
-  return `Half of this time, the next job of ${whose} had waited for ${at(0.5)} at most; 95 % of it, for ${at(0.95)} at most.`;
+function formatLatencyPercentiles(latencies) {
+  const sorted = latencies.filter((latency) => latency !== null).sort((a, b) => a - b);
+  if (!sorted.length) return "No queue latency recorded. It is measured for jobs published with strategies_fair_share.";
+  const formatQuantile = (quantile) => formatDuration(sorted[Math.floor((sorted.length - 1) * quantile)]);
+  return `Queue latency: p50 ${formatQuantile(0.5)}, p95 ${formatQuantile(0.95)}.`;
 }

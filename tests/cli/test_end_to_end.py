@@ -1,4 +1,4 @@
-"""Each command once as people call it, beside workers at work."""
+"""Each command in its own process, against real workers."""
 
 from __future__ import annotations
 
@@ -16,77 +16,77 @@ from tests.support.worker import project_environment
 
 
 @pytest.fixture
-def fair(app):
-    """The settings of workers that share queues fairly."""
+def fair_share(app):
+    """Enable fair share for the app and its workers."""
     app.conf.strategies_fair_share = True
     return app
 
 
-def test_somebody_finds_who_fills_a_queue_and_stops_them(fair, terminal, send, start_worker, log):
+def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, run_cli, send, start_worker, log):
     worker = start_worker("jobs", slots=2)
     send("a b c d", "jobs", "work", 30, tenant="whale")
     log.wait(2)
-    said = terminal("status")
-    assert re.search(r"^jobs +2 +0 +0 +2 +0 +1$", said, re.MULTILINE), said
+    output = run_cli("status")
+    assert re.search(r"^jobs +2 +0 +0 +0 +2 +0 +1$", output, re.MULTILINE), output
     assert re.search(
-        rf"^{worker.name} .* 2 of 2 busy  prefork  priority  jobs$", said, re.MULTILINE
+        rf"^{worker.name} .* 2 of 2 busy  prefork  priority  jobs$", output, re.MULTILINE
     )
-    assert re.search(r"^whale +2 +0 +2 +1$", terminal("tenants jobs"), re.MULTILINE)
+    assert re.search(r"^whale +2 +0 +0 +2 +1$", run_cli("tenants jobs"), re.MULTILINE)
 
-    assert terminal("pause jobs whale") == "whale is paused until somebody resumes it\n"
-    assert terminal("purge jobs whale --force") == "2 jobs deleted\n"
-    assert terminal("resume jobs whale") == "whale is not paused\n"
-    assert terminal("weight jobs whale 0.5") == "whale has weight 0.5 in jobs\n"
-    assert terminal("limit jobs whale --to 1") == "whale in jobs: at most 1 at once\n"
-    assert re.search(r"^whale +0 +0 +2 +0.5 +1$", terminal("tenants jobs"), re.MULTILINE)
+    assert run_cli("pause jobs whale") == "whale is paused indefinitely\n"
+    assert run_cli("purge jobs whale --force") == "2 jobs deleted\n"
+    assert run_cli("resume jobs whale") == "whale resumed\n"
+    assert run_cli("weight jobs whale 0.5") == "whale has weight 0.5 in jobs\n"
+    assert run_cli("limit jobs whale --to 1") == "whale in jobs: limited to concurrency 1\n"
+    assert re.search(r"^whale +0 +0 +0 +2 +0.5 +1$", run_cli("tenants jobs"), re.MULTILINE)
 
 
-def test_somebody_finds_out_why_a_job_waits(app, terminal, start_worker, log):
+def test_explain_reports_a_rate_limit(app, run_cli, start_worker, log):
     start_worker("jobs", slots=2)
     rated = app.tasks["rated"]
     rated.rate_limit = "1/h"
     app.control.rate_limit("rated", "1/h", reply=True)
     first, second = (rated.delay(name) for name in "ab")
     log.wait(1)
-    said = wait_until(
-        lambda: found if "limits:" in (found := terminal(f"explain {second.id}")) else ""
+    output = wait_until(
+        lambda: found if "limits:" in (found := run_cli(f"explain {second.id}")) else ""
     )
-    assert re.search(r"  limits: rate of rated lets the next one start in (59|60) min", said)
-    assert re.search(r"^rate of rated +1/h +0 +1$", terminal("limits"), re.MULTILINE)
+    assert re.search(r"  limits: rate of rated allows the next start in (59|60) min", output)
+    assert re.search(r"^rate of rated +1/h +0 +1$", run_cli("limits"), re.MULTILINE)
     assert first.id != second.id
 
 
-def test_jobs_that_killed_their_processes_are_tried_again(terminal, send, start_worker, log):
+def test_jobs_that_crashed_their_process_can_be_retried(run_cli, send, start_worker, log):
     worker = start_worker("jobs", strategies_max_deliveries=1)
     send("a", task="die")
-    wait_until(lambda: "1 processes died" in terminal("dead-letters jobs"), "a dead letter")
+    wait_until(lambda: "1 processes died" in run_cli("dead-letters jobs"), "a dead letter")
     assert "A job of queue jobs is a dead letter now: 1 processes died" in worker.log()
-    assert terminal("dead-letters jobs --retry") == "1 job queued again\n"
+    assert run_cli("dead-letters jobs --retry") == "1 job requeued\n"
     assert log.wait(2) == ["a", "a"]
 
 
-def test_stock_workers_take_over(fair, terminal, send, start_worker, log):
+def test_stock_workers_take_over_after_a_rollback(fair_share, run_cli, send, start_worker, log):
     worker = start_worker("jobs")
     send("a", "jobs", "late", 60, tenant="acme")
     send("b c", tenant="acme")
     log.wait(1)
-    wait_until(lambda: re.search("^acme +2", terminal("tenants"), re.MULTILINE), "they are sorted")
+    wait_until(
+        lambda: re.search("^acme +2", run_cli("tenants"), re.MULTILINE), "the jobs are classified"
+    )
     worker.close()  # killed
-    wait_until(lambda: ": dead" in terminal("status"), "others see that it is dead")
-    assert terminal("rollback jobs").endswith("Stock workers see all jobs of jobs now\n")
+    wait_until(lambda: ": dead" in run_cli("status"), "the lease expires")
+    assert run_cli("rollback jobs").endswith("Stock workers can now see all jobs of jobs\n")
     start_worker("jobs", stock=True, slots=2)
     assert sorted(log.wait(4)) == ["a", "a", "b", "c"]
 
 
-def test_the_doctor_finds_what_is_broken_and_repair_mends_it(
-    fair, terminal, send, start_worker, log
-):
+def test_doctor_and_repair_report_a_healthy_system(fair_share, run_cli, send, start_worker, log):
     start_worker("jobs")
-    assert terminal("doctor") == "Nothing is wrong.\n"
-    assert terminal("repair") == "Nothing was broken.\n"
+    assert run_cli("doctor") == "No problems found.\n"
+    assert run_cli("repair") == "Nothing to repair.\n"
 
 
-def test_the_exporter_serves_figures(app, redis, send):
+def test_the_exporter_serves_metrics(app, redis, send):
     send("a b")
     port = free_port()
     command = [sys.executable, "-m", "celery", "-A", "tests.support.project", "strategies"]
@@ -106,16 +106,16 @@ def test_the_exporter_serves_figures(app, redis, send):
         process.communicate()
 
 
-def test_the_simulation_needs_no_redis(app, terminal):
+def test_the_simulation_needs_no_redis(app, run_cli):
     app.conf.broker_url = "redis://127.0.0.1:1/0"
-    assert [line.split()[3] for line in terminal("simulate a=1 b=1").splitlines()] == [
-        "takes",
+    assert [line.split()[3] for line in run_cli("simulate a=1 b=1").splitlines()] == [
+        "queue",
         "a",
         "b",
     ]
 
 
-def test_status_is_shown_again_and_again(app, redis, send):
+def test_status_watch_refreshes(app, redis, send):
     command = [sys.executable, "-m", "celery", "-A", "tests.support.project", "strategies"]
     process = subprocess.Popen(
         [*command, "status", "--watch", "--json"],

@@ -1,17 +1,17 @@
-# What runs once, however many workers there are.
+# Services that need exactly one instance, regardless of the number of workers.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: once
+  name: singletons
 spec:
-  # Never two at a time, also while a new version starts: two beats would queue everything twice.
+  # No overlap during a rollout: two beats would publish every periodic task twice.
   strategy: { type: Recreate }
   selector:
-    matchLabels: { app: once }
+    matchLabels: { app: singletons }
   template:
     metadata:
-      labels: { app: once }
-      # Many installations of Prometheus look for these. Those of its operator need a PodMonitor.
+      labels: { app: singletons }
+      # Many Prometheus setups discover pods by these annotations. The Prometheus Operator needs a PodMonitor.
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9809" }
     spec:
       containers:
@@ -26,7 +26,7 @@ spec:
           envFrom: *environment
           ports:
             - { name: metrics, containerPort: 9809 }
-        # kubectl port-forward deployment/once 5555
+        # kubectl port-forward deployment/singletons 5555
         - name: web
           image: proj
           args: [celery, -A, proj, strategies, web, --host, 0.0.0.0, --history, /tmp/history.db]

@@ -1,0 +1,211 @@
+"""Build a :class:`~celery_strategies.admin.snapshot.Snapshot` from the broker's records."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from celery import Celery
+
+from celery_strategies.admin.formatting import format_limit_name
+from celery_strategies.admin.snapshot import (
+    JobCounts,
+    JobState,
+    Limit,
+    Queue,
+    RunningJob,
+    Snapshot,
+    Tenant,
+    Worker,
+    get_queued_state,
+)
+from celery_strategies.broker import diagnostics, queries
+from celery_strategies.broker.models import LimitId, QueueOptions
+from celery_strategies.broker.queries import JobList, LimitRecord, QueueRecord, WorkerRecord
+from celery_strategies.broker.store import Store
+
+
+def collect_snapshot(app: Celery, store: Store) -> Snapshot:
+    """Read the state of all workers, queues and limits.
+
+    The reads are batched so that they do not block Redis. Counts can therefore be slightly inconsistent under load.
+
+    Args:
+        app: Its configured queues are included even if Redis does not know them yet.
+        store: A connection from :func:`~celery_strategies.admin.connect`.
+
+    Returns:
+        The snapshot, with workers and queues sorted by name.
+    """
+    collector = _Collector(store)
+    options = queries.get_queue_options(store)
+    names = {*app.amqp.queues, *options, *queries.get_bound_queues(store)}
+    names.update(name for worker in collector.workers for name in worker.queues)
+    queues = {name: collector.collect_queue(name, options.get(name)) for name in sorted(names)}
+    return Snapshot(collector.now_ms, collector.workers, queues, collector.collect_task_limits())
+
+
+def find_live_workers(store: Store, name: str) -> list[Worker]:
+    """Return the live workers with a node name. This reads no queues, so it is cheap enough for probes.
+
+    Fails if Redis refuses writes, because healthy workers then cannot send heartbeats and would appear dead.
+    """
+    diagnostics.probe_writes(store)
+    records = queries.get_workers(store, queries.get_time_ms(store))
+    return [
+        _build_worker(record) for record in records if record.info.name == name and record.is_alive
+    ]
+
+
+def _build_worker(record: WorkerRecord) -> Worker:
+    info = record.info
+    jobs = [
+        RunningJob(
+            tag, info.name, record.is_alive, queue, tenant, limits, tag.fetched_at_us // 1000
+        )
+        for tag, queue, tenant, limits in record.reservations
+    ]
+    return Worker(
+        id=record.id,
+        name=info.name,
+        last_heartbeat_ms=record.last_heartbeat_ms,
+        is_alive=record.is_alive,
+        is_ready=info.ready,
+        pool=info.pool,
+        strategy=info.strategy,
+        slots=info.slots,
+        consumer_priority=info.consumer_priority,
+        queues=info.queues,
+        running_jobs=jobs,
+    )
+
+
+class _Collector:
+    """Reads the time and the workers once, then joins them with each queue and limit."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.now_ms = queries.get_time_ms(store)
+        workers = map(_build_worker, queries.get_workers(store, self.now_ms))
+        self.workers = sorted(workers, key=lambda worker: worker.name)
+        self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
+        self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
+        self.backlog_by_limit = Counter[LimitId]()
+        for worker in self.workers:
+            for job in worker.running_jobs:
+                self.jobs_by_queue[job.queue].append(job)
+                for limit_id in job.limits:
+                    self.jobs_by_limit[limit_id].append(job)
+
+    def collect_queue(self, name: str, stored_options: QueueOptions | None) -> Queue:
+        """Read one queue. *stored_options* is None for a plain queue, which cannot have subqueues."""
+        record = queries.get_queue(self.store, name, self.now_ms)
+        subqueues = queries.get_subqueues(self.store, name) if stored_options else []
+        options = stored_options or QueueOptions()
+        self._add_limit_backlogs(name, record.kombu_lists + subqueues)
+        [limit] = self._collect_limits([LimitId.for_queue(name)], options)
+        tenants = self._collect_tenants(name, options, record, subqueues, limit)
+
+        states = Counter[JobState]()
+        for job_list in record.kombu_lists:
+            states[get_queued_state(job_list, [limit])] += job_list.length
+        counts = JobCounts(
+            waiting=states[JobState.WAITING] + sum(tenant.waiting for tenant in tenants),
+            scheduled=record.scheduled,
+            throttled=sum(tenant.throttled for tenant in tenants),
+            paused=states[JobState.PAUSED] + sum(tenant.paused for tenant in tenants),
+            running=len(self.jobs_by_queue[name]),
+            failed=record.dead_letters,
+        )
+        workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
+        top_priority = max((worker.consumer_priority for worker in workers), default=0)
+        lock_holders = (worker.name for worker in self.workers if worker.id == record.lock_owner)
+        return Queue(
+            name=name,
+            options=options,
+            counts=counts,
+            due=record.due,
+            kombu_lists=record.kombu_lists,
+            subqueues=subqueues,
+            tenants={tenant.name: tenant for tenant in tenants},
+            running_jobs=self.jobs_by_queue[name],
+            consumers=[worker for worker in workers if worker.consumer_priority == top_priority],
+            standby=[worker for worker in workers if worker.consumer_priority < top_priority],
+            lock_holder=next(lock_holders, None),
+            limit=limit,
+        )
+
+    def collect_task_limits(self) -> dict[LimitId, Limit]:
+        """Read the task limits that have running jobs, or throttled jobs in the queues collected so far."""
+        in_use = {*self.jobs_by_limit, *self.backlog_by_limit}
+        limit_ids = sorted(limit_id for limit_id in in_use if limit_id.scope == "task")
+        return {limit.id: limit for limit in self._collect_limits(limit_ids)}
+
+    def _add_limit_backlogs(self, queue: str, job_lists: list[JobList]) -> None:
+        """Count throttled jobs toward their task limit, and other jobs toward their queue and tenant limits."""
+        for job_list in job_lists:
+            if job_list.throttled_by:
+                self.backlog_by_limit[job_list.throttled_by] += job_list.length
+                continue
+            self.backlog_by_limit[LimitId.for_queue(queue)] += job_list.length
+            if job_list.tenant is not None:
+                self.backlog_by_limit[LimitId.for_tenant(queue, job_list.tenant)] += job_list.length
+
+    def _collect_tenants(
+        self,
+        queue: str,
+        options: QueueOptions,
+        record: QueueRecord,
+        subqueues: list[JobList],
+        queue_limit: Limit,
+    ) -> list[Tenant]:
+        """Return the tenants that have jobs or a weight override, largest backlog first."""
+        running = Counter(job.tenant for job in self.jobs_by_queue[queue])
+        names = {*(subqueue.tenant for subqueue in subqueues), *running, *record.weight_overrides}
+        limit_ids = [LimitId.for_tenant(queue, name) for name in names if name is not None]
+        limits = {limit.id.name: limit for limit in self._collect_limits(limit_ids, options)}
+        # Tenant limits do not apply to jobs without a tenant.
+        limits[None] = self._build_limit(LimitId("tenant", queue), LimitRecord())
+        counts = Counter[tuple[str | None, JobState]]()
+        for subqueue in subqueues:
+            state = get_queued_state(subqueue, [queue_limit, limits[subqueue.tenant]])
+            counts[subqueue.tenant, state] += subqueue.length
+        weights = record.weights | record.weight_overrides
+        tenants = [
+            Tenant(
+                name=name,
+                waiting=counts[name, JobState.WAITING],
+                throttled=counts[name, JobState.THROTTLED],
+                paused=counts[name, JobState.PAUSED],
+                running=running[name],
+                weight=weights.get(name, 1.0),
+                limit=limits[name],
+            )
+            for name in names
+        ]
+        return sorted(
+            tenants, key=lambda tenant: (-tenant.backlog, -tenant.running, tenant.name or "")
+        )
+
+    def _collect_limits(
+        self, limit_ids: list[LimitId], options: QueueOptions | None = None
+    ) -> list[Limit]:
+        """Read limits. Redis is not queried if *options* show that their queue has never had a limit."""
+        if options and not options.has_limits:
+            records = dict.fromkeys(limit_ids, LimitRecord())
+        else:
+            records = queries.get_limits(self.store, limit_ids, options)
+        return [self._build_limit(limit_id, record) for limit_id, record in records.items()]
+
+    def _build_limit(self, limit_id: LimitId, record: LimitRecord) -> Limit:
+        is_paused = record.paused_until_ms > self.now_ms
+        return Limit(
+            id=limit_id,
+            name=format_limit_name(limit_id),
+            concurrency=record.rule.concurrency,
+            interval_ms=record.rule.interval_ms,
+            burst=record.rule.burst,
+            available_at_ms=record.available_at_ms,
+            paused_until_ms=record.paused_until_ms if is_paused else None,
+            backlog=self.backlog_by_limit[limit_id],
+            running_jobs=self.jobs_by_limit.get(limit_id, []),
+        )

@@ -1,0 +1,50 @@
+"""Connect to an app's broker with a short timeout, so that a command never hangs on a frozen Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from celery import Celery
+from redis.exceptions import ResponseError
+
+from celery_strategies.broker.connect import open_store, validate_broker, validate_server
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.store import Store
+from celery_strategies.errors import StrategiesError, truncate_line
+
+#: Seconds to wait for each reply from Redis.
+REPLY_TIMEOUT = 3
+
+
+@contextmanager
+def connect(app: Celery) -> Iterator[Store]:
+    """Open a connection to the broker for the duration of a ``with`` block.
+
+    Args:
+        app: The app whose ``broker_url`` and transport options are used.
+
+    Yields:
+        The store that the other functions of this package take.
+
+    Raises:
+        ImproperlyConfigured: The broker is not a supported Redis.
+        StrategiesError: Redis is unreachable or refuses a command, also inside the block.
+    """
+    connection = app.connection_for_read()
+    validate_broker(connection)
+    store = open_store(connection, timeout=REPLY_TIMEOUT)
+    try:
+        validate_server(store)
+        yield store
+    except ConnectionLost as error:
+        cause = truncate_line(str(error)).rstrip(".")
+        raise StrategiesError(
+            f"Redis is unreachable: {cause}. Check the server and broker_url."
+        ) from None
+    except ResponseError as error:
+        cause = store.describe_error(error, map(QueueSpec, app.amqp.queues))
+        raise StrategiesError(f"Redis refused a command: {cause}") from None
+    finally:
+        store.close()

@@ -1,0 +1,341 @@
+"""The data model of a snapshot: workers, queues, tenants and limits. This module does no I/O.
+
+Times are Unix timestamps in milliseconds, by the Redis clock. A *backlog* is the sum of the waiting, throttled and
+paused jobs.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from enum import Enum
+from functools import cached_property
+
+from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions
+from celery_strategies.broker.queries import JobList
+from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.settings import Strategy
+
+#: The end time of a pause that lasts until it is resumed.
+INDEFINITELY = 9_999_999_999_999
+#: How far back the unused part of a rate counts as demand for more slots.
+UNUSED_RATE_WINDOW_MS = 10_000
+
+
+class JobState(str, Enum):
+    """The state of an unfinished job. Each job is in exactly one."""
+
+    #: Queued, and not in one of the states below. The limit of its queue or tenant may still delay it.
+    WAITING = "waiting"
+    #: Set aside by a worker until its ETA.
+    SCHEDULED = "scheduled"
+    #: Set aside by a worker until a task limit has capacity.
+    THROTTLED = "throttled"
+    #: Would be waiting or throttled, but its queue or tenant is paused.
+    PAUSED = "paused"
+    #: Reserved by a slot.
+    RUNNING = "running"
+    #: Kept as a dead letter.
+    FAILED = "failed"
+
+
+@dataclass(frozen=True)
+class JobCounts:
+    """The number of jobs in each :class:`JobState`."""
+
+    waiting: int
+    scheduled: int
+    throttled: int
+    paused: int
+    running: int
+    failed: int
+
+    def __getitem__(self, state: JobState) -> int:
+        return getattr(self, state.value)
+
+    @property
+    def backlog(self) -> int:
+        """The number of waiting, throttled and paused jobs."""
+        return self.waiting + self.throttled + self.paused
+
+
+@dataclass(frozen=True)
+class RunningJob:
+    """A job that a slot has reserved."""
+
+    delivery_tag: DeliveryTag
+    worker: str
+    #: If False, the job stays reserved until a live worker recovers it.
+    worker_is_alive: bool
+    queue: str
+    tenant: str | None
+    #: The limits that count the job as running.
+    limits: tuple[LimitId, ...]
+    started_at_ms: int
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A worker as of its last heartbeat."""
+
+    id: str
+    name: str
+    last_heartbeat_ms: int
+    is_alive: bool
+    #: False until the first slot has started.
+    is_ready: bool
+    pool: str | None
+    strategy: Strategy
+    slots: int
+    consumer_priority: int
+    #: In rank order.
+    queues: tuple[str, ...]
+    running_jobs: list[RunningJob]
+
+
+@dataclass(frozen=True)
+class Limit:
+    """The limit of a task, queue or tenant. Every queue and tenant has one, which may restrict nothing."""
+
+    id: LimitId
+    #: For display, such as ``crm`` or ``acme in reports``.
+    name: str
+    #: The maximum number of running jobs, or None for unlimited.
+    concurrency: int | None
+    #: The time between two starts, or 0 if there is no rate.
+    interval_ms: float
+    #: How many jobs the rate lets start at once.
+    burst: int
+    #: When the rate allows the next start.
+    available_at_ms: float
+    paused_until_ms: int | None
+    #: The queued jobs that the limit applies to. Throttled jobs count only for their task limit.
+    backlog: int
+    running_jobs: list[RunningJob]
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the limit has a concurrency, a rate or a pause."""
+        return bool(self.concurrency or self.interval_ms or self.paused_until_ms)
+
+    def get_capacity(self, now_ms: int) -> float:
+        """Return how many more jobs may start now. The result is infinite if nothing restricts them."""
+        if max(self.available_at_ms, self.paused_until_ms or 0) > now_ms:
+            return 0
+        concurrency = math.inf if self.concurrency is None else self.concurrency
+        capacity = max(0, concurrency - len(self.running_jobs))
+        return min(capacity, self.burst) if self.interval_ms else capacity
+
+    def get_scaling_capacity(self, now_ms: int) -> float:
+        """Return how many additional slots could be kept busy under this limit.
+
+        Unlike :meth:`get_capacity`, this ignores the jobs of dead workers, which a new worker would recover, and
+        includes the starts that the rate has recently allowed but no slot has used.
+        """
+        unused_ms = min(now_ms - self.available_at_ms, UNUSED_RATE_WINDOW_MS)
+        unused_starts = int(unused_ms / self.interval_ms) if self.interval_ms else 0
+        live_jobs = [job for job in self.running_jobs if job.worker_is_alive]
+        relaxed = replace(self, running_jobs=live_jobs, burst=max(self.burst, unused_starts))
+        return relaxed.get_capacity(now_ms)
+
+
+@dataclass(frozen=True)
+class Tenant:
+    """A tenant in one queue. Scheduled and failed jobs are not tracked by tenant."""
+
+    #: None groups the jobs that have no tenant.
+    name: str | None
+    waiting: int
+    throttled: int
+    paused: int
+    running: int
+    weight: float
+    limit: Limit
+
+    @property
+    def backlog(self) -> int:
+        """The number of waiting, throttled and paused jobs."""
+        return self.waiting + self.throttled + self.paused
+
+
+@dataclass(frozen=True)
+class Queue:
+    """A queue with its jobs, tenants and consumers."""
+
+    name: str
+    options: QueueOptions
+    counts: JobCounts
+    #: Scheduled jobs whose ETA has passed, and that no worker has promoted yet.
+    due: int
+    #: The non-empty lists that producers publish to, one per priority.
+    kombu_lists: list[JobList]
+    subqueues: list[JobList]
+    #: Largest backlog first.
+    tenants: dict[str | None, Tenant]
+    running_jobs: list[RunningJob]
+    #: The live workers with the highest consumer priority.
+    consumers: list[Worker]
+    #: The live workers with a lower consumer priority.
+    standby: list[Worker]
+    #: The name of the worker that holds the single active consumer lock.
+    lock_holder: str | None
+    limit: Limit
+
+    @property
+    def has_tenants(self) -> bool:
+        """Whether workers classify the jobs by tenant or group."""
+        return self.options.tenant_header is not None
+
+    @property
+    def job_lists(self) -> list[JobList]:
+        """All lists of queued jobs: Kombu's lists, then the subqueues."""
+        return self.kombu_lists + self.subqueues
+
+    @property
+    def unclassified(self) -> int:
+        """The number of jobs in Kombu's lists."""
+        return sum(job_list.length for job_list in self.kombu_lists)
+
+    @property
+    def hidden_from_stock_workers(self) -> int:
+        """The number of queued and scheduled jobs outside Kombu's lists."""
+        return self.counts.scheduled + sum(subqueue.length for subqueue in self.subqueues)
+
+    @cached_property
+    def next_list_by_tenant(self) -> dict[str | None, JobList]:
+        """The list that holds each tenant's next job, in the order in which the tenants are served."""
+        lists: dict[str | None, JobList] = {}
+        for job_list in sorted(
+            self.job_lists, key=lambda item: (item.priority, item.virtual_finish_time, item.key)
+        ):
+            if job_list.length:
+                lists.setdefault(job_list.tenant, job_list)
+        return lists
+
+    @property
+    def next_list(self) -> JobList | None:
+        """The list that holds the queue's next job, or None if the queue is empty."""
+        return next(iter(self.next_list_by_tenant.values()), None)
+
+    @cached_property
+    def fair_shares(self) -> dict[str | None, float]:
+        """How many of the running jobs each tenant would have under weighted max-min fairness."""
+        demands = []
+        for tenant in self.tenants.values():
+            demand = tenant.running + tenant.waiting
+            if tenant.limit.concurrency is not None:
+                demand = min(demand, tenant.limit.concurrency)
+            if demand:
+                demands.append((demand, tenant))
+        slots_left = float(self.counts.running)
+        weight_left = sum(tenant.weight for _, tenant in demands)
+        shares = {}
+        # Smallest demand per weight first, so that an unused share passes to the remaining tenants.
+        for demand, tenant in sorted(demands, key=lambda item: item[0] / item[1].weight):
+            entitlement = slots_left * tenant.weight / max(tenant.weight, weight_left)
+            shares[tenant.name] = min(demand, entitlement)
+            slots_left -= shares[tenant.name]
+            weight_left -= tenant.weight
+        return shares
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The state of all workers, queues and limits at about the time ``now_ms``."""
+
+    now_ms: int
+    workers: list[Worker]
+    queues: dict[str, Queue]
+    #: Only the task limits that have running or throttled jobs.
+    task_limits: dict[LimitId, Limit]
+
+    def get_queue(self, name: str) -> Queue:
+        """Return the queue with this name.
+
+        Raises:
+            StrategiesError: The queue is unknown. The message suggests a similar name.
+        """
+        if name not in self.queues:
+            raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.queues)}")
+        return self.queues[name]
+
+    def select_queues(self, name: str | None) -> list[Queue]:
+        """Return all queues if *name* is None, otherwise only the result of :meth:`get_queue`."""
+        return list(self.queues.values()) if name is None else [self.get_queue(name)]
+
+    def find_tenants(
+        self, queue_name: str | None = None, search: str | None = None
+    ) -> list[tuple[Queue, Tenant]]:
+        """Return tenants with their queues, those with the most queued and running jobs first.
+
+        Args:
+            queue_name: Include only this queue.
+            search: Include only names that contain this text, ignoring case. An exact match goes first.
+        """
+        pairs = [
+            (queue, tenant)
+            for queue in self.select_queues(queue_name)
+            if queue.has_tenants
+            for tenant in queue.tenants.values()
+            if not search or search.lower() in (tenant.name or "").lower()
+        ]
+        pairs.sort(key=lambda pair: -pair[1].backlog - pair[1].running)
+        return sorted(pairs, key=lambda pair: pair[1].name != search) if search else pairs
+
+    def get_limits(self, queue: Queue, job_list: JobList) -> list[Limit]:
+        """Return the queue, tenant and task limits that are known to apply to the jobs of a list."""
+        limits = [queue.limit]
+        if job_list.is_subqueue:
+            limits.append(queue.tenants[job_list.tenant].limit)
+        if job_list.throttled_by:
+            limits.append(self.task_limits[job_list.throttled_by])
+        return limits
+
+    def get_capacity(self, queue: Queue, job_list: JobList) -> float:
+        """Return how many jobs of a list its limits allow to start now."""
+        return min(limit.get_capacity(self.now_ms) for limit in self.get_limits(queue, job_list))
+
+    def get_state(self, queue: Queue, job_list: JobList) -> JobState:
+        """Return the state of the jobs in a list."""
+        return get_queued_state(job_list, self.get_limits(queue, job_list))
+
+    def get_active_limits(self) -> list[Limit]:
+        """Return the task limits in use and the active queue and tenant limits, largest backlog first."""
+        limits = list(self.task_limits.values())
+        for queue in self.queues.values():
+            candidates = [queue.limit, *(tenant.limit for tenant in queue.tenants.values())]
+            limits += [limit for limit in candidates if limit.is_active]
+        return sorted(
+            limits, key=lambda limit: (-limit.backlog, -len(limit.running_jobs), limit.name)
+        )
+
+    def count_ready_jobs(self, queue: Queue) -> int:
+        """Return how many jobs could start now, given enough slots. This is the signal for autoscaling.
+
+        Due jobs and the jobs of dead workers are included, because it takes a running worker to requeue them.
+        """
+        orphaned = sum(not job.worker_is_alive for job in queue.running_jobs)
+        if queue.options.single_active and orphaned < queue.counts.running:
+            return 0
+        ready = queue.unclassified + queue.due + orphaned
+        # Subqueues that share a limit compete for its capacity.
+        capacities: dict[LimitId, float] = {}
+        for subqueue in queue.subqueues:
+            limits = self.get_limits(queue, subqueue)
+            for limit in limits:
+                if limit.id not in capacities:
+                    capacities[limit.id] = limit.get_scaling_capacity(self.now_ms)
+            startable = int(min(subqueue.length, *(capacities[limit.id] for limit in limits)))
+            ready += startable
+            for limit in limits:
+                capacities[limit.id] -= startable
+        if queue.options.single_active:
+            ready = min(ready, 1)
+        return int(min(ready, queue.limit.get_scaling_capacity(self.now_ms)))
+
+
+def get_queued_state(job_list: JobList, limits: list[Limit]) -> JobState:
+    """Return whether the jobs of a list are paused, throttled or waiting, given their queue and tenant limits."""
+    if any(limit.paused_until_ms for limit in limits):
+        return JobState.PAUSED
+    return JobState.THROTTLED if job_list.throttled_by else JobState.WAITING

@@ -1,0 +1,73 @@
+"""Read large keys and many keys in batches, so that no single call blocks Redis for long."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from typing import Literal
+
+from redis.exceptions import ResponseError
+
+from celery_strategies.broker.connection import Command, RedisConnection, Reply
+from celery_strategies.broker.store import Store
+
+#: Commands per pipeline, and elements per read of a large key.
+BATCH_SIZE = 1000
+
+
+def execute_batched(store: Store, commands: Sequence[Command]) -> list[Reply]:
+    """Run any number of commands in pipelines, and return their replies in order.
+
+    Raises:
+        ResponseError: Redis refused one of the commands.
+    """
+    replies = []
+    for start in range(0, len(commands), BATCH_SIZE):
+        replies += store.connection.pipeline(*commands[start : start + BATCH_SIZE])
+    for reply in replies:
+        if isinstance(reply, ResponseError):
+            raise reply
+    return replies
+
+
+def scan_keys(store: Store, pattern: str, timeout: float = math.inf) -> Iterator[str]:
+    """Yield the keys that match a glob pattern. After *timeout* seconds, skip the rest."""
+    deadline, cursor = time.monotonic() + timeout, b"0"
+    while True:
+        cursor, keys = store.connection.execute(
+            "SCAN", cursor, "MATCH", pattern, "COUNT", BATCH_SIZE
+        )
+        yield from (key.decode(errors="replace") for key in keys)
+        if cursor == b"0" or time.monotonic() > deadline:
+            return
+
+
+def scan_items(
+    store: Store, command: Literal["HSCAN", "ZSCAN"], key: str
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the (field, value) pairs of a hash, or the (member, score) pairs of a sorted set. Pairs may repeat."""
+    cursor = b"0"
+    while True:
+        cursor, flat = store.connection.execute(command, key, cursor, "COUNT", BATCH_SIZE)
+        yield from zip(flat[::2], flat[1::2], strict=True)
+        if cursor == b"0":
+            return
+
+
+def with_deadline(store: Store, timeout: float) -> Store:
+    """Return a store for queries that shares the connection, and raises TimeoutError *timeout* seconds from now."""
+    return Store(_DeadlineConnection(store.connection, timeout), store.keys.prefix)
+
+
+class _DeadlineConnection(RedisConnection):
+    """Forwards ``execute`` and ``pipeline`` to another connection until a deadline."""
+
+    def __init__(self, delegate: RedisConnection, timeout: float) -> None:
+        self._delegate = delegate
+        self._deadline = time.monotonic() + timeout
+
+    def pipeline(self, *commands: Command) -> list[Reply]:
+        if time.monotonic() > self._deadline:
+            raise TimeoutError
+        return self._delegate.pipeline(*commands)

@@ -1,0 +1,84 @@
+"""Check whether the Redis server and its permissions allow workers to run."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from typing import NamedTuple
+
+from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.store import Store
+
+PROBE_QUEUE = "strategies-doctor"
+
+
+class ServerInfo(NamedTuple):
+    """The parts of Redis's ``INFO`` that matter for a broker."""
+
+    version: str
+    #: ``host:port`` of the primary, if this server is a replica.
+    replica_of: str | None
+    eviction_policy: str
+    has_memory_limit: bool
+    #: Whether the last RDB save or AOF write failed.
+    persistence_failed: bool
+
+
+def get_server_info(store: Store) -> ServerInfo:
+    """Return the server's version, role, eviction settings and persistence status."""
+    lines = store.connection.execute("INFO").decode().splitlines()
+    info = dict(line.split(":", 1) for line in lines if ":" in line)
+    primary = f"{info.get('master_host')}:{info.get('master_port')}"
+    statuses = (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status"))
+    return ServerInfo(
+        version=info["redis_version"],
+        replica_of=primary if info.get("role") == "slave" else None,
+        eviction_policy=info.get("maxmemory_policy", "unknown"),
+        has_memory_limit=info.get("maxmemory") != "0",
+        persistence_failed="err" in statuses,
+    )
+
+
+def probe_writes(store: Store) -> None:
+    """Send a write that changes nothing.
+
+    Raises:
+        ResponseError: Redis refuses writes.
+    """
+    store.connection.execute("ZREM", store.keys.workers, "")
+
+
+def probe_worker_commands(store: Store) -> None:
+    """Run a worker's operations on a temporary queue, then delete its keys.
+
+    Raises:
+        ResponseError: Redis refused a command, for example because of an ACL or a lack of memory.
+    """
+    worker_id, keys, execute = (
+        f"doctor-{uuid.uuid4().hex[:8]}",
+        store.keys,
+        store.connection.execute,
+    )
+    store.heartbeat(worker_id, WorkerInfo(worker_id))
+    store.set_queue_options(
+        PROBE_QUEUE, QueueOptions(tenant_header="tenant", weight_header="weight")
+    )
+    execute("LPUSH", keys.kombu_list(PROBE_QUEUE), json.dumps({"headers": {"tenant": "a"}}))
+    if reservation := store.fetch(worker_id, 0, [QueueSpec(PROBE_QUEUE)], "max_len"):
+        store.schedule(reservation.tag, 0)
+    store.promote_scheduled([PROBE_QUEUE])
+    store.purge(PROBE_QUEUE)
+    store.unregister(worker_id)
+    execute("PUBLISH", keys.presence_channel(worker_id), "")
+    execute("HDEL", keys.queues, PROBE_QUEUE)
+    execute("DEL", keys.state(PROBE_QUEUE), keys.wakeup(PROBE_QUEUE))
+
+
+def probe_client_tracking(store: Store) -> None:
+    """Turn ``CLIENT TRACKING`` on and off again.
+
+    Raises:
+        ResponseError: The server or a proxy does not allow tracking.
+    """
+    store.connection.execute("CLIENT", "TRACKING", "ON", "OPTIN")
+    store.connection.execute("CLIENT", "TRACKING", "OFF")

@@ -1,0 +1,104 @@
+"""Diagnostic commands: ``doctor``, ``alive``, ``repair`` and ``simulate``."""
+
+from __future__ import annotations
+
+import math
+
+import click
+from celery.utils.nodenames import default_nodename, host_format
+
+from celery_strategies.admin import (
+    connect,
+    find_live_workers,
+    repair_indexes,
+    run_checks,
+    simulate_strategy,
+)
+from celery_strategies.cli.options import CLIContext, format_example, json_option
+from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
+from celery_strategies.errors import ImproperlyConfigured, StrategiesError
+from celery_strategies.settings import load_settings
+
+#: Exit code of ``alive`` for a dead worker. Click uses 1 for errors and 2 for wrong usage.
+EXIT_WORKER_DEAD = 3
+
+
+@click.command()
+@json_option
+@click.pass_obj
+def doctor(context: CLIContext, as_json: bool) -> None:
+    """Check the settings, Redis and the queues for problems.
+
+    Exits with 1 if jobs could be lost or cannot run.
+    """
+    findings = list(run_checks(context.app))
+    if as_json:
+        print_json(findings)
+    else:
+        for finding in findings:
+            print_line(
+                f"{'ERROR' if finding.is_error else 'WARN '} {finding.check}: {finding.message}"
+            )
+            print_line(f"      -> {finding.hint}")
+        if not findings:
+            click.echo("No problems found.")
+    if any(finding.is_error for finding in findings):
+        raise SystemExit(1)
+
+
+@click.command(epilog=format_example("alive reports@%h"))
+@click.argument("node_name", metavar="[WORKER]", default="celery@%h")
+@click.pass_obj
+def alive(context: CLIContext, node_name: str) -> None:
+    """Check that a worker is alive, even if it is busy. For probes and health checks.
+
+    WORKER is the node name given with -n. Exits with 3 if the worker is dead or frozen, and with 1 if Redis is
+    unavailable or none of the worker's slots has started yet.
+    """
+    name = host_format(default_nodename(node_name))
+    with connect(context.app) as store:
+        workers = find_live_workers(store, name)
+    if not workers:
+        print_line(f"{name} is dead, frozen, or not running with -P strategies")
+        raise SystemExit(EXIT_WORKER_DEAD)
+    if not any(worker.is_ready for worker in workers):
+        raise StrategiesError(f"no slot of {name} has started yet. If this persists, check its log")
+    print_line(f"{name} is alive")
+
+
+@click.command()
+@click.pass_obj
+def repair(context: CLIContext) -> None:
+    """Recover jobs that became unreachable because Redis keys were deleted."""
+    with connect(context.app) as store, show_progress("Scanning keys"):
+        problems = repair_indexes(store)
+    for problem in problems:
+        print_line(f"repaired: {problem}")
+    if not problems:
+        click.echo("Nothing to repair.")
+
+
+@click.command(epilog=format_example("simulate alerts=2 reports=1 --strategy max_len"))
+@click.argument("backlog", nargs=-1, required=True, metavar="QUEUE=JOBS...")
+@click.option("--strategy", metavar="NAME", help="Strategy to use instead of the configured one.")
+@click.option(
+    "--rank", "ranks", multiple=True, metavar="QUEUE=N", help="Rank of a queue. Lower goes first."
+)
+@click.pass_obj
+def simulate(
+    context: CLIContext, backlog: tuple[str, ...], strategy: str | None, ranks: tuple[str, ...]
+) -> None:
+    """Show the order in which a worker would fetch jobs. Does not need Redis."""
+    settings = load_settings(context.app.conf, strategy, ranks)
+    lengths = {}
+    for argument in backlog:
+        queue, _, count = argument.rpartition("=")
+        if not queue or not count.isdecimal():
+            raise ImproperlyConfigured(f"{argument}: must be QUEUE=JOBS, as in alerts=2")
+        lengths[queue] = int(count)
+    order = sorted(lengths, key=lambda queue: settings.ranks.get(queue, math.inf))
+    fetches = simulate_strategy(settings.strategy, {queue: lengths[queue] for queue in order})
+    print_table(
+        ("fetch", *order, "queue", "reason"),
+        [(fetch.number, *fetch.lengths.values(), fetch.queue, fetch.reason) for fetch in fetches],
+    )

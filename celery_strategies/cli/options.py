@@ -1,0 +1,59 @@
+"""Click options and parameter types that several commands share."""
+
+from __future__ import annotations
+
+import re
+from typing import Protocol
+
+import click
+from celery import Celery
+
+from celery_strategies.settings import validate_name
+
+SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+class CLIContext(Protocol):
+    """The part of Celery's Click context object that the commands use."""
+
+    app: Celery
+
+
+class Duration(click.ParamType):
+    """A duration such as ``10m``, converted to seconds."""
+
+    name = "duration"
+
+    def convert(
+        self, value: str, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", value)
+        if match is None:
+            self.fail("must be a duration such as 30s, 10m, 2h or 1d", param, ctx)
+        return float(match[1]) * SECONDS_PER_UNIT[match[2]]
+
+
+def format_example(arguments: str) -> str:
+    """Return a help epilog that shows ``celery strategies`` with *arguments*."""
+    # "\b" stops Click from wrapping the paragraph.
+    return f"\b\nExample: celery -A proj strategies {arguments}"
+
+
+# Validation rejects "", so that an unset shell variable cannot select the whole queue.
+tenant_argument = click.argument("tenant", type=validate_name)
+optional_tenant_argument = click.argument("tenant", type=validate_name, required=False)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+max_rows_option = click.option(
+    "-n", "max_rows", metavar="N", default=20, show_default=True, help="Print at most N rows."
+)
+force_option = click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
+reset_option = click.option(
+    "--reset", is_flag=True, help="Remove the override and restore the default."
+)
+host_option = click.option(
+    "--host",
+    metavar="ADDRESS",
+    default="127.0.0.1",
+    show_default=True,
+    help="Address to listen on. 0.0.0.0 accepts remote connections.",
+)

@@ -1,0 +1,110 @@
+"""Commands that run an HTTP server: ``exporter`` and ``web``. Both need optional dependencies."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import click
+
+from celery_strategies.cli.options import CLIContext, host_option
+from celery_strategies.errors import StrategiesError
+
+#: The password comes from the environment because other users can read a process's command line.
+PASSWORD_VARIABLE = "CELERY_WEB_PASSWORD"
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
+
+
+@click.command()
+@click.option("--port", metavar="N", default=9809, show_default=True, help="Port to listen on.")
+@host_option
+@click.option(
+    "--tenants",
+    "max_tenants",
+    metavar="N",
+    default=20,
+    show_default=True,
+    help="Maximum number of tenants per queue that get their own time series.",
+)
+@click.pass_obj
+def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> None:
+    """Serve Prometheus metrics. Run one exporter per broker."""
+    try:
+        from prometheus_client import CollectorRegistry, start_http_server
+
+        from celery_strategies.admin.exporter import MetricsCollector
+    except ImportError:
+        raise StrategiesError("the exporter needs `pip install prometheus-client`") from None
+
+    registry = CollectorRegistry()
+    registry.register(MetricsCollector(context.app, max_tenants))
+    try:
+        start_http_server(port, host, registry)
+    except OSError as error:
+        raise StrategiesError(f"cannot listen on {host}:{port}: {error.strerror}") from None
+    click.echo(f"http://{host}:{port}/metrics")
+    signal.pause()
+
+
+@click.command()
+@click.option("--port", metavar="N", default=5555, show_default=True, help="Port to listen on.")
+@host_option
+@click.option("--read-only", is_flag=True, help="Disable all actions that change queues.")
+@click.option("--arguments", "show_arguments", is_flag=True, help="Show task arguments.")
+@click.option(
+    "--user-header",
+    metavar="NAME",
+    help="Header in which an authenticating proxy passes the user name.",
+)
+@click.option(
+    "--history",
+    "history_path",
+    default="strategies-web.db",
+    show_default=True,
+    metavar="FILE",
+    help="SQLite file for the charts and the audit log.",
+)
+@click.pass_obj
+def web(
+    context: CLIContext,
+    port: int,
+    host: str,
+    read_only: bool,
+    show_arguments: bool,
+    user_header: str | None,
+    history_path: str,
+) -> None:
+    """Serve the dashboard."""
+    try:
+        import waitress
+
+        from celery_strategies.web import auth, create_app
+    except ImportError:
+        raise StrategiesError("the dashboard needs `pip install flask waitress`") from None
+
+    secret = os.environ.get(PASSWORD_VARIABLE)
+    if user_header:
+        authenticator = auth.proxy_header(user_header)
+    elif secret:
+        authenticator = auth.password(secret)
+    elif host in LOOPBACK_HOSTS:
+        authenticator = auth.local
+    else:
+        raise StrategiesError(
+            f"{host} accepts remote connections: set a password in {PASSWORD_VARIABLE}, "
+            "or use --user-header behind an authenticating proxy"
+        )
+    dashboard = create_app(
+        context.app,
+        authenticator=authenticator,
+        history_path=history_path,
+        read_only=read_only,
+        show_arguments=show_arguments,
+    )
+    dashboard.extensions["sampler"].start()
+    try:
+        server = waitress.create_server(dashboard, host=host, port=port, threads=8, ident=None)
+    except OSError as error:
+        raise StrategiesError(f"cannot listen on {host}:{port}: {error.strerror}") from None
+    click.echo(f"http://{host}:{port}/")
+    server.run()

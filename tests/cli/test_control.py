@@ -1,0 +1,159 @@
+"""Pauses, weights, limits, purges and rollbacks apply from the next fetch."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from celery_strategies.broker.models import QueueOptions, TaskLimit
+from celery_strategies.settings import LimitRule
+from tests.support.waiting import wait_until
+
+
+def get_queued_names(redis, queue: str = "jobs") -> list[str]:
+    """Return the first arguments of the jobs in Kombu's list, the next one first."""
+    messages = [json.loads(raw) for raw in redis.client.lrange(queue, 0, -1)[::-1]]
+    return [message["headers"]["argsrepr"][2] for message in messages]
+
+
+def test_a_paused_queue_runs_nothing_until_it_is_resumed(command, send, start_worker, log):
+    command("pause jobs")
+    start_worker("jobs,alerts")
+    send("a b")
+    send("c", "alerts")
+    assert log.wait(1) == ["c"]
+    command("resume jobs")
+    assert log.wait(3) == ["c", "a", "b"]
+
+
+def test_a_timed_pause_expires(command, send, start_worker, log, store):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    start_worker("jobs", strategies_fair_share=True)
+    command("pause jobs acme --for 3s")
+    send("a", tenant="acme")
+    send("b", tenant="zed")
+    assert log.wait(2) == ["b", "a"]
+
+
+def test_a_limit_can_change_while_jobs_wait(command, send, store, fake_worker):
+    store.set_queue_options(
+        "jobs", QueueOptions(tenant_header="fair_key", tenant_default_limit=LimitRule(1))
+    )
+    send("a b c", tenant="acme")
+    web1 = fake_worker()
+    assert web1.fetch(0)
+    assert not web1.fetch(1)
+    command("limit jobs acme --to 2")
+    assert web1.fetch(1)
+    assert not web1.fetch(2)
+    command("limit jobs acme --reset")
+    assert not web1.fetch(0, ack=web1.fetch(0).tag)
+
+
+def test_purge_deletes_queued_jobs_after_confirmation(command, send, store, fake_worker):
+    send("a b c d")
+    web1 = fake_worker()
+    running, scheduled = web1.fetch(0), web1.fetch(1)
+    store.schedule(scheduled.tag, 60_000)
+    assert "Delete 3 jobs in jobs? This cannot be undone." in command("purge jobs", exit_code=1)
+    assert command("purge jobs -f") == "3 jobs deleted\n"
+    assert web1.fetch(0).tag == running.tag  # The slot still holds its job.
+    assert command("purge jobs -f") == "0 jobs deleted\n"
+
+
+def test_purging_a_tenant_keeps_the_jobs_of_other_tenants(command, send, store, fake_worker):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    send("a b c", tenant="acme")
+    web1 = fake_worker()
+    web1.acquire(web1.fetch(0), TaskLimit("crm", LimitRule(0)))
+    store.schedule(web1.fetch(0).tag, 60_000)
+    send("d", tenant="acme")
+    send("e", tenant="zed")
+    assert command("purge jobs acme -f") == "4 jobs deleted\n"
+    assert json.loads(command("status --json"))["queues"]["jobs"]["waiting"] == 1
+    assert b'"zed"' in web1.fetch(0).message
+
+
+def test_rollback_restores_all_jobs_once_no_consumer_is_left(
+    command, send, store, redis, fake_worker
+):
+    store.set_queue_options(
+        "jobs", QueueOptions(tenant_header="fair_key", tenant_limits={"acme": LimitRule(1)})
+    )
+    send("a b", tenant="acme")
+    send("c", tenant="zed")
+    web1 = fake_worker("web1")
+    assert web1.fetch()
+    output = command("rollback jobs", exit_code=1)
+    assert output.startswith("Error: jobs still has consumers: stop web1 first")
+    web1.presence.close()  # Simulate a crash.
+    wait_until(lambda: "dead" in command("status").splitlines()[-1], "the lease expires")
+    command("rollback jobs")
+    assert sorted(get_queued_names(redis)) == ["a", "b", "c"]
+    assert get_queued_names(redis)[0] == "a"
+
+
+@pytest.mark.parametrize(
+    ("line", "output"),
+    [
+        ("pause jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
+        ("tenants jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
+        ("dead-letters jobs x --retry", "Error: jobs has no dead letter x\n"),
+        (
+            "pause jobs acme",
+            "Error: jobs has no tenants: set strategies_fair_share and restart its workers\n",
+        ),
+        ("limit --name wrk --to 3", "Error: unknown task limit wrk; did you mean work?\n"),
+        ("limit --name crm[acme] --to 3", "Error: unknown task limit crm[acme]; available: work\n"),
+        ("limit jobs --to 0", "Error: limit: to = 0: must be an integer of at least 1\n"),
+    ],
+)
+def test_an_unknown_name_is_rejected(app, command, line, output):
+    app.conf.strategies_limits = {"tasks": {"work": {"to": 1}}}
+    assert command(line, exit_code=1) == output
+
+
+@pytest.mark.parametrize(
+    ("line", "output"),
+    [
+        ("puase jobs", "unknown command puase; did you mean pause?"),
+        ("pause jobs --for 10", "must be a duration such as 30s, 10m, 2h or 1d"),
+        ("pause jobs ''", "must not be empty"),
+        ("weight jobs acme 0", "To stop a tenant, use `pause`"),
+        ("weight jobs acme", "specify either a weight or --reset"),
+        ("limit jobs acme --to many", "'many' is not a valid integer"),
+        ("limit jobs acme", "specify either a limit (--to, --rate) or --reset"),
+        ("limit --to 5", "specify either a queue or a task limit with --name"),
+    ],
+)
+def test_an_invalid_argument_is_rejected(command, line, output):
+    assert output in command(line, exit_code=2)
+
+
+def test_a_possibly_mistyped_tenant_gets_a_note(command, send, store, fake_worker):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    send("a b", tenant="acme")
+    fake_worker().fetch()
+    output = command("pause jobs acne")
+    assert output.splitlines() == [
+        "Note: acne currently has no jobs in jobs; did you mean acme?",
+        "acne is paused indefinitely",
+    ]
+
+
+def test_dead_letters_can_be_retried_and_discarded(command, send, store, fake_worker, redis):
+    send("a b c")
+    web1 = fake_worker()
+    for slot in range(3):
+        store.dead_letter(web1.fetch(slot).tag, "unknown task")
+    listed = json.loads(command("dead-letters --json"))
+    assert [(job["task"], job["reason"]) for job in listed] == [("work", "unknown task")] * 3
+
+    assert command(f"dead-letters jobs {listed[1]['task_id']} --retry") == "1 job requeued\n"
+    assert get_queued_names(redis) == ["b"]
+    assert "Delete 2 jobs?" in command("dead-letters jobs --discard", exit_code=1)
+    assert command(f"dead-letters jobs {listed[0]['entry_id']} --discard -f") == "1 job deleted\n"
+    assert [job["task_id"] for job in json.loads(command("dead-letters jobs --json"))] == [
+        listed[2]["task_id"]
+    ]
