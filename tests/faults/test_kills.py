@@ -92,7 +92,7 @@ def test_malformed_messages_become_dead_letters_without_killing_a_slot(
     assert "Process Slot" not in worker.log()
     letters = choose(open_store(app.connection()), "jobs", ())
     assert len(letters) == 5
-    assert all("no Kombu message" in letter.reason for letter in letters)
+    assert all("not a Kombu message" in letter.reason for letter in letters)
 
 
 # The main process

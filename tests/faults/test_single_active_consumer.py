@@ -128,7 +128,7 @@ def test_standby_takes_over_when_the_higher_priority_worker_dies(redis, start_wo
         return [
             key
             for key in redis.client.keys("strategies:worker:*")
-            if redis.client.hexists(key, "left")
+            if redis.client.hexists(key, "standby")
         ]
 
     wait_until(is_on_standby, "the second worker is on standby")

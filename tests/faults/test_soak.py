@@ -59,7 +59,7 @@ def test_nothing_is_lost_and_no_key_is_left_whatever_happens(tmp_path, redis, st
     broker = start_redis()
     storm = Weather(tmp_path, broker, redis, ("prefork", "threads", "prefork"), SETTINGS)
     store = open_store(storm.app.connection())
-    store.link.repeats = True
+    store.connection.retry_stale = True
     try:
         end = time.monotonic() + SECONDS
         while time.monotonic() < end:
@@ -86,7 +86,7 @@ def test_nothing_is_lost_and_no_key_is_left_whatever_happens(tmp_path, redis, st
 def left_over(server):
     """Return the keys that are there though there is nothing to do, and nobody. Those with an end do not count."""
     found = {key for key in server.client.keys("*") if server.client.ttl(key) < 0}
-    stay = {f"strategies:{{{queue}}}:{what}" for queue in OPEN for what in ("state", "signal")}
+    stay = {f"strategies:{{{queue}}}:{what}" for queue in OPEN for what in ("state", "wakeup")}
     return (
         {key for key in found if not key.startswith("_kombu.binding")}
         - stay

@@ -8,9 +8,9 @@ import pytest
 from celery import Celery, Task
 
 from celery_strategies import ImproperlyConfigured, LimitError, limit, limits_concurrency
-from celery_strategies.broker.keys import Limit
+from celery_strategies.broker.models import TaskLimit
 from celery_strategies.publishing.limits import get_job_limits, has_limits
-from celery_strategies.settings import load_settings
+from celery_strategies.settings import LimitRule, load_settings
 
 
 @pytest.fixture
@@ -47,8 +47,8 @@ def test_second_limit_requires_a_name(app: Celery) -> None:
 
     task = app.task(name="sync", shared=False)(sync)
     assert get_job_limits(task, {}, ("acme",), {}) == [
-        Limit("account[acme]", most=1),
-        Limit("sync", most=10),
+        TaskLimit("account[acme]", LimitRule(1)),
+        TaskLimit("sync", LimitRule(10)),
     ]
     with pytest.raises(ImproperlyConfigured, match="sync has two limits with the same name"):
         limit(rate="10/s")(sync)
@@ -76,10 +76,10 @@ def test_setting_overrides_the_decorator(app: Celery) -> None:
     def plain() -> None: ...
 
     assert get_job_limits(sync, configured, ("acme",), {}) == [
-        Limit("crm[acme]", every=100, burst=3),
-        Limit("sync", most=5),
+        TaskLimit("crm[acme]", LimitRule(interval_ms=100, burst=3)),
+        TaskLimit("sync", LimitRule(5)),
     ]
-    assert get_job_limits(plain, configured, (), {}) == [Limit("plain", most=2)]
+    assert get_job_limits(plain, configured, (), {}) == [TaskLimit("plain", LimitRule(2))]
     assert has_limits(plain, configured)
     assert not has_limits(plain, {})
 
@@ -106,7 +106,7 @@ def test_limit_can_decorate_a_function_a_task_or_a_class(app: Celery) -> None:
 
     assert not app.finalized  # The decorator must not evaluate lazy tasks.
     for task in (below, above, base):
-        assert get_job_limits(task, {}, (), {}) == [Limit(task.name, most=7)]
+        assert get_job_limits(task, {}, (), {}) == [TaskLimit(task.name, LimitRule(7))]
     assert get_job_limits(other, {}, (), {}) == []
 
 
@@ -122,9 +122,9 @@ def test_limits_are_shared_by_key_and_by_group(app: Celery) -> None:
     @limits_concurrency(to=1, key=by_account, group="crm")
     def export(account: Any) -> None: ...
 
-    assert get_job_limits(sync, {}, ("acme",), {}) == [Limit("sync[acme]", most=1)]
-    assert get_job_limits(sync, {}, (), {"account": 42}) == [Limit("sync[42]", most=1)]
-    assert get_job_limits(export, {}, ("acme",), {}) == [Limit("crm[acme]", most=1)]
+    assert get_job_limits(sync, {}, ("acme",), {}) == [TaskLimit("sync[acme]", LimitRule(1))]
+    assert get_job_limits(sync, {}, (), {"account": 42}) == [TaskLimit("sync[42]", LimitRule(1))]
+    assert get_job_limits(export, {}, ("acme",), {}) == [TaskLimit("crm[acme]", LimitRule(1))]
     assert get_job_limits(sync, {}, (None,), {}) == []
     for invalid_args in (("",), (1.5,), ()):
         with pytest.raises(LimitError, match="cannot compute the key for task sync: "):
@@ -137,7 +137,7 @@ def test_celery_rate_limit_becomes_a_per_worker_limit(app: Celery) -> None:
     def send() -> None: ...
 
     # As in Celery, the rate applies per worker.
-    rate = Limit("rate of send", every=6000, per_worker=True)
-    assert get_job_limits(send, {}, (), {}) == [Limit("send", most=2), rate]
+    rate = TaskLimit("rate of send", LimitRule(interval_ms=6000), per_worker=True)
+    assert get_job_limits(send, {}, (), {}) == [TaskLimit("send", LimitRule(2)), rate]
     app.conf.worker_disable_rate_limits = True
-    assert get_job_limits(send, {}, (), {}) == [Limit("send", most=2)]
+    assert get_job_limits(send, {}, (), {}) == [TaskLimit("send", LimitRule(2))]

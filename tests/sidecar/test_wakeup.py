@@ -10,24 +10,26 @@ from queue import Empty, SimpleQueue
 import pytest
 from kombu import Connection
 
-from celery_strategies.broker.connect import Stores
-from celery_strategies.broker.keys import Queue
-from celery_strategies.consumer.context import Shared
+from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.settings import Settings
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.e2e
 
 
 class PlainSlot(Slot):
     """A slot that records and acknowledges each message."""
 
-    def __init__(self, shared, number, stores, fetched):
-        super().__init__(shared, number, stores)
+    def __init__(self, context, index, stores, fetched):
+        super().__init__(context, index, stores)
         self.fetched = fetched
 
     def handle(self, reservation):
         self.fetched.put(reservation.message)
-        self.acknowledge()
+        self.ack()
 
 
 class Workers:
@@ -35,29 +37,34 @@ class Workers:
 
     def __init__(self, url, count, slots):
         self.fetched = SimpleQueue()
-        self.shared = [Shared(Connection(url), Settings(), slots=slots) for _ in range(count)]
+        self.contexts = [
+            WorkerContext(Connection(url), Settings(), name="test", max_slots=slots)
+            for _ in range(count)
+        ]
         self.threads = []
-        for shared in self.shared:
-            shared.read([(Queue("jobs"), {})])
-            stores = Stores(shared.connection, slots)
-            for number in range(slots):
-                slot = PlainSlot(shared, number, stores, self.fetched)
+        for context in self.contexts:
+            context.set_queues({QueueSpec("jobs"): QueueOptions()})
+            stores = StorePool(context.broker, slots)
+            for index in range(slots):
+                slot = PlainSlot(context, index, stores, self.fetched)
                 self.threads.append(threading.Thread(target=slot.run))
                 self.threads[-1].start()
-        wait_until(lambda: all(shared.table.watched[0] for shared in self.shared), "all are idle")
+        wait_until(
+            lambda: all(context.table.worker.tracking for context in self.contexts), "all are idle"
+        )
 
     def count_fetches(self):
-        return sum(sum(shared.table.calls.tolist()) for shared in self.shared)
+        return sum(sum(slot.sequence for slot in context.table.slots) for context in self.contexts)
 
     def close(self):
-        for shared in self.shared:
-            for number in range(shared.table.slots):
-                shared.table.leave[number] = 1
-            shared.wake_all()
+        for context in self.contexts:
+            for slot in context.table.slots:
+                slot.should_stop = True
+            context.wake_all()
         for thread in self.threads:
             thread.join()
-        for shared in self.shared:
-            shared.leave()
+        for context in self.contexts:
+            context.close()
 
 
 @pytest.fixture

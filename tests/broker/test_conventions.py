@@ -1,0 +1,53 @@
+"""Rules for the broker's sources that the linters cannot check."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions, SubqueueId
+from celery_strategies.broker.scripts import SCRIPT_NAMES, load_script, read_source
+from celery_strategies.settings import LimitRule
+from tests.support.worker import ROOT
+
+
+@pytest.mark.parametrize("name", SCRIPT_NAMES)
+def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
+    for section in ("ARGV", "Returns", "Safe to repeat"):
+        assert f"\n-- {section}: " in read_source(name)
+    first_call = re.search(r"redis\.call\(.*", load_script(name).source)[0]
+    assert first_call == "redis.call('DEL', ARGV[1] .. 'strategies:nothing')"
+
+
+def test_only_the_broker_sends_redis_commands():
+    command = re.compile(r"connection\.(execute|pipeline|send_nowait)\(|run_script\(|\.client\b")
+    sources = (ROOT / "celery_strategies").rglob("*.py")
+    assert {path.parent.name for path in sources if command.search(path.read_text())} == {"broker"}
+
+
+def test_the_architecture_page_describes_every_key():
+    page = (ROOT / "docs" / "architecture.md").read_text()
+    names = re.findall(r"(?:keyed_by_\w+\(|root \.\. )'(\w+)'", read_source("lib/keys"))
+    names += re.findall(r"\{self\.root\}(\w+)", (ROOT / "celery_strategies/broker/keys.py").read_text())
+    assert len(names) > 15
+    assert [name for name in names if not re.search(rf"\| `(\{{q\}}:)?{name}[:`]", page)] == []
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        DeliveryTag("a:b", 3, 1_700_000_000_000_001),
+        LimitId.for_task("queue:crm[a:b]"),
+        LimitId.for_queue("tenant:{a}"),
+        LimitId.for_tenant("a:b", "c:d"),
+        LimitId.for_selection("jobs", "*"),
+        SubqueueId(),
+        SubqueueId(None, LimitId.for_task("crm")),
+        SubqueueId("task:crm"),
+        QueueOptions("key", queue_limit=LimitRule(0), tenant_limits={"a": LimitRule(2, 0.5, 3)}),
+    ],
+    ids=repr,
+)
+def test_parsing_reverses_encoding(value):
+    assert type(value).parse(value.encode()) == value

@@ -1,0 +1,62 @@
+"""Pin the private names of Celery and Kombu on which the consumer, the pools and the worker rely."""
+
+from __future__ import annotations
+
+import inspect
+import json
+
+from celery.worker.consumer import Consumer as CeleryConsumer
+from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu.mixins import ConsumerMixin
+
+from celery_strategies.pools import upstream
+from celery_strategies.upstream import task_stack
+
+
+def test_the_users_function_is_found_with_and_without_autoretry(app):
+    def function():
+        pass
+
+    plain = app.task(name="plain", shared=False)(function)
+    retried = app.task(name="retried", shared=False, autoretry_for=(OSError,))(function)
+    for task in (plain, retried):
+        assert getattr(task, upstream.get_function_attribute(task)) is function
+
+
+def test_the_current_request_is_looked_up_by_the_context_key(app, monkeypatch):
+    monkeypatch.setattr(task_stack, "__ident_func__", task_stack.__ident_func__)
+    task, key = app.tasks["work"], "first"
+    upstream.set_context_key(task, lambda: key)
+    task.push_request(id="a")
+    assert task.request.id == "a"
+    key = "second"
+    assert task.request.id is None
+
+
+def test_fanout_messages_can_be_redirected(redis):
+    published = {}
+    with Connection(redis.url) as connection:
+        upstream.redirect_fanout(connection.default_channel, published.__setitem__)
+        producer = Producer(connection.default_channel, Exchange("events", "fanout"))
+        producer.publish({}, routing_key="task.started", headers={"n": 1})
+    assert json.loads(published["/0.events/task.started"])["headers"] == {"n": 1}
+
+
+def test_the_task_handler_reads_the_prefetch_flag():
+    assert "self._maximum_prefetch_restored" in inspect.getsource(CeleryConsumer.create_task_handler)
+
+
+def test_the_mixin_starts_its_consumers_through_the_overridden_hook():
+    assert "self._consume_from(" in inspect.getsource(ConsumerMixin.Consumer)
+
+
+def test_a_consumer_tracks_its_queues_and_delivers_through_the_overridden_callback(redis):
+    received = []
+    with Connection(redis.url) as connection:
+        consumer = Consumer(connection.default_channel, [Queue("a")])
+        consumer._receive_callback = received.append
+        consumer._basic_consume(consumer._queues["a"], no_ack=True)
+        assert list(consumer._active_tags) == ["a"]
+        Producer(connection.default_channel).publish("body", routing_key="a")
+        connection.drain_events(timeout=5)
+    assert [message.payload for message in received] == ["body"]
