@@ -23,8 +23,17 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from kombu import Connection
 
 from celery_strategies.broker.connect import open_store
-from celery_strategies.broker.keys import Limit, Queue
-from celery_strategies.broker.store import HASHES, SCRIPTS, Store
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    TaskLimit,
+    WorkerInfo,
+)
+from celery_strategies.broker.scripts import SCRIPT_NAMES, load_script
+from celery_strategies.broker.store import Store
+from celery_strategies.settings import LimitRule
 from tests.support.redis_server import RedisServer
 
 #: The least that a fetch has to write.
@@ -38,7 +47,7 @@ return raw
 """
 ROUNDS, CALLS, SLOTS = 15, 200, 40
 #: Microseconds after which a call is too long: other clients wait meanwhile.
-LONGEST = 10_000
+SLOW_CALL_US = 10_000
 
 
 def message(number: int, tenant: int | None) -> str:
@@ -57,10 +66,7 @@ def message(number: int, tenant: int | None) -> str:
 
 
 class Case:
-    """A queue with so many messages of so many tenants (0 = a plain queue), and slots that fetch from it.
-
-    Each job has one of so many limits (0 = none).
-    """
+    """A backlog of *waiting* jobs, spread over *tenants* (0 for a plain queue) and *limits* (0 for none)."""
 
     def __init__(
         self, store: Store, waiting: int, tenants: int, limits: int = 0, is_new: bool = False
@@ -69,62 +75,65 @@ class Case:
         kind = f"{tenants:,} tenants" if tenants else "plain"
         limited = f", {limits:,} limits" if limits else ""
         self.name = f"{kind}, {waiting:,} waiting{limited}" + (", each job new" if is_new else "")
-        self.queue = Queue(self.name)
+        self.queue = QueueSpec(self.name)
         self.numbers = itertools.count()
         self.costs: list[float] = []
         if tenants:
-            store.set_queue(self.queue.name, tenant="tenant")
-        self.tags = [""] * SLOTS
+            store.set_queue_options(self.queue.name, QueueOptions(tenant_header="tenant"))
+        self.tags = [None] * SLOTS
         self.fill(waiting)
 
     def fill(self, count: int) -> None:
-        """Add messages, and have them at their tenants' places."""
+        """Publish and classify messages."""
         self.publish(count)
-        while self.tenants and self.store.assign("worker", self.queue, 500) > 0:
+        while self.tenants and self.store.classify("worker", self.queue):
             pass
 
     def publish(self, count: int) -> None:
         numbers = itertools.islice(self.numbers, count)
         while some := list(itertools.islice(numbers, 1000)):
             texts = [message(n, n % self.tenants if self.tenants else None) for n in some]
-            self.store.link.call("LPUSH", self.queue.name, *texts)
+            self.store.connection.execute("LPUSH", self.queue.name, *texts)
 
     def run(self) -> None:
         """Let all slots fetch some messages, and note what a call has cost."""
-        call = self.store.link.call
+        call = self.store.connection.execute
         call("SLOWLOG", "RESET")
         for _ in range(CALLS // SLOTS):
             if self.is_new:
                 self.publish(SLOTS)
             self.fetch()
-        self.costs.append(cost_of_scripts(self.store))  # Of all that a job has needed.
-        for slot, tag in enumerate(self.tags):
-            self.store.move("worker", slot, tag, "done")
-        self.tags = [""] * SLOTS
+        self.costs.append(get_script_time_us(self.store))
+        for tag in self.tags:
+            self.store.ack(tag)
+        self.tags = [None] * SLOTS
         if not self.is_new:
             self.fill(CALLS)
 
     def fetch(self) -> None:
-        """Have Redis answer all slots one after the other, as when it is busy: that is when its time counts."""
-        calls = Calls()
+        """Pipeline one fetch for each slot, so that Redis is measured while busy."""
+        calls = CommandRecorder()
         for slot, tag in enumerate(self.tags):
-            Store(calls).fetch("worker", slot, tag, "priority", [self.queue])  # type: ignore[arg-type]
-        self.tags = [reply[0].decode() for reply in self.store.link.ask(*calls.commands)]
+            Store(calls).fetch("worker", slot, [self.queue], ack=tag)  # type: ignore[arg-type]
+        self.tags = [
+            DeliveryTag.parse(reply[0].decode())
+            for reply in self.store.connection.pipeline(*calls.commands)
+        ]
         if self.limits:
-            calls = Calls()
-            for slot, tag in enumerate(self.tags):
-                limit = Limit(f"limit {next(self.numbers) % self.limits}", most=1000)
-                Store(calls).enter("worker", slot, tag, [limit])  # type: ignore[arg-type]
-            assert not any(self.store.link.ask(*calls.commands))
+            calls = CommandRecorder()
+            for tag in self.tags:
+                limit = TaskLimit(f"limit {next(self.numbers) % self.limits}", LimitRule(1000))
+                Store(calls).acquire_limits(tag, [limit])  # type: ignore[arg-type]
+            assert all(self.store.connection.pipeline(*calls.commands))
 
 
-class Calls:
-    """In place of a connection: it only notes what would be sent."""
+class CommandRecorder:
+    """A connection that records commands instead of sending them."""
 
     def __init__(self) -> None:
         self.commands: list[tuple[object, ...]] = []
 
-    def call(self, *command: object) -> None:
+    def execute(self, *command: object) -> None:
         self.commands.append(command)
 
 
@@ -136,28 +145,30 @@ class Baseline:
     def __init__(self, store: Store) -> None:
         self.store = store
         self.costs: list[float] = []
-        self.hash = store.link.call("SCRIPT", "LOAD", BASELINE)
+        self.hash = store.connection.execute("SCRIPT", "LOAD", BASELINE)
 
     def run(self) -> None:
-        call = self.store.link.call
+        call = self.store.connection.execute
         call("LPUSH", "base", *(message(number, None) for number in range(CALLS)))
         call("SLOWLOG", "RESET")
         keys = "base", "base held", "base index"
-        self.store.link.ask(*[("EVALSHA", self.hash, 3, *keys, number) for number in range(CALLS)])
-        self.costs.append(cost_of_scripts(self.store))
+        self.store.connection.pipeline(
+            *[("EVALSHA", self.hash, 3, *keys, number) for number in range(CALLS)]
+        )
+        self.costs.append(get_script_time_us(self.store))
 
 
-def cost_of_scripts(store: Store) -> float:
+def get_script_time_us(store: Store) -> float:
     """Return what scripts have taken for a job since the last reset, in microseconds: the sum of their medians."""
     durations = defaultdict(list)
-    for entry in store.link.call("SLOWLOG", "GET", 2 * CALLS):
+    for entry in store.connection.execute("SLOWLOG", "GET", 2 * CALLS):
         if entry[3][0] == b"EVALSHA":
             durations[entry[3][1]].append(entry[2])
     return sum(map(statistics.median, durations.values()))
 
 
 def cases(store: Store, is_quick: bool) -> Iterator[Case | Baseline]:
-    """Yield what is compared."""
+    """Yield the cases to measure."""
     few, many = (1_000, 50_000) if is_quick else (10_000, 1_000_000)
     yield Baseline(store)
     for waiting in (few, many):
@@ -169,32 +180,32 @@ def cases(store: Store, is_quick: bool) -> Iterator[Case | Baseline]:
         yield Case(store, few, 0, limits)
 
 
-def work_on_much(store: Store, many: int) -> None:
-    """Do what goes through large numbers of messages, tenants, limits and slots."""
-    queue = Queue("much")
-    store.set_queue(queue.name, tenant="tenant")
-    much = Case.__new__(Case)
-    much.store, much.queue, much.numbers, much.tenants = store, queue, itertools.count(), many // 10
-    much.fill(many)
-    # Nobody may run, then all may again.
-    store.set_limit(Limit("*", most=0), queue.name, "people")
-    store.beat("large")
+def run_bulk_operations(store: Store, many: int) -> None:
+    """Run the operations that process large numbers of messages, tenants, limits and slots."""
+    queue = QueueSpec("bulk")
+    store.set_queue_options(queue.name, QueueOptions(tenant_header="tenant"))
+    bulk = Case.__new__(Case)
+    bulk.store, bulk.queue, bulk.numbers, bulk.tenants = store, queue, itertools.count(), many // 10
+    bulk.fill(many)
+    # Block all tenants, then unblock them.
+    store.override_limit(LimitId.for_selection(queue.name, "*"), LimitRule(0))
+    store.heartbeat("large", WorkerInfo("large"))
     for slot in range(1000):
-        store.fetch("large", slot, "", "priority", [queue])
-    store.set_limit(Limit("*"), queue.name, "nobody")
-    limit = Limit("one for all", most=1)
+        store.fetch("large", slot, [queue])
+    store.override_limit(LimitId.for_selection(queue.name, "*"), None)
+    limit = TaskLimit("shared", LimitRule(1))
     for slot in range(1000):
-        if held := store.fetch("large", slot, "", "priority", [queue]):
-            store.enter("large", slot, held.tag, [limit])
-            store.fetch("large", slot, held.tag, "priority", [queue])
-    store.set_limit(limit._replace(most=None))
-    store.recount(0)
-    store.leave("large")
-    call = store.link.call
+        if held := store.fetch("large", slot, [queue]):
+            store.acquire_limits(held.tag, [limit])
+            store.fetch("large", slot, [queue], ack=held.tag)
+    store.set_default_limit(LimitId.for_task(limit.name), LimitRule())
+    store.reconcile_running(0)
+    store.unregister("large")
+    call = store.connection.execute
     for number in range(min(many, 20_000)):
-        call("ZADD", store.keys.of_queue(queue.name, "delayed"), 1, f"{number} 0 {message(1, 1)}")
-    while call("EXISTS", store.keys.of_queue(queue.name, "delayed")):
-        store.due([queue.name])
+        call("ZADD", store.keys.scheduled(queue.name), 1, f"{number} 0 {message(1, 1)}")
+    while call("EXISTS", store.keys.scheduled(queue.name)):
+        store.promote_scheduled([queue.name])
     store.purge(queue.name)
 
 
@@ -211,18 +222,18 @@ def main() -> None:
         )
         try:
             store = open_store(Connection(server.url))
-            store.beat("worker")
-            for text in SCRIPTS.values():
-                store.link.call("SCRIPT", "LOAD", text)
+            store.heartbeat("worker", WorkerInfo("worker"))
+            for name in SCRIPT_NAMES:
+                store.connection.execute("SCRIPT", "LOAD", load_script(name).source)
             found = list(cases(store, options.quick))
             for _ in range(ROUNDS):
                 for case in found:
                     case.run()
-            print("Working on much", file=sys.stderr)
-            server.client.config_set("slowlog-log-slower-than", LONGEST)
+            print("Running bulk operations", file=sys.stderr)
+            server.client.config_set("slowlog-log-slower-than", SLOW_CALL_US)
             server.client.slowlog_reset()
-            work_on_much(store, 50_000 if options.quick else 1_000_000)
-            names = {hash_: name for name, hash_ in HASHES.items()}
+            run_bulk_operations(store, 50_000 if options.quick else 1_000_000)
+            names = {load_script(name).sha1: name for name in SCRIPT_NAMES}
             slow = Counter[str]()
             for entry in server.client.slowlog_get(1000):
                 words = str(entry["command"]).replace("b'", "").split()
@@ -237,7 +248,7 @@ def main() -> None:
         median = statistics.median(case.costs)
         print(f"{case.name:44} {median:9.1f} {min(case.costs):6.1f} {median / least:6.1f}")
     print(
-        f"Scripts that took longer than {LONGEST // 1000} ms, and how many µs at most: {dict(slow)}"
+        f"Scripts that took longer than {SLOW_CALL_US // 1000} ms, and how many µs at most: {dict(slow)}"
     )
 
 

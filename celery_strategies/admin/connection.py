@@ -6,10 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from celery import Celery
-from redis.exceptions import ResponseError
 
 from celery_strategies.broker.connect import open_store, validate_broker, validate_server
-from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError, truncate_line

@@ -9,7 +9,6 @@ from typing import Literal
 
 import kombu
 from celery import Celery
-from redis.exceptions import OutOfMemoryError, ResponseError
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
@@ -17,6 +16,7 @@ from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.repair import repair_indexes
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker import diagnostics
+from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import build_queue_options

@@ -13,8 +13,9 @@ from contextlib import suppress
 from typing import Any, TypeAlias
 
 from hiredis import pack_command
-from redis.connection import AbstractConnection
-from redis.exceptions import ResponseError
+from redis.connection import AbstractConnection as AbstractConnection
+from redis.exceptions import OutOfMemoryError as OutOfMemoryError
+from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream
 
@@ -118,7 +119,7 @@ class RedisConnection:
 
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""
-        data = b"".join([pack_command(command) for command in commands])
+        data = b"".join([pack_command(command) for command in commands])  # type: ignore[arg-type]  # Wrong stub.
         try:
             raw = self._raw = self._raw or self._open()
             self._pending_replies += len(commands)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from typing import Any, cast
 
 from kombu import Connection, Consumer
@@ -169,6 +169,6 @@ class StrategyConsumerMixin(ConsumerMixin):
         slot.dead_letter_reason = f"cannot be decoded: {truncate_line(repr(exc))}"
         message.reject()
 
-    def _consume_from(self, *consumers: Consumer) -> AbstractContextManager[tuple[Consumer, ...]]:
+    def _consume_from(self, *consumers: Consumer) -> Any:
         """Override Kombu's hook so that the consumers do not start reading from their queues."""
         return nullcontext(consumers)

@@ -8,10 +8,8 @@ import time
 from abc import ABC, abstractmethod
 from contextlib import suppress
 
-from redis.exceptions import ResponseError
-
 from celery_strategies.broker.connect import StorePool
-from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import DeliveryTag, Reservation
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.control_log import ControlCommand

@@ -35,7 +35,11 @@ class Phase(IntEnum):
 class SharedStruct(ctypes.Structure):
     """A C structure whose fields are declared by annotations: ``bool``, ``int`` or ``float``."""
 
-    C_TYPES: ClassVar = {"bool": ctypes.c_bool, "int": ctypes.c_uint64, "float": ctypes.c_double}
+    C_TYPES: ClassVar[dict[str, type]] = {
+        "bool": ctypes.c_bool,
+        "int": ctypes.c_uint64,
+        "float": ctypes.c_double,
+    }
 
     @classmethod
     def define_fields(cls) -> None:

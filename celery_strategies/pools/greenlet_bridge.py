@@ -13,11 +13,15 @@ from contextlib import suppress
 from typing import Generic, TypeVar, cast
 
 from greenlet import getcurrent
-from redis.connection import AbstractConnection
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connect import REPLY_TIMEOUT
-from celery_strategies.broker.connection import Connector, RedisConnection, Reply
+from celery_strategies.broker.connection import (
+    AbstractConnection,
+    Connector,
+    RedisConnection,
+    Reply,
+)
 from celery_strategies.ipc.wakeup import WakeupPipe
 
 T = TypeVar("T")

@@ -10,9 +10,7 @@ import sys
 import time
 from contextlib import suppress
 
-from redis.exceptions import ResponseError
-
-from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
 from celery_strategies.ipc.reports import LogReport, ReportWriter
 from celery_strategies.sidecar.classifier import Classifier

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from kombu import Consumer, Queue
-from redis.exceptions import ResponseError
 
+from celery_strategies.broker.connection import ResponseError
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import resolve_queues
 

@@ -29,7 +29,9 @@ def test_only_the_broker_sends_redis_commands():
 def test_the_architecture_page_describes_every_key():
     page = (ROOT / "docs" / "architecture.md").read_text()
     names = re.findall(r"(?:keyed_by_\w+\(|root \.\. )'(\w+)'", read_source("lib/keys"))
-    names += re.findall(r"\{self\.root\}(\w+)", (ROOT / "celery_strategies/broker/keys.py").read_text())
+    names += re.findall(
+        r"\{self\.root\}(\w+)", (ROOT / "celery_strategies/broker/keys.py").read_text()
+    )
     assert len(names) > 15
     assert [name for name in names if not re.search(rf"\| `(\{{q\}}:)?{name}[:`]", page)] == []
 

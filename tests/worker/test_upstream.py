@@ -43,7 +43,9 @@ def test_fanout_messages_can_be_redirected(redis):
 
 
 def test_the_task_handler_reads_the_prefetch_flag():
-    assert "self._maximum_prefetch_restored" in inspect.getsource(CeleryConsumer.create_task_handler)
+    assert "self._maximum_prefetch_restored" in inspect.getsource(
+        CeleryConsumer.create_task_handler
+    )
 
 
 def test_the_mixin_starts_its_consumers_through_the_overridden_hook():
