@@ -51,7 +51,13 @@ def print_table(
         table.add_row(*map(_format_cell, row))
     # Names such as "sync[acme]" or "a:smile:b" are data, not Rich markup. Rich ignores a width
     # without a height on dumb terminals.
-    console = Console(width=UNLIMITED_WIDTH, height=1, markup=False, emoji=False)
+    console = Console(
+        width=UNLIMITED_WIDTH,
+        height=1,
+        force_terminal=sys.stdout.isatty(),
+        markup=False,
+        emoji=False,
+    )
     with console.capture() as capture:
         console.print(table)
     for line in capture.get().splitlines():

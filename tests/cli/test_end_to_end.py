@@ -24,7 +24,7 @@ def fair_share(app):
 
 def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, run_cli, send, start_worker, log):
     worker = start_worker("jobs", slots=2)
-    send("a b c d", "jobs", "work", 30, tenant="whale")
+    send("a b c d", "jobs", "work", 600, tenant="whale")
     log.wait(2)
     output = run_cli("status")
     assert re.search(r"^jobs +2 +0 +0 +0 +2 +0 +1$", output, re.MULTILINE), output
@@ -60,7 +60,7 @@ def test_jobs_that_crashed_their_process_can_be_retried(run_cli, send, start_wor
     worker = start_worker("jobs", strategies_max_deliveries=1)
     send("a", task="die")
     wait_until(lambda: "1 processes died" in run_cli("dead-letters jobs"), "a dead letter")
-    assert "A job of queue jobs is a dead letter now: 1 processes died" in worker.log()
+    assert "A job of queue jobs became a dead letter: 1 processes died" in worker.log()
     assert run_cli("dead-letters jobs --retry") == "1 job requeued\n"
     assert log.wait(2) == ["a", "a"]
 

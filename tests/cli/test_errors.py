@@ -11,7 +11,7 @@ import pytest
 @pytest.mark.parametrize(
     ("url", "why"),
     [
-        ("amqp://localhost", "celery-strategies consumes from Redis only"),
+        ("amqp://localhost", "celery-strategies supports Redis only"),
         ("redis://127.0.0.1:1/0", "Redis is unreachable: Error 111 connecting to 127.0.0.1:1"),
         ("redis://127.0.0.1/jobs", "Redis is unreachable: Database is int between"),
     ],

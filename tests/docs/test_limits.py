@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from celery_strategies.admin.connect import reach
-from celery_strategies.admin.system import look
+from celery_strategies.admin import collect_snapshot, connect
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, project_environment
 
@@ -96,10 +95,14 @@ def test_a_limit_lets_so_many_jobs_start(
 
     def started() -> list[str]:
         """Return whose jobs have started, once no other may."""
-        with reach(app) as store:
-            system = look(app, store)
-        queue, found = system.queue("exports"), redis.client.lrange("started", 0, -1)
-        return found if not system.ready(queue) and queue.running == len(found) else []
+        with connect(app) as store:
+            snapshot = collect_snapshot(app, store)
+        queue, found = snapshot.get_queue("exports"), redis.client.lrange("started", 0, -1)
+        return (
+            found
+            if not snapshot.count_ready_jobs(queue) and queue.counts.running == len(found)
+            else []
+        )
 
     found, expected = wait_until(started, "nobody else may start"), STARTED[row]
     assert (Counter(found) if isinstance(expected, dict) else len(found)) == expected

@@ -5,8 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from celery_strategies.admin.connect import reach
-from celery_strategies.admin.system import look
+from celery_strategies.admin import collect_snapshot, connect
 from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
@@ -30,8 +29,8 @@ def test_workers_go_over_one_by_one_and_back(app, redis, send, start_worker, log
     later = app.tasks["work"].apply_async(["later"], countdown=3600)
 
     def delayed() -> int:
-        with reach(app) as store:
-            return look(app, store).queue("jobs").delayed
+        with connect(app) as store:
+            return collect_snapshot(app, store).get_queue("jobs").counts.scheduled
 
     wait_until(delayed, "a job waits for its ETA in Redis")
 

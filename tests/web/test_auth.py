@@ -113,7 +113,7 @@ def test_read_only_mode_rejects_changes(start_dashboard, send, open_page):
     )
     page = open_page(dashboard.address)
     page.open()
-    assert "Pause" not in page.wait_for_text("1 job waiting.*").group()
+    assert "Pause" not in page.wait_for_text("1 job waiting.*").group().replace("Paused", "")
 
 
 def test_remote_access_requires_the_password(start_dashboard, send, open_page):

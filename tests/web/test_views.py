@@ -49,7 +49,7 @@ def test_the_job_view_shows_passed_and_blocking_steps(page, app, store, send, st
     result = app.tasks["work"].apply_async(("a",), queue="jobs")
     page.open("job")
     page.find("#job-search input").send_keys(f" {result.id}\n")
-    page.wait_for_text("work is paused (priority 0)")
+    page.wait_for_text(r"work is paused \(priority 0\)")
     assert page.find(".passed").text == "✓\nworkers"
     assert page.find(".blocked").text.splitlines()[:3] == [
         "✕",
