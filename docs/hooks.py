@@ -1,12 +1,13 @@
-"""What mkdocs does beside what ``mkdocs.yml`` says."""
+"""MkDocs hooks for the documentation site."""
 
 from __future__ import annotations
 
-from typing import Any
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.pages import Page
 
 
-def on_page_markdown(markdown: str, page: Any, config: Any, **_: Any) -> str:
-    """Have the search show answers before names, and name the repository if its address is known."""
+def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, **_: object) -> str:
+    """Rank how-to guides first in search results, and fill in the repository URL if it is set."""
     if page.file.src_uri.startswith("how-to/"):
         page.meta["search"] = {"boost": 3}
     return markdown.replace("git+ADDRESS", f"git+{config.repo_url or 'ADDRESS'}")

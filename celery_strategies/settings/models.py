@@ -73,93 +73,51 @@ class LimitSettings:
 class Settings:
     """Validated settings, named without their ``strategies_`` prefix.
 
-    The attribute docstrings are published as the settings reference.
+    See ``docs/reference/settings.md`` for the full descriptions.
+
+    Attributes:
+        strategy: How a worker chooses the queue to fetch from.
+        ranks: Rank by queue name, lowest first.
+        priority_levels: Number of priority levels, for all queues or by queue name.
+        default_priority: Priority of jobs that are published without one.
+        pool: The execution pool.
+        polling_interval: Seconds between polls if ``CLIENT TRACKING`` is unavailable.
+        single_active_consumer: Queues whose jobs run one at a time, in order.
+        consumer_priority: The worker stands by for consumers with a higher value.
+        max_deliveries: Process crashes after which a job is dead-lettered; 0 means unlimited.
+        stale_after: Length of a worker's lease, in seconds.
+        fair_share: The tenant resolver, or True if producers set the header themselves.
+        fair_share_by: Whether tenants share job starts or run time.
+        fair_key_header: Header that holds the tenant.
+        fair_weight_header: Header that holds the tenant's weight.
+        event_fair_share: The tenant resolver for events, called with topic and payload.
+        limits: Limits of tasks, tenants and queues.
+        group_mode: "fifo" to run the jobs of each group sequentially.
+        group_key: The group resolver.
+        group_key_header: Header that holds the group.
+        strict: Whether producers raise on invalid values instead of logging them.
     """
 
     strategy: Strategy = "priority"
-    """How a worker chooses the queue to fetch from: the first non-empty queue by rank (`priority`),
-    each queue in turn (`round_robin`), the longest queue (`max_len`) or the shortest non-empty
-    queue (`min_len`)."""
-
     ranks: Mapping[str, int] = field(default_factory=dict)
-    """The order of the queues, lowest rank first. Queues without a rank come last, in the order
-    given to `-Q`. Example: `strategies_ranks = {"alerts": 1, "reports": 2}`."""
-
     priority_levels: int | Mapping[str, int] | None = None
-    """The number of priority levels in a queue; priority 0 is the highest. An integer applies to
-    all queues. Use a dict to set it per queue: `strategies_priority_levels = {"reports": 3}`."""
-
     default_priority: int | None = None
-    """The priority of jobs that are published without one. If unset, it is 1 in queues with
-    `strategies_priority_levels` and 0 in other queues."""
-
     pool: PoolName = "prefork"
-    """The execution pool of the worker. For `gevent` and `eventlet`, start the worker with
-    `-P gevent` or `-P eventlet` instead of `-P strategies`."""
-
     polling_interval: float = 0.1
-    """The number of seconds between checks for new jobs while a worker is idle. Only used if the
-    server does not allow `CLIENT TRACKING`; otherwise Redis notifies the worker."""
-
     single_active_consumer: tuple[str, ...] = ()
-    """Queues whose jobs run one at a time, in order. One worker holds the queue's lock, and a
-    standby worker takes over if that worker dies.
-    Example: `strategies_single_active_consumer = ["ledger"]`."""
-
     consumer_priority: int = 0
-    """The worker stays on standby for a queue while a worker with a higher consumer priority
-    consumes that queue."""
-
     max_deliveries: int = 5
-    """The number of times a job's process may die before the job becomes a dead letter. `0` means
-    unlimited."""
-
     stale_after: float = 10.0
-    """The length of a worker's lease, in seconds. A worker that sends no heartbeat for this long
-    is considered dead, and other workers recover its jobs."""
-
     fair_share: Callable[[Publication], object] | Literal[True] | None = None
-    """Enables fair share. The callable receives a `Publication` and returns the job's tenant, or a
-    `(tenant, weight)` pair. It runs inside `.delay()`, so keep it fast. Use `True` instead of a
-    callable if producers set the tenant header themselves.
-    Example: `strategies_fair_share = "proj.tenancy:get_tenant"`."""
-
     fair_share_by: Literal["jobs", "time"] = "jobs"
-    """The resource that is divided among tenants: job starts (`jobs`) or run time (`time`). With
-    `time`, long jobs do not increase a tenant's share."""
-
     fair_key_header: str = "fair_key"
-    """The message header that holds the tenant."""
-
     fair_weight_header: str = "fair_weight"
-    """The message header that holds the tenant's weight. A tenant with weight 3 gets three times
-    the share of a tenant with weight 1."""
-
     event_fair_share: Callable[[str, Any], object] | None = None
-    """A callable that receives an event's topic and payload and returns its tenant, in the same
-    form as `strategies_fair_share`."""
-
     limits: LimitSettings = field(default_factory=LimitSettings)
-    """Limits for `tasks`, `tenants` and `queues`, enforced across all workers. `to` is the maximum
-    number of running jobs, `rate` the number of starts per second, minute or hour, and `burst` the
-    number of jobs that may start together. The tenant `*` sets the default for each tenant. Example:
-    `strategies_limits = {"tenants": {"*": {"to": 5}}, "queues": {"reports": {"rate": "100/m", "burst": 10}}}`."""
-
     group_mode: Literal["fifo"] | None = None
-    """Set to `fifo` to run the jobs of each group one at a time, in order. Different groups run
-    concurrently."""
-
     group_key: Callable[[Publication], object] | None = None
-    """A callable that receives a `Publication` and returns the name of the job's group."""
-
     group_key_header: str = "group_key"
-    """The message header that holds the group."""
-
     strict: bool = False
-    """Whether `.delay()` raises if a setting or header is invalid, or a callable such as
-    `strategies_fair_share` fails. By default the error is logged and the job is published without
-    that value. Enable it in tests and staging. Workers always refuse to start with an invalid
-    setting."""
 
     def get_priority_levels(self, queue: Queue | str) -> int | None:
         """Return the number of priority levels of a queue.

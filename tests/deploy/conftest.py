@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.docs.page import blocks
+from tests.docs.page import parse_blocks
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT
@@ -37,7 +37,7 @@ def get_containers() -> dict[str, Any]:
 
 def get_doc_commands(page: str) -> list[list[str]]:
     """Return the lines of each block of a page that has no language. ``tests/docs`` runs the other blocks."""
-    found = blocks(ROOT / "docs" / "how-to" / page)
+    found = parse_blocks(ROOT / "docs" / "how-to" / page)
     return [block.text.splitlines() for block in found if not block.language]
 
 

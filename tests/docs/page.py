@@ -1,13 +1,14 @@
-"""Read a page of the documentation, and do what it says, in its order.
+"""Parse a documentation page and execute its code blocks in order.
 
-* A block of Python whose first line is ``# proj/tasks.py`` is that file, or with ``# at the end of proj/tasks.py`` a
-  part of it. Any other is run as if it stood at the end of ``proj.py``, and its settings are checked.
-* A ``console`` block is what a terminal shows: commands behind ``$``, and what they print. ``...`` stands for anything.
-  What serves goes on running, until the page shows ``^C`` or ends.
-* ``pip install`` installs into an empty environment, and the rest of the page runs there. If the variable ``WHEEL``
-  names a file, that is installed in place of the repository's address.
+* A Python block that starts with ``# proj/tasks.py`` is written to that file, and one that starts
+  with ``# at the end of proj/tasks.py`` is appended to it. Any other Python block runs in the
+  namespace of ``proj.py``, and the settings that it defines are validated.
+* A ``console`` block contains commands, prefixed with ``$``, and their expected output, in which
+  ``...`` matches anything. Servers keep running until ``^C`` or the end of the page.
+* ``pip install`` installs into a new virtual environment, which the rest of the page uses. If the
+  ``WHEEL`` environment variable is set, that file is installed instead of the repository URL.
 
-Pages name the Redis server ``localhost:6379``. They get one of their own.
+``localhost:6379`` is replaced with the address of the test's Redis server.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from tests.support.worker import ROOT
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n?|^(\^C)\n?", re.MULTILINE)
-#: What does not end by itself.
-STAYS = re.compile(
+#: Commands that run until they are stopped.
+SERVER_COMMAND = re.compile(
     r"celery .*\b(worker|exporter|web)\b|\bconsume\.py\b|\bhttp\.server\b|^uvicorn |\brunserver\b"
 )
-#: What changes nothing.
-LOOKS = re.compile(
+#: Commands that are safe to poll.
+READ_ONLY_COMMAND = re.compile(
     r" strategies (status|tenants|limits|explain|dead-letters)\b(?!.* --(retry|discard))"
 )
 TIME = re.compile(r"\b\d\d:\d\d:\d\d(,\d+)?")
-#: A program that runs a file with the names of proj.py, and checks what it sets.
-CHECK = """
+#: Runs a file in the namespace of proj.py and validates the resulting settings.
+RUN_SNIPPET = """
 import contextlib, runpy, sys
 from celery_strategies.settings import load_settings
 known = {}
@@ -57,31 +58,31 @@ if "app" in found:
 
 
 class Block(NamedTuple):
-    """A block of code, and the line of the page where it begins."""
+    """A fenced code block and its line number."""
 
     language: str
     text: str
     line: int
 
 
-def blocks(page: Path) -> Iterator[Block]:
+def parse_blocks(page: Path) -> Iterator[Block]:
     """Yield the blocks of a page."""
     text = page.read_text()
     for match in BLOCK.finditer(text):
         yield Block(match[2], dedent(match[3]), text.count("\n", 0, match.start()) + 1)
 
 
-def code(page: Path) -> Iterator[str]:
-    """Yield each line of a page's blocks that is not output, and each piece of code in its text."""
+def extract_code(page: Path) -> Iterator[str]:
+    """Yield the lines of a page's code blocks, excluding output, and its inline code spans."""
     text = page.read_text()
-    for block in blocks(page):
+    for block in parse_blocks(page):
         lines = block.text.replace("\\\n", " ").splitlines()
         yield from (line for line in lines if block.language != "console" or line.startswith("$"))
     yield from re.findall(r"`([^`\n]+)`", BLOCK.sub("", text))
 
 
-def commands(block: Block) -> Iterator[tuple[str, str]]:
-    """Yield the commands of a ``console`` block, each with what it prints. ``^C`` is one, too."""
+def parse_commands(block: Block) -> Iterator[tuple[str, str]]:
+    """Yield ``(command, expected output)`` for a ``console`` block. ``^C`` counts as a command."""
     found = list(COMMAND.finditer(block.text))
     assert found, f"line {block.line}: no command"
     for match, after in zip(found, [*found[1:], None], strict=True):
@@ -89,109 +90,114 @@ def commands(block: Block) -> Iterator[tuple[str, str]]:
         yield match[1] or match[2], block.text[match.end() : end].strip()
 
 
-def shows(page: str, output: str) -> bool:
-    """Whether a program has printed what the page shows, at any time of day, in columns of any width."""
+def matches_output(expected: str, output: str) -> bool:
+    """Return whether output matches the expected text, ignoring timestamps and whitespace."""
     *parts, output = (
-        TIME.sub("TIME", " ".join(one.split())) for one in (*page.split("..."), output)
+        TIME.sub("TIME", " ".join(text.split())) for text in (*expected.split("..."), output)
     )
     return fnmatchcase(output, "*".join(map(glob.escape, parts)))
 
 
-class Reader:
-    """Somebody who does what a page says, in a folder of their own."""
+class PageRunner:
+    """Executes the code blocks of a page in a scratch directory."""
 
-    def __init__(self, folder: Path, server: RedisServer) -> None:
-        self.folder, self.address = folder, f"127.0.0.1:{server.port}"
+    def __init__(self, directory: Path, server: RedisServer) -> None:
+        self.directory, self.address = directory, f"127.0.0.1:{server.port}"
         self.running: list[subprocess.Popen[bytes]] = []
         self.env = {
             **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "PYTHONPATH": str(ROOT),
             "PYTHONUNBUFFERED": "1",
-            # Celery warns people who are root.
+            # Suppress Celery's warning about running as root.
             "PYTHONWARNINGS": "ignore",
         }
-        (folder / "example_project").symlink_to(ROOT / "example_project")
+        (directory / "example_project").symlink_to(ROOT / "example_project")
 
-    def follow(self, page: Path) -> None:
-        """Do all that a page says."""
-        for block in blocks(page):
+    def run_page(self, page: Path) -> None:
+        """Execute every Python and console block of a page."""
+        for block in parse_blocks(page):
             if block.language == "python":
                 self.write(block, page.name)
             elif block.language == "console":
-                for command, output in commands(block):
-                    where = f"{page.name}, line {block.line}: {command}"
+                for command, output in parse_commands(block):
+                    location = f"{page.name}, line {block.line}: {command}"
                     if command == "^C":
                         self.stop(self.running.pop())
                     elif command == ". .venv/bin/activate":
                         self.activate()
                     elif command.startswith("pip install"):
-                        self.install(command, where)
+                        self.install(command, location)
                     else:
-                        self.run(command, output, where)
+                        self.run(command, output, location)
 
     def activate(self) -> None:
-        """Have later commands see only what is installed in ``.venv``."""
-        self.env["PATH"] = os.pathsep.join([str(self.folder / ".venv" / "bin"), os.defpath])
+        """Restrict later commands to the packages installed in ``.venv``."""
+        self.env["PATH"] = os.pathsep.join([str(self.directory / ".venv" / "bin"), os.defpath])
         del self.env["PYTHONPATH"]
 
-    def install(self, command: str, where: str) -> None:
-        """Run pip next to a clone that has the package as it is now."""
-        if not (self.folder / ".venv").exists():
-            self.run("python3 -m venv .venv", "", where)
+    def install(self, command: str, location: str) -> None:
+        """Run a pip command against a Git repository made from the working tree."""
+        if not (self.directory / ".venv").exists():
+            self.run("python3 -m venv .venv", "", location)
             self.activate()
-        clone = self.folder / "celery-strategies"
+        clone = self.directory / "celery-strategies"
         if not clone.exists():
             shutil.copytree(ROOT / "celery_strategies", clone / "celery_strategies")
             for name in ("pyproject.toml", "setup.cfg", "README.md", "LICENSE", ".gitignore"):
                 shutil.copy(ROOT / name, clone)
-            git = f"git -C {clone} -c user.name=Reader -c user.email=reader@example.com"
+            git = f"git -C {clone} -c user.name=Test -c user.email=test@example.com"
             for step in ("init", "add .", "commit --no-gpg-sign -m Copy"):
-                self.run(f"{git} {step}", "", where)
+                self.run(f"{git} {step}", "", location)
         source = os.environ.get("WHEEL", f"git+{clone.as_uri()}")
-        self.run(command.replace("git+ADDRESS", source), "", where)
+        self.run(command.replace("git+ADDRESS", source), "", location)
 
     def write(self, block: Block, page: str) -> None:
-        """Write the file that a block is, or run it."""
+        """Write a Python block to the file that it names, or run it if it names none."""
         name = re.match(r"# (at the end of )?(\S+\.py)\n", block.text)
-        file = self.folder / (name[2] if name else "block.py")
+        file = self.directory / (name[2] if name else "block.py")
         file.parent.mkdir(exist_ok=True)
         before = file.read_text() if name and name[1] else ""
         file.write_text(before + block.text.replace("localhost:6379", self.address))
         if not name:
-            self.run(f"python -c '{CHECK}' {file}", "...", f"{page}, line {block.line}")
+            self.run(f"python -c '{RUN_SNIPPET}' {file}", "...", f"{page}, line {block.line}")
 
-    def run(self, command: str, shown: str, where: str) -> None:
-        """Run a command, and compare what it prints. What only looks is run again until it prints that."""
-        stays, said = STAYS.search(command), ""
+    def run(self, command: str, expected: str, location: str) -> None:
+        """Run a command and check its output. Read-only commands are polled until they match."""
+        is_server, ready_marker = SERVER_COMMAND.search(command), ""
         if " worker " in command:
-            # So that it says when it is ready; it may run jobs before. Looking for other workers takes a second.
+            # INFO shows the ready message, which may follow the first jobs. Mingle takes a second.
             command += " -l INFO --without-mingle --without-gossip"
-            said, shown = " ready.", f"... {shown} ..."
-        log = self.folder / f"output-{len(list(self.folder.glob('output-*')))}"
-        if stays:
+            ready_marker, expected = " ready.", f"... {expected} ..."
+        log = self.directory / f"output-{len(list(self.directory.glob('output-*')))}"
+        if is_server:
             self.running.append(self.start(command, log))
 
-        def prints() -> bool:
-            failed = 0 if stays else self.start(command, log).wait(180)
+        def has_expected_output() -> bool:
+            failed = 0 if is_server else self.start(command, log).wait(180)
             text = log.read_text()
             return (
-                (not failed or "Error:" in shown) and said in text and shows(shown or "...", text)
+                (not failed or "Error:" in expected)
+                and ready_marker in text
+                and matches_output(expected or "...", text)
             )
 
         try:
-            wait_until(prints, timeout=20 if stays or LOOKS.search(command) else 0)
+            wait_until(
+                has_expected_output,
+                timeout=20 if is_server or READ_ONLY_COMMAND.search(command) else 0,
+            )
         except AssertionError:
             raise AssertionError(
-                f"{where}\nprints\n{log.read_text()[-3000:]}\nand not\n{shown}"
+                f"{location}\nActual:\n{log.read_text()[-3000:]}\nExpected:\n{expected}"
             ) from None
 
     def start(self, command: str, log: Path) -> subprocess.Popen[bytes]:
-        """Start a program that prints into a file."""
+        """Start a command with its output redirected to ``log``."""
         with log.open("w") as output:
             return subprocess.Popen(
                 ["bash", "-c", f"exec {command}"],
-                cwd=self.folder,
+                cwd=self.directory,
                 env=self.env,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -200,12 +206,12 @@ class Reader:
             )
 
     def stop(self, process: subprocess.Popen[bytes]) -> None:
-        """End a program as Ctrl-C does."""
+        """Interrupt a process, as Ctrl-C does, and wait for it to exit."""
         process.send_signal(signal.SIGINT)
         process.wait(20)
 
     def close(self) -> None:
-        """End all that still runs, without waiting for its jobs."""
+        """Kill the remaining processes without waiting for their jobs."""
         for process in self.running:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait(20)

@@ -1,4 +1,4 @@
-"""Each row of the tables of limits does what it says."""
+"""Each row of the tables in the limit guides has the documented effect."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from tests.support.worker import ROOT, project_environment
 
 PAGES = [ROOT / "docs" / "how-to" / name for name in ("concurrency-limit.md", "rate-limit.md")]
 ROWS = {
-    want: code
+    goal: code
     for page in PAGES
-    for want, code in re.findall(
-        r"^\| ((?:at most|\d+ a|other|the same).+?) \| `(.+?)`",
+    for goal, code in re.findall(
+        r"^\| (\d+ .+?) \| `(.+?)`",
         page.read_text(),
         re.MULTILINE,
     )
 }
-#: How many jobs start, of 6 for acme and 6 for bolt.
+#: The number of jobs expected to start, out of 6 for acme and 6 for bolt.
 STARTED = {
-    "at most 3 jobs of a task at once": 3,
-    "at most 1 job at once for each account": {"acme": 1, "bolt": 1},
-    "at most 4 jobs of several tasks together": 4,
-    "other numbers than in the code": 2,
-    "at most 5 jobs at once of each customer": {"acme": 5, "bolt": 5},
-    "at most 2 jobs of a queue at once": 2,
-    "the same, now, without a restart": 2,
-    "at most 10 jobs a second": 1,
-    "at most 100 a minute, of which 5 may start together": 5,
-    "10 a second for each account": {"acme": 1, "bolt": 1},
-    "at most 10 jobs a minute of one customer": {"acme": 2, "bolt": 6},
-    "10 a second for each worker, as in stock Celery": 1,
+    "3 concurrent jobs of a task": 3,
+    "1 concurrent job per account": {"acme": 1, "bolt": 1},
+    "4 concurrent jobs across several tasks": 4,
+    "2 concurrent jobs, overriding the decorator": 2,
+    "5 concurrent jobs per tenant": {"acme": 5, "bolt": 5},
+    "2 concurrent jobs in a queue": 2,
+    "2 concurrent jobs in a queue, set at runtime": 2,
+    "10 jobs per second": 1,
+    "100 jobs per minute, in bursts of up to 5": 5,
+    "10 jobs per second per account": {"acme": 1, "bolt": 1},
+    "10 jobs per minute for one tenant": {"acme": 2, "bolt": 6},
+    "10 jobs per second per worker, as in stock Celery": 1,
 }
 PROJECT = """
 import time
@@ -62,15 +62,15 @@ def call(account):
 """
 
 
-def test_each_row_is_tried() -> None:
+def test_every_row_has_an_expectation() -> None:
     assert list(ROWS) == list(STARTED)
 
 
 @pytest.mark.parametrize("row", STARTED)
-def test_a_limit_lets_so_many_jobs_start(
+def test_limit_allows_the_documented_number_of_jobs(
     app, redis, start_worker, tmp_path: Path, row: str
 ) -> None:
-    # A rate in hours: nobody who waits may start before the test looks.
+    # Use hourly rates, so that no throttled job starts before the assertion.
     code = re.sub(r"(\d+)/[sm]", r"\1/h", ROWS[row])
     is_setting, is_command = code.startswith("strategies_"), code.startswith("celery ")
     decorators = "@app.task" if is_setting or is_command else f"@app.task\n{code}"
@@ -94,7 +94,7 @@ def test_a_limit_lets_so_many_jobs_start(
             app.send_task(task, [account], queue="exports", headers={"fair_key": account})
 
     def started() -> list[str]:
-        """Return whose jobs have started, once no other may."""
+        """Return the accounts of the started jobs, or nothing while more jobs can start."""
         with connect(app) as store:
             snapshot = collect_snapshot(app, store)
         queue, found = snapshot.get_queue("exports"), redis.client.lrange("started", 0, -1)
@@ -104,5 +104,5 @@ def test_a_limit_lets_so_many_jobs_start(
             else []
         )
 
-    found, expected = wait_until(started, "nobody else may start"), STARTED[row]
+    found, expected = wait_until(started, "all remaining jobs are throttled"), STARTED[row]
     assert (Counter(found) if isinstance(expected, dict) else len(found)) == expected

@@ -1,4 +1,4 @@
-"""The way over to our workers and back, as docs/how-to/migrate.md has it."""
+"""The migration and rollback procedure in docs/how-to/migrate.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
 
-def test_workers_go_over_one_by_one_and_back(app, redis, send, start_worker, log) -> None:
+def test_rolling_migration_and_rollback_lose_no_jobs(app, redis, send, start_worker, log) -> None:
     old, new = start_worker(stock=True), start_worker()
     together: list[str] = []
 
