@@ -96,4 +96,5 @@ nav:
       - Python API: reference/python.md
   - Internals:
       - How it works: how-it-works.md
+      - Architecture: architecture.md
       - Decisions: decisions.md
