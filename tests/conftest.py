@@ -23,7 +23,13 @@ from tools.environment import NO_VENV
 
 #: Markers that a test gets from the fixtures it uses, and from its directory.
 FIXTURE_MARKERS = {"browser": "system", "start_worker": "e2e", "worker": "e2e"}
-DIRECTORY_MARKERS = {"deploy": "system", "compatibility": "e2e", "faults": "e2e", "worker": "e2e"}
+DIRECTORY_MARKERS = {
+    "deploy": "system",
+    "compatibility": "e2e",
+    "consumer": "e2e",
+    "faults": "e2e",
+    "worker": "e2e",
+}
 
 
 def pytest_configure() -> None:

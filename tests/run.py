@@ -19,7 +19,7 @@ def main() -> None:
     """Replace this process with pytest."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     subset = parser.add_mutually_exclusive_group()
-    subset.add_argument("--fast", action="store_true", help="also skip the end-to-end tests")
+    subset.add_argument("--fast", action="store_true", help="also skip the e2e and medium tests")
     subset.add_argument("--all", action="store_true", help="include the slow and system tests")
     options, arguments = parser.parse_known_args()
     environment.activate("test")
@@ -28,7 +28,7 @@ def main() -> None:
     has_paths = any(Path(argument.partition("::")[0]).exists() for argument in arguments)
     defaults = [] if has_paths else ["-n", "auto"]
     if options.fast:
-        defaults += ["-m", "not (slow or system or e2e)"]
+        defaults += ["-m", "not (slow or system or e2e or medium)"]
     elif not (options.all or has_paths):
         defaults += ["-m", "not (slow or system)"]
     os.execv(sys.executable, [sys.executable, "-m", "pytest", *defaults, *arguments])

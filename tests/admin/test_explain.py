@@ -162,6 +162,7 @@ def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_w
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("seed", range(24))
+@pytest.mark.medium
 def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
     app, publish, store, fake_worker, seed, strategy
 ):

@@ -384,6 +384,7 @@ class Machine(RuleBasedStateMachine):
             assert queue == "single" or set(fields) <= STAYING_FIELDS, fields
 
 
+@pytest.mark.medium
 @pytest.mark.timeout(0 if EXAMPLES else 120)
 def test_queues_do_what_their_model_says(fleet: Fleet) -> None:
     Machine.fleet = fleet

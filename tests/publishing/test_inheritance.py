@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import subprocess
 import sys
@@ -13,6 +14,8 @@ from celery import chain, chord, group
 
 from tests.publishing.conftest import Broker
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.e2e
 
 PROJECT = "tests.publishing.project"
 
@@ -28,7 +31,8 @@ def project(
     with subprocess.Popen(command, env=dict(os.environ)) as worker:
         from tests.publishing import project
 
-        yield project
+        # Create a new app, because the previous test's connection pools are closed.
+        yield importlib.reload(project)
         project.app.close()
         worker.terminate()
 
