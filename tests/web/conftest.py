@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 from celery import Celery
@@ -13,6 +15,7 @@ from selenium.webdriver import Chrome
 from celery_strategies.admin import connect
 from celery_strategies.broker.store import Store
 from tests.support.redis_server import RedisServer
+from tests.support.waiting import wait_until
 from tests.web.browser import DashboardPage, DashboardServer, start_browser
 
 
@@ -36,7 +39,14 @@ def shared_dashboard(
 
 @pytest.fixture
 def dashboard(shared_dashboard: DashboardServer, redis: RedisServer) -> DashboardServer:
-    """The shared server, with an empty Redis."""
+    """The shared server, once its cached snapshot no longer shows the previous test's data."""
+    seconds, microseconds = redis.client.time()
+
+    def is_current() -> bool:
+        with urlopen(f"{shared_dashboard.address}api/overview", timeout=20) as response:
+            return json.load(response)["now_ms"] > seconds * 1000 + microseconds / 1000
+
+    wait_until(is_current, "the dashboard has a new snapshot", interval=0.1)
     return shared_dashboard
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from celery_strategies.admin.simulate import simulate_strategy
-from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.settings import STRATEGIES
 from tests.support.waiting import wait_until
 
@@ -29,8 +29,10 @@ def test_a_refresh_preserves_the_focus(page, store, send):
     store.set_queue_options(
         "alerts", QueueOptions(tenant_header="fair_key")
     )  # Inserts a row above the focused one.
+    for name in ("web1", "web2"):  # Inserts elements above the table.
+        store.heartbeat(name, WorkerInfo(name))
     send("b")
-    page.wait_for_text("2 jobs waiting.* alerts")
+    page.wait_for_text("2 jobs waiting.* web2 .* alerts")
     assert page.browser.switch_to.active_element.text == "Limit"
 
 

@@ -31,11 +31,13 @@ export async function renderOverview() {
   const content = [
     h("h1", {}, `${formatNumber(sumBy(groups, "count"))} of ${formatNumber(slots)} slots busy. ${formatBacklog(totals)}.`),
     h("h2", {}, "Running jobs"),
-    groups.length > 0 && h("ul", { class: "legend" }, groups.slice(0, COLOR_LETTERS.length).map(({ owner, queue, tenant, count }) =>
-      h("li", {}, renderBadge(colors.get(owner)), " ", renderLink("tenants", { queue, tenant }, owner), ` ${formatNumber(count)}`))),
-    workers.length === 0 && renderEmptyState("No worker is running. Start one: ", h("code", {}, "celery -A proj worker -P strategies")),
-    workers.map((worker) => renderWorkerSlots(worker, colors, slotsPerCell, nowMs)),
-    slotsPerCell > 1 && h("p", {}, `Each cell represents ${slotsPerCell} slots.`),
+    // One container, so that the tables below keep their position, and their focus, when workers come and go.
+    h("div", {},
+      groups.length > 0 && h("ul", { class: "legend" }, groups.slice(0, COLOR_LETTERS.length).map(({ owner, queue, tenant, count }) =>
+        h("li", {}, renderBadge(colors.get(owner)), " ", renderLink("tenants", { queue, tenant }, owner), ` ${formatNumber(count)}`))),
+      workers.length === 0 && renderEmptyState("No worker is running. Start one: ", h("code", {}, "celery -A proj worker -P strategies")),
+      workers.map((worker) => renderWorkerSlots(worker, colors, slotsPerCell, nowMs)),
+      slotsPerCell > 1 && h("p", {}, `Each cell represents ${slotsPerCell} slots.`)),
     h("h2", {}, "Queues"),
     renderTable(["Queue", ...JOB_STATES.map(capitalize), "", ""], queues.map(buildQueueRow)),
     h("h2", {}, "Limits and pauses"),
