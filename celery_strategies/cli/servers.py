@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 import signal
+from typing import TYPE_CHECKING
 
 import click
 
 from celery_strategies.cli.options import CLIContext, host_option
 from celery_strategies.errors import StrategiesError
+
+if TYPE_CHECKING:
+    from celery_strategies.web.auth import Authenticator
 
 #: The password comes from the environment because other users can read a process's command line.
 PASSWORD_VARIABLE = "CELERY_WEB_PASSWORD"
@@ -57,6 +61,13 @@ def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> Non
     help="Header in which an authenticating proxy passes the user name.",
 )
 @click.option(
+    "--trusted-proxy",
+    "trusted_proxies",
+    multiple=True,
+    metavar="ADDRESS",
+    help="IP address or network that may send --user-header. Repeatable. Default: this machine.",
+)
+@click.option(
     "--history",
     "history_path",
     default="strategies-web.db",
@@ -72,39 +83,65 @@ def web(
     read_only: bool,
     show_arguments: bool,
     user_header: str | None,
+    trusted_proxies: tuple[str, ...],
     history_path: str,
 ) -> None:
     """Serve the dashboard."""
     try:
         import waitress
 
-        from celery_strategies.web import auth, create_app
+        from celery_strategies.web import create_app
     except ImportError:
         raise StrategiesError("the dashboard needs `pip install flask waitress`") from None
 
-    secret = os.environ.get(PASSWORD_VARIABLE)
-    if user_header:
-        authenticator = auth.proxy_header(user_header)
-    elif secret:
-        authenticator = auth.password(secret)
-    elif host in LOOPBACK_HOSTS:
-        authenticator = auth.local
-    else:
-        raise StrategiesError(
-            f"{host} accepts remote connections: set a password in {PASSWORD_VARIABLE}, "
-            "or use --user-header behind an authenticating proxy"
-        )
     dashboard = create_app(
         context.app,
-        authenticator=authenticator,
+        authenticator=_select_authenticator(host, user_header, trusted_proxies),
         history_path=history_path,
         read_only=read_only,
         show_arguments=show_arguments,
     )
     dashboard.extensions["sampler"].start()
     try:
-        server = waitress.create_server(dashboard, host=host, port=port, threads=8, ident=None)
+        # Keep forwarding headers: they are never trusted, but auth.local needs them to detect a proxy.
+        server = waitress.create_server(
+            dashboard,
+            host=host,
+            port=port,
+            threads=8,
+            ident=None,
+            clear_untrusted_proxy_headers=False,
+        )
     except OSError as error:
         raise StrategiesError(f"cannot listen on {host}:{port}: {error.strerror}") from None
     click.echo(f"http://{host}:{port}/")
     server.run()
+
+
+def _select_authenticator(
+    host: str, user_header: str | None, trusted_proxies: tuple[str, ...]
+) -> Authenticator:
+    """Return the authenticator that the options and the environment ask for.
+
+    Raises:
+        StrategiesError: The setup is incomplete or ambiguous. There is no fallback to a weaker method.
+    """
+    from celery_strategies.web import auth
+
+    secret = os.environ.get(PASSWORD_VARIABLE)
+    if user_header is not None:
+        if secret:
+            raise StrategiesError(f"use either {PASSWORD_VARIABLE} or --user-header, not both")
+        return auth.proxy_header(user_header, trusted_proxies or auth.LOOPBACK_NETWORKS)
+    if trusted_proxies:
+        raise StrategiesError("--trusted-proxy requires --user-header")
+    if secret == "":
+        raise StrategiesError(f"{PASSWORD_VARIABLE} is empty: set it to a password")
+    if secret is not None:
+        return auth.password(secret)
+    if host not in LOOPBACK_HOSTS:
+        raise StrategiesError(
+            f"{host} accepts remote connections: set a password in {PASSWORD_VARIABLE}, "
+            "or use --user-header behind an authenticating proxy"
+        )
+    return auth.local

@@ -26,7 +26,7 @@ SECURITY_HEADERS = {
 def create_app(
     app: Celery,
     *,
-    authenticator: auth.Authenticator = auth.local,
+    authenticator: auth.Authenticator,
     history_path: str = "strategies-web.db",
     read_only: bool = False,
     show_arguments: bool = False,
@@ -44,6 +44,7 @@ def create_app(
         A WSGI application that can be mounted under any path.
 
     Raises:
+        ImproperlyConfigured: The authenticator is not callable.
         StrategiesError: The history file cannot be opened.
 
     Example:
@@ -51,6 +52,8 @@ def create_app(
         dashboard = create_app(app, authenticator=auth.password(os.environ["DASHBOARD_PASSWORD"]))
         ```
     """
+    if not callable(authenticator):
+        raise ImproperlyConfigured("authenticator must be a function, such as auth.password(...)")
     dashboard = Flask(__name__)
     api = Api(app, History(history_path), read_only, show_arguments)
     dashboard.extensions["sampler"] = api.sampler
@@ -75,9 +78,10 @@ def _authorize_request(authenticator: auth.Authenticator, read_only: bool) -> No
     if site not in ("same-origin", "none") and request.endpoint not in ("index", "static"):
         abort(403, "Cross-site requests are not allowed.")
     g.user = authenticator(request)
-    if g.user is None:
+    # A custom authenticator may return False, "" or an anonymous user object for a visitor who is not logged in.
+    if not isinstance(g.user, str) or not g.user:
         abort(403, "Access denied.")
-    if request.method == "POST":
+    if request.method not in ("GET", "HEAD", "OPTIONS"):
         if read_only:
             abort(403, "The dashboard is read-only.")
         # CSRF protection: a cross-site form can set neither this content type nor a custom header.

@@ -15,4 +15,3 @@ secretGenerator:
   - name: proj
     literals:
       - CELERY_BROKER_URL=redis://redis:6379/0
-      - CELERY_WEB_PASSWORD=change me

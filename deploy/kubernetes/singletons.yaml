@@ -26,10 +26,8 @@ spec:
           envFrom: *environment
           ports:
             - { name: metrics, containerPort: 9809 }
-        # kubectl port-forward deployment/singletons 5555
+        # Listens only inside the pod. Open it with: kubectl port-forward deployment/singletons 5555
         - name: web
           image: proj
-          args: [celery, -A, proj, strategies, web, --host, 0.0.0.0, --history, /tmp/history.db]
+          args: [celery, -A, proj, strategies, web, --history, /tmp/history.db]
           envFrom: *environment
-          ports:
-            - { name: web, containerPort: 5555 }

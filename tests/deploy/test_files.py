@@ -46,3 +46,9 @@ def test_redis_is_set_up_so_that_no_job_is_lost(start_redis, app):
     assert get_containers()["redis"]["args"][1:] == options
     app.conf.broker_url = start_redis(*options).url
     assert not [finding for finding in run_checks(app) if finding.check != "workers"]
+
+
+def test_the_dashboard_has_no_default_password():
+    assert COMPOSE["web"]["environment"]["CELERY_WEB_PASSWORD"] == "${CELERY_WEB_PASSWORD:-}"
+    assert "CELERY_WEB_PASSWORD" not in str(load_yaml("kubernetes/kustomization.yaml"))
+    assert "--host" not in get_containers()["web"]["args"]
