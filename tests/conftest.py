@@ -22,7 +22,7 @@ from tests.support.worker import Worker
 from tools.environment import NO_VENV
 
 #: Markers that a test gets from the fixtures it uses, and from its directory.
-FIXTURE_MARKERS = {"browser": "system", "start_worker": "e2e", "worker": "e2e"}
+FIXTURE_MARKERS = {"browser": "system", "run_cli": "e2e", "start_worker": "e2e", "worker": "e2e"}
 DIRECTORY_MARKERS = {
     "deploy": "system",
     "compatibility": "e2e",

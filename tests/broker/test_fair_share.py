@@ -181,6 +181,7 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
             waiting[name[0]] -= 1
 
 
+@pytest.mark.medium
 def test_tenants_share_the_time_of_the_slots_not_the_jobs(fleet: Fleet) -> None:
     fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=True))
     fleet.publish("long*1000 short*5000")

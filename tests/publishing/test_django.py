@@ -8,8 +8,12 @@ import subprocess
 import sys
 from typing import Any
 
+import pytest
+
 from tests.publishing.conftest import Broker
 from tests.support.worker import ROOT
+
+pytestmark = pytest.mark.e2e
 
 
 def run_django(code: str, **settings: Any) -> subprocess.CompletedProcess[str]:
