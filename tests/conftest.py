@@ -27,7 +27,7 @@ DIRECTORY_MARKERS = {
     "deploy": "system",
     "compatibility": "e2e",
     "consumer": "e2e",
-    "faults": "e2e",
+    "faults": "slow",
     "worker": "e2e",
 }
 
@@ -35,6 +35,11 @@ DIRECTORY_MARKERS = {
 def pytest_configure() -> None:
     """Make the scripts that tests start use the environment under test instead of ``.venv``."""
     os.environ[NO_VENV] = "1"
+
+
+def pytest_xdist_auto_num_workers() -> int:
+    """Make ``-n auto`` start two processes per CPU, because tests spend much of their time waiting."""
+    return min(2 * len(os.sched_getaffinity(0)), 16)
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

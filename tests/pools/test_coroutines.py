@@ -97,6 +97,7 @@ def test_revoke_terminates_a_running_async_task(start_project, log, pool):
     assert project.call("blocking", 0)
 
 
+@pytest.mark.slow
 def test_a_thousand_async_tasks_run_concurrently_with_a_synchronous_one(
     start_project, app, redis, command
 ):

@@ -38,9 +38,8 @@ def worker_options() -> dict[str, object]:
 
 @pytest.fixture
 def create_worker_node(celery_setup_app, start_worker, worker_options):
-    """Start a worker that runs the tasks of the test project and of pytest-celery."""
-    tasks = ("--include", "pytest_celery.vendors.worker.tasks")
-    start = partial(start_worker, "alerts,reports,emails,jobs,celery", *tasks, **worker_options)
+    """Start a worker of the test project, and wrap it in a pytest-celery node."""
+    start = partial(start_worker, "alerts,reports,emails,jobs,celery", **worker_options)
     return lambda: CeleryTestWorker(WorkerContainer(start), celery_setup_app)
 
 

@@ -7,13 +7,15 @@ from celery import group
 from pytest_celery import RESULT_TIMEOUT, CeleryTestSetup, CeleryWorkerCluster
 
 
-@pytest.mark.parametrize("worker_options", [{"pool": "prefork"}, {"pool": "threads"}], ids=str)
+@pytest.mark.parametrize(
+    "worker_options", [pytest.param({"pool": pool}, id=pool) for pool in ("prefork", "threads")]
+)
 def test_canvas_returns_its_result(celery_setup: CeleryTestSetup):
     assert celery_setup.ready()
     app = celery_setup.app
-    add, xsum = app.tasks["add"], app.signature("pytest_celery.vendors.worker.tasks.xsum")
-    workflow = add.s(1, 1) | group(add.s(10), add.s(20), app=app) | xsum | add.s(100)
-    assert workflow.delay().get(timeout=RESULT_TIMEOUT) == 134
+    add = app.tasks["add"]
+    workflow = add.s(1, 1) | group(add.s(10), add.s(20), app=app) | add.s([100])
+    assert workflow.delay().get(timeout=RESULT_TIMEOUT) == [12, 22, 100]
 
 
 def test_worker_replies_to_remote_control(celery_setup: CeleryTestSetup):

@@ -36,9 +36,9 @@ def test_connection_count_matches_the_documentation(
     send(jobs, "jobs", "add", 1)
     wait_until(lambda: not redis.client.keys("jobs*") and not redis.client.exists("unacked"))
 
-    def count_opened():
-        return len(redis.client.client_list()) - others
+    def count_opened(min_age=0):
+        return sum(int(client["age"]) >= min_age for client in redis.client.client_list()) - others
 
-    # Some connections open with the first heartbeat.
-    wait_until(lambda: count_opened() >= connections, f"{connections} connections")
+    # The sidecar starts last, and briefly opens an extra connection, so wait for the lasting ones.
+    wait_until(lambda: count_opened(min_age=2) >= connections, f"{connections} connections")
     assert count_opened() == connections

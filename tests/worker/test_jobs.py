@@ -72,11 +72,13 @@ def test_scheduled_job_runs_when_due_without_blocking_others(send, log):
     assert time.time() - start_time >= 1
 
 
-def test_rate_limit_is_enforced_without_blocking_other_tasks(send, log):
-    start_time = time.time()
+def test_rate_limit_is_enforced_without_blocking_other_tasks(redis, send, log):
     rated = [f"r{n}" for n in range(20)]
-    send(" ".join(rated), task="rated")  # 20/s, with a burst of 2
-    send("other")
+    send(" ".join(rated), "staging", "rated")  # 20/s, with a burst of 2
+    send("other", "staging")
+    # Queue all jobs at once, so that the order does not depend on the producer's speed.
+    start_time = time.time()
+    redis.client.rename("staging", "jobs")
     names = log.wait(21)
     assert time.time() - start_time > 0.84
     assert names.index("other") < 10
