@@ -74,7 +74,7 @@ def test_names_cannot_inject_html(page, store, send, start_worker):
         assert page.browser.execute_script("return typeof hacked") == "undefined"
 
 
-def test_search_finds_one_of_ten_thousand_tenants(page, store, send, redis):
+def test_search_finds_one_of_ten_thousand_tenants(open_page, start_dashboard, store, send, redis):
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     send("a", tenant="tenant0")
     message = redis.client.rpop("jobs")
@@ -85,6 +85,8 @@ def test_search_finds_one_of_ten_thousand_tenants(page, store, send, redis):
         "all jobs are classified",
         interval=0,
     )
+    # A new server: the shared one backs off after each expensive snapshot of the half-classified queue.
+    page = open_page(start_dashboard().address)
     page.open("tenants")
     page.wait_for_text("and 9,950 more")
     page.find("input[type=search]").send_keys("tenant7777")
