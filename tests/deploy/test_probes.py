@@ -84,6 +84,6 @@ def test_a_worker_whose_processes_crash_does_not_replace_the_old_ones(start, tmp
             "import os, celery.signals\n"
             "celery.signals.worker_process_init.connect(lambda **_: os._exit(1), weak=False)\n"
         )
-    start(WORKER["args"]).wait_for("before it could run a job")
+    start(WORKER["args"]).wait_for("exited during startup")
     assert "no slot" in start(LIVENESS).output()
     assert start(STARTUP).process.wait(30) == 1

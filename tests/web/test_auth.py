@@ -118,7 +118,7 @@ def test_read_only_mode_rejects_changes(start_dashboard, send, open_page):
 
 def test_remote_access_requires_the_password(start_dashboard, send, open_page):
     send("a")
-    dashboard = start_dashboard("--host", "0.0.0.0", env={"CELERY_WEB_PASSWORD": "secret"})
+    dashboard = start_dashboard(env={"CELERY_WEB_PASSWORD": "secret"})
     assert send_request(dashboard)[0] == 401
     assert send_request(dashboard, Authorization=build_basic_auth("ann", "wrong"))[0] == 401
     assert (
@@ -153,6 +153,13 @@ def test_listening_publicly_requires_authentication(command):
     assert output.startswith(
         "Error: 0.0.0.0 accepts remote connections: set a password in CELERY_WEB_PASSWORD"
     )
+
+
+def test_a_password_allows_listening_publicly(command, monkeypatch, tmp_path):
+    monkeypatch.setenv("CELERY_WEB_PASSWORD", "secret")
+    # Tests must not open a public port, so the invalid history path stops the command after the access check.
+    output = command(f"web --host 0.0.0.0 --history {tmp_path}", exit_code=1)
+    assert output.startswith("Error: cannot open the history file")
 
 
 def test_the_dashboard_can_be_mounted_under_a_path(open_page, start_dashboard):
