@@ -48,8 +48,6 @@ class RedisConnection:
         self._lock = threading.Lock()
         #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
         self.retry_stale = False
-        #: A channel to subscribe to, so that other workers can see that this process is connected.
-        self.presence_channel: str | None = None
 
     def execute(self, *command: Argument) -> Reply:
         """Run one command and return its reply.
@@ -130,11 +128,7 @@ class RedisConnection:
 
     def _open(self) -> AbstractConnection:
         """Return a new redis-py connection that is ready for use."""
-        raw = self._connect()
-        if self.presence_channel:
-            # RESP3 confirms a subscription with a push message, so no reply is pending.
-            raw.send_command("SUBSCRIBE", self.presence_channel)
-        return raw
+        return self._connect()
 
     def _close_after(self, error: Exception) -> ConnectionLost:
         """Disconnect after an I/O error, and return the exception to raise."""

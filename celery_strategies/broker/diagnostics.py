@@ -22,6 +22,7 @@ class ServerInfo(NamedTuple):
     has_memory_limit: bool
     #: Whether the last RDB save or AOF write failed.
     persistence_failed: bool
+    append_only: bool
 
 
 def get_server_info(store: Store) -> ServerInfo:
@@ -36,6 +37,7 @@ def get_server_info(store: Store) -> ServerInfo:
         eviction_policy=info.get("maxmemory_policy", "unknown"),
         has_memory_limit=info.get("maxmemory") != "0",
         persistence_failed="err" in statuses,
+        append_only=info.get("aof_enabled") != "0",
     )
 
 
@@ -69,7 +71,7 @@ def probe_worker_commands(store: Store) -> None:
     store.promote_scheduled([PROBE_QUEUE])
     store.purge(PROBE_QUEUE)
     store.unregister(worker_id)
-    execute("PUBLISH", keys.presence_channel(worker_id), "")
+    execute("PUBLISH", keys.kombu_list(PROBE_QUEUE), "")  # Events and remote control use Pub/Sub.
     execute("HDEL", keys.queues, PROBE_QUEUE)
     execute("DEL", keys.state(PROBE_QUEUE), keys.wakeup(PROBE_QUEUE))
 

@@ -53,10 +53,6 @@ class Keys:
         """Return the worker id in a result of :meth:`worker`."""
         return key.removeprefix(self.worker(""))
 
-    def presence_channel(self, worker_id: str) -> str:
-        """Return the Pub/Sub channel to which a worker subscribes while connected."""
-        return f"{self.root}presence:{worker_id}"
-
     def limit(self, limit: LimitId) -> str:
         """Return the key of the hash with a limit's rule, rate state and pause."""
         return f"{self.root}limit:{limit.encode()}"
@@ -73,13 +69,23 @@ class Keys:
         """Return the key of the list with a subqueue's messages."""
         return self._queue_key(queue, f"jobs:{priority}:{subqueue.encode()}")
 
+    def due(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
+        """Return the key of the list with a subqueue's due and requeued messages, which precede the others."""
+        return self._queue_key(queue, f"due:{priority}:{subqueue.encode()}")
+
+    def unblocked(self, queue: str, priority: int, tenant: str | None) -> str:
+        """Return the key of the sorted set of a tenant's throttled subqueues that wait only for the tenant's turn."""
+        return self._queue_key(queue, f"unblocked:{priority}:{SubqueueId(tenant).encode()}")
+
     def jobs_pattern(self) -> str:
-        """Return a glob pattern that matches every result of :meth:`jobs`."""
-        return self._queue_key("*", "jobs:*")
+        """Return a glob pattern that matches every result of :meth:`jobs` and :meth:`due`, among other keys."""
+        return self._queue_key("*", "*:[0-9]:*")
 
     def parse_jobs(self, key: str) -> tuple[str, int, SubqueueId] | None:
-        """Return the queue, priority and subqueue in a result of :meth:`jobs`, or None for another key."""
-        match = re.fullmatch(r"\{(.+?)\}:jobs:(\d):(.*)", key.removeprefix(self.root), re.DOTALL)
+        """Return the queue, priority and subqueue in a result of :meth:`jobs` or :meth:`due`, else None."""
+        match = re.fullmatch(
+            r"\{(.+?)\}:(?:jobs|due):(\d):(.*)", key.removeprefix(self.root), re.DOTALL
+        )
         return (match[1], int(match[2]), SubqueueId.parse(match[3])) if match else None
 
     def scheduled(self, queue: str) -> str:

@@ -21,7 +21,8 @@ _ID_SEPARATOR = "\n"
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]
 #: What a limit applies to. ``tenants`` is the rule for each tenant of a queue that has no rule of its own.
-LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants"]
+#: ``retry`` delays the first job of an ordered sequence.
+LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants", "retry"]
 
 
 class QueueSpec(NamedTuple):
@@ -96,9 +97,8 @@ class LimitId(NamedTuple):
         scope, _, target = text.partition(":")
         if scope == "task":
             return cls.for_task(target)
-        if scope == "tenant":
-            return cls.for_tenant(*target.rsplit(_ID_SEPARATOR, 1))
-        return cls(cast("LimitScope", scope), target)
+        parts = target.rsplit(_ID_SEPARATOR, 1) if scope in ("tenant", "retry") else [target]
+        return cls(cast("LimitScope", scope), *parts)
 
 
 class SubqueueId(NamedTuple):
@@ -189,12 +189,14 @@ class Reservation(NamedTuple):
 
     tag: DeliveryTag
     queue: str
-    #: The message as published; None if it was acked early, or restored by a stock worker.
+    #: The message as published; None if a stock worker has restored it.
     message: bytes | None
     #: Set if the queue has a single active consumer.
     fencing_token: int | None
     #: The task limit that the job waited for, and that the fetch has acquired.
     throttled_by: LimitId | None
+    #: Whether the job is the first of an ordered sequence: a group, or a queue with a single active consumer.
+    ordered: bool
 
 
 class ReservationRecord(NamedTuple):
@@ -229,6 +231,8 @@ class RequeueReason(Enum):
 
     NOT_STARTED = "not_started"
     REJECTED = "rejected"
+    #: By a cold shutdown.
+    INTERRUPTED = "interrupted"
     CRASHED = "crashed"
 
 
@@ -246,6 +250,8 @@ class WorkerInfo:
 
     name: str
     pid: int = 0
+    #: Unix time in seconds. Where workers declare different queue options, the latest start wins.
+    started_at: float = 0
     #: None for a Kombu consumer.
     pool: str | None = None
     strategy: Strategy = "priority"
@@ -283,20 +289,45 @@ class LockState:
     standby: tuple[str, ...] = ()
 
 
-class StaleWorker(NamedTuple):
-    """A worker whose lease has expired."""
-
-    worker_id: str
-    name: str
-    #: Unix time in milliseconds, by the Redis clock.
-    last_heartbeat_ms: int
-
-
 class HeartbeatReply(NamedTuple):
     """What a worker learns from a heartbeat."""
 
-    stale_workers: list[StaleWorker]
+    #: Changes whenever the worker has had to register again.
+    lease_id: int
+    #: The names, by id, of workers whose lease has expired.
+    stale_workers: Mapping[str, str]
     locks: LockState
+    #: Whether the worker's queues have jobs in subqueues.
+    has_classified_jobs: bool
+    #: Whether the worker's queues have dead letters that have not taken Celery's failure path.
+    has_unreported_failures: bool
+    #: Log lines about damaged and foreign keys that scripts have recently met.
+    problems: list[str]
+
+
+class FailureCause(Enum):
+    """Why a job became a dead letter. The cause decides the exception on Celery's failure path."""
+
+    WORKER_LOST = "worker_lost"
+    NOT_REGISTERED = "not_registered"
+    #: The message cannot be decoded, or is not a valid task.
+    INVALID = "invalid"
+    #: An exception outside the task, for example in the result backend or in the key function of a limit.
+    ERROR = "error"
+    #: Celery has already taken its failure path.
+    REPORTED = "reported"
+
+
+class Failure(NamedTuple):
+    """A dead letter that a slot has claimed, to take Celery's failure path for it."""
+
+    queue: str
+    entry_id: str
+    message: bytes
+    reason: str
+    cause: FailureCause
+    #: Starts at 1.
+    attempt: int
 
 
 class RecoveredJobs(NamedTuple):

@@ -22,8 +22,6 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule
 
-#: After this long without a heartbeat, a disconnected worker is dead. As in ``lua/heartbeat.lua``.
-MISSED_HEARTBEATS_MS = 1500
 #: As in ``lua/lib/locks.lua``.
 LOCK_TTL_MS = 2000
 #: Seconds to spend on scanning for Kombu's bindings, since the database may have millions of other keys.
@@ -53,6 +51,10 @@ class JobList(NamedTuple):
     throttled_by: LimitId | None = None
     #: Within a priority, the subqueue with the lowest value is served next.
     virtual_finish_time: float = 0
+    #: Whether this is the subqueue's list of due and requeued jobs, which precede its other jobs.
+    is_due: bool = False
+    #: The limit for which an earlier job of the same ordered sequence waits.
+    blocked_by: LimitId | None = None
 
     @property
     def is_blocked(self) -> bool:
@@ -96,24 +98,19 @@ def get_time_ms(store: Store) -> int:
 def get_workers(store: Store, now_ms: int) -> list[WorkerRecord]:
     """Return all registered workers, including dead ones whose jobs are not yet recovered."""
     workers = []
-    for member, heartbeat_ms in store.connection.execute(
+    for member, lease_expiry_ms in store.connection.execute(
         "ZRANGE", store.keys.workers, 0, -1, "WITHSCORES"
     ):
         worker_id = member.decode()
-        fields, (_, subscribers) = execute_batched(
-            store,
-            [
-                ("HGETALL", store.keys.worker(worker_id)),
-                ("PUBSUB", "NUMSUB", store.keys.presence_channel(worker_id)),
-            ],
-        )
+        fields = store.connection.execute("HGETALL", store.keys.worker(worker_id))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
         reservations = [
             ReservationRecord.parse(value) for field, value in fields.items() if field.isdigit()
         ]
-        lease_ms = 1000 * info.stale_after if subscribers else MISSED_HEARTBEATS_MS
-        is_alive = now_ms - heartbeat_ms < lease_ms
-        workers.append(WorkerRecord(worker_id, info, int(heartbeat_ms), is_alive, reservations))
+        heartbeat_ms = int(lease_expiry_ms - 1000 * info.stale_after)
+        workers.append(
+            WorkerRecord(worker_id, info, heartbeat_ms, now_ms < lease_expiry_ms, reservations)
+        )
     return workers
 
 
@@ -182,20 +179,38 @@ def get_queue(store: Store, queue: str, now_ms: int) -> QueueRecord:
 
 
 def get_subqueues(store: Store, queue: str) -> list[JobList]:
-    """Return the indexed subqueues of all priorities of a queue."""
+    """Return the non-empty lists of the indexed subqueues in all priorities of a queue."""
     # A dict, because ZSCAN may return a member twice.
     finish_times = {
         (priority, SubqueueId.parse(member.decode(errors="replace"))): float(score)
         for priority in ALL_PRIORITIES
         for member, score in scan_items(store, "ZSCAN", store.keys.subqueues(queue, priority))
     }
-    keys = [store.keys.jobs(queue, priority, subqueue) for priority, subqueue in finish_times]
-    lengths = execute_batched(store, [("LLEN", key) for key in keys])
-    return [
-        JobList(key, priority, length, True, subqueue.tenant, subqueue.limit, finish_time)
-        for key, length, ((priority, subqueue), finish_time) in zip(
-            keys, lengths, finish_times.items(), strict=True
+    throttled = [(priority, subqueue) for priority, subqueue in finish_times if subqueue.limit]
+    unblocked = execute_batched(
+        store,
+        [
+            ("ZSCORE", store.keys.unblocked(queue, priority, subqueue.tenant), subqueue.encode())
+            for priority, subqueue in throttled
+        ],
+    )
+    for (priority, subqueue), score in zip(throttled, unblocked, strict=True):
+        if score is not None:  # An unblocked subqueue is served in its tenant's turn.
+            finish_times[priority, subqueue] = finish_times.get(
+                (priority, SubqueueId(subqueue.tenant)), math.inf
+            )
+    lists = [
+        JobList(
+            build_key(queue, priority, subqueue), priority, 0, True, *subqueue, finish_time, is_due
         )
+        for (priority, subqueue), finish_time in finish_times.items()
+        for build_key, is_due in ((store.keys.due, True), (store.keys.jobs, False))
+    ]
+    lengths = execute_batched(store, [("LLEN", job_list.key) for job_list in lists])
+    return [
+        job_list._replace(length=length)
+        for job_list, length in zip(lists, lengths, strict=True)
+        if length
     ]
 
 

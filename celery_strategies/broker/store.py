@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -17,6 +16,8 @@ from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     DeliveryTag,
     Envelope,
+    Failure,
+    FailureCause,
     HeartbeatReply,
     JobProgress,
     LimitId,
@@ -26,7 +27,6 @@ from celery_strategies.broker.models import (
     RecoveredJobs,
     RequeueReason,
     Reservation,
-    StaleWorker,
     SubqueueId,
     TaskLimit,
     WorkerInfo,
@@ -37,6 +37,9 @@ from celery_strategies.broker.scripts import load_script
 from celery_strategies.settings import LimitRule, Strategy
 
 logger = logging.getLogger(__name__)
+
+#: The number of members of a sorted set that one call reads or writes.
+PAGE_SIZE = 100
 
 
 class Store:
@@ -91,7 +94,6 @@ class Store:
         *,
         ack: DeliveryTag | None = None,
         sequence: int = 0,
-        ack_on_fetch: bool = False,
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
 
@@ -102,24 +104,24 @@ class Store:
             strategy: How to choose among the queues.
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             sequence: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
-            ack_on_fetch: Whether the new message counts as acked early.
 
         Returns:
             The slot's reservation, or None if no job may run.
         """
         lists, queue_arguments = _encode_queues(self.keys.prefix, tuple(queues))
         acked = ack.encode() if ack else None
-        arguments = (worker_id, slot, acked, strategy, sequence, int(ack_on_fetch))
+        arguments = (worker_id, slot, acked, strategy, sequence)
         reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
         if not reply:
             return None
-        tag, queue, message, fencing_token, subqueue = reply
+        tag, queue, message, fencing_token, subqueue, ordered = reply
         return Reservation(
             DeliveryTag.parse(tag.decode()),
             queue.decode(),
             message,
             int(fencing_token) if fencing_token else None,
             SubqueueId.parse(subqueue.decode(errors="replace")).limit if subqueue else None,
+            bool(ordered),
         )
 
     def acquire_limits(self, tag: DeliveryTag, limits: Iterable[TaskLimit]) -> bool:
@@ -139,13 +141,39 @@ class Store:
         ]
         return bool(self.run_script("acquire_limits", tag.encode(), json.dumps(requests)))
 
-    def ack_early(self, tag: DeliveryTag) -> None:
-        """Prevent redelivery of a starting job, without waiting for a reply. The slot keeps the reservation."""
-        self.connection.send_nowait(("ZREM", self.keys.unacked_index, tag.encode()))
+    def admit_suspect(self, tag: DeliveryTag, max_deliveries: int) -> bool:
+        """Return whether a redelivered job may start beside its worker's other jobs: see ``admit_suspect.lua``."""
+        return bool(self.run_script("admit_suspect", tag.encode(), max_deliveries))
 
-    def ack(self, tag: DeliveryTag, *, retried: bool = False) -> bool:
-        """End a reservation and delete its message. With *retried*, the job's group waits for the published retry."""
-        return bool(self.run_script("ack", tag.encode(), int(retried)))
+    def track_unknown_task(self, queue: str, task_id: str, name: str, grace_ms: int) -> int | None:
+        """Return for how many milliseconds a job has waited for a worker that knows its task; None to give up."""
+        return self.run_script(
+            "track_unknown_task", queue, ascii(task_id), json.dumps(name), grace_ms
+        )
+
+    def ack_early(self, tag: DeliveryTag) -> bool:
+        """Prevent redelivery of a job that is about to start. The slot keeps the reservation.
+
+        Returns:
+            False if the reservation has ended, so that the job must not start.
+        """
+        execute, encoded = self.connection.execute, tag.encode()
+        # The second command recognizes a repeated call.
+        return bool(
+            execute("ZREM", self.keys.unacked_index, encoded)
+            or execute("HEXISTS", self.keys.unacked, encoded)
+        )
+
+    def ack(self, tag: DeliveryTag, *, started: bool = True) -> bool:
+        """End a reservation and delete its message. A job that has not *started* is refunded to limits and tenant."""
+        return bool(self.run_script("ack", tag.encode(), int(started)))
+
+    def classify_retry(self, tag: DeliveryTag) -> None:
+        """Move the retry that a reserved job has published to the front of the job's ordered sequence, if any."""
+        _, remaining = self.run_script("classify_retry", tag.encode())
+        while remaining > 0:  # Messages that are published from now on are behind the retry.
+            moved, left = self.run_script("classify_retry", tag.encode())
+            remaining = min(remaining - moved, left)
 
     def requeue(self, tag: DeliveryTag, reason: RequeueReason, max_deliveries: int = 0) -> bool:
         """End a reservation and return its message to the queue.
@@ -159,19 +187,57 @@ class Store:
         _log_dead_letter(reply)
         return bool(reply)
 
-    def schedule(self, tag: DeliveryTag, delay_ms: int) -> bool:
-        """End a reservation and make its message available again after a delay."""
-        return bool(self.run_script("schedule", tag.encode(), delay_ms))
+    def schedule(self, tag: DeliveryTag, due_at: float, *, keep_position: bool = False) -> bool:
+        """End a reservation and make its message available again later.
 
-    def dead_letter(self, tag: DeliveryTag, reason: str) -> bool:
+        Args:
+            tag: The reservation.
+            due_at: Unix time in seconds, on this machine's clock.
+            keep_position: Whether the job blocks its ordered sequence meanwhile, if it is in one.
+        """
+        delay_ms = max(0, due_at - time.time()) * 1000
+        return bool(
+            self.run_script("schedule", tag.encode(), due_at * 1000, delay_ms, int(keep_position))
+        )
+
+    def dead_letter(
+        self,
+        tag: DeliveryTag,
+        reason: str,
+        cause: FailureCause = FailureCause.INVALID,
+        *,
+        started: bool = False,
+    ) -> bool:
         """End a reservation, keep its message as a dead letter, and log the reason."""
-        reply = self.run_script("dead_letter", tag.encode(), reason)
+        text = reason.encode(errors="backslashreplace")
+        reply = self.run_script("dead_letter", tag.encode(), text, cause.value, int(started))
         _log_dead_letter(reply)
         return bool(reply)
 
+    def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
+        """Claim a dead letter that has not taken Celery's failure path. Each new claim lasts twice as long."""
+        reply = self.run_script("claim_failure", time.time() * 1000, claim_ms, *queues)
+        if not reply:
+            return None
+        queue, entry_id, message, reason, cause, attempt = reply
+        return Failure(
+            queue.decode(),
+            entry_id.decode(),
+            message,
+            reason.decode(),
+            FailureCause(cause.decode()),
+            attempt,
+        )
+
+    def confirm_failure(self, failure: Failure, *, delete: bool = False) -> None:
+        """Record that a claimed dead letter has taken the failure path, and optionally delete the letter."""
+        self.run_script("confirm_failure", failure.queue, failure.entry_id, int(delete))
+
     def replace_reserved_message(self, tag: DeliveryTag, queue: str, envelope: Envelope) -> None:
         """Overwrite a message in Kombu's ``unacked`` hash, without waiting for a reply."""
-        record = json.dumps([envelope, "", queue], separators=(",", ": "))
+        # The scripts cut off the end of the record by its length, so the queue is encoded as cjson does.
+        name = json.dumps(queue, ensure_ascii=False).replace("/", r"\/")
+        record = f'[{json.dumps(envelope)},"",{name}]'
         self.connection.send_nowait(("HSET", self.keys.unacked, tag.encode(), record))
 
     def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
@@ -189,7 +255,8 @@ class Store:
         worker_id: str,
         info: WorkerInfo,
         *,
-        stale_after_ms: float = 10_000,
+        options: Iterable[QueueOptions] = (),
+        task_names: Sequence[str] = (),
         renew_locks: bool = False,
     ) -> HeartbeatReply:
         """Register a worker, or renew its lease.
@@ -197,33 +264,42 @@ class Store:
         Args:
             worker_id: Unique for each start of a worker.
             info: The worker's current description.
-            stale_after_ms: How long another connected worker may miss heartbeats before it is reported as stale.
+            options: The options that the worker declares for each queue in *info*.
+            task_names: The tasks that the worker knows. They are sent only if Redis lacks them.
             renew_locks: Whether to renew the single active consumer locks that the worker holds.
         """
-        stale, held, standby = self.run_script(
-            "heartbeat", worker_id, info.encode(), int(stale_after_ms), int(renew_locks)
+        arguments = (worker_id, info.encode(), int(renew_locks))
+        declared = [each.encode() for each in options]
+        reply = json.loads(
+            self.run_script("heartbeat", *arguments, None, *declared).decode(errors="replace")
         )
+        for queue in reply["changed_limits"]:
+            self._unblock_tenants(queue)
+        if reply["needs_tasks"] and task_names:
+            self.run_script("heartbeat", *arguments, json.dumps(task_names), *declared)
+        held = {queue: int(token) for queue, token in reply["held"].items()}
         return HeartbeatReply(
-            [StaleWorker(id_.decode(), name.decode(), int(at)) for id_, name, at in stale],
-            LockState(
-                {queue.decode(): int(token) for queue, token in held},
-                tuple(queue.decode() for queue in standby),
-            ),
+            int(reply["lease_id"]),
+            reply["stale_workers"],
+            LockState(held, tuple(sorted(reply["standby"]))),
+            reply["has_classified_jobs"],
+            reply["has_unreported_failures"],
+            list(reply["problems"]),
         )
 
     def unregister(
         self,
         worker_id: str,
         *,
-        last_heartbeat_ms: int | None = None,
+        only_if_stale: bool = False,
         max_deliveries: int | None = None,
         progress: Mapping[DeliveryTag, JobProgress] | None = None,
     ) -> RecoveredJobs | None:
-        """Remove a stopped or dead worker, and requeue the jobs that it had not acked.
+        """Remove a stopped or dead worker. Requeue its jobs, except that started and acked ones become dead letters.
 
         Args:
             worker_id: The worker to remove.
-            last_heartbeat_ms: If given, do nothing unless this is still the time of the worker's last heartbeat.
+            only_if_stale: Whether to do nothing unless the worker's lease has expired.
             max_deliveries: For a crashed worker, the number of crashes that makes a job a dead letter (0 for
                 unlimited). None for a shutdown, which counts against no job.
             progress: How far each job got; a missing job had not started. None if unknown: all count as started.
@@ -235,7 +311,7 @@ class Store:
         if progress is not None:
             known = json.dumps({tag.encode(): state.value for tag, state in progress.items()})
         batches = []
-        arguments = (worker_id, last_heartbeat_ms, max_deliveries, known)
+        arguments = (worker_id, int(only_if_stale), max_deliveries, known)
         while batch := self.run_script("unregister", *arguments):
             batches.append(batch)
         return RecoveredJobs(*map(sum, zip(*batches, strict=True))) if batches else None
@@ -244,18 +320,24 @@ class Store:
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""
         return [queue.decode() for queue in self.run_script("release_locks", worker_id, *queues)]
 
-    def add_revoked(self, task_ids: Iterable[str], expires_at: float) -> None:
-        """Record revoked tasks until *expires_at* (Unix time in seconds), for workers that start later."""
-        members: list[Argument] = []
-        for task_id in task_ids:
-            members += (expires_at, task_id)
-        self.connection.execute("ZADD", self.keys.revoked, *members)
-        self.connection.execute("EXPIREAT", self.keys.revoked, math.ceil(expires_at))
+    def add_revoked(self, task_ids: Sequence[str], ttl: int, max_records: int) -> None:
+        """Record revoked tasks for *ttl* seconds, for workers that connect later. The oldest records are dropped."""
+        for start in range(0, len(task_ids), PAGE_SIZE):
+            self.run_script("add_revoked", ttl, max_records, *task_ids[start : start + PAGE_SIZE])
 
-    def get_revoked(self) -> list[str]:
-        """Delete expired revokes, and return the task ids of the others."""
-        self.connection.execute("ZREMRANGEBYSCORE", self.keys.revoked, "-inf", time.time())
-        return [id_.decode() for id_ in self.connection.execute("ZRANGE", self.keys.revoked, 0, -1)]
+    def get_revoked(self, ttl: int, max_records: int) -> list[str]:
+        """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""
+        self.run_script("add_revoked", ttl, max_records)
+        return [task_id.decode() for task_id in self._read_sorted_set(self.keys.revoked)]
+
+    def _read_sorted_set(self, key: str) -> list[bytes]:
+        """Return the members of a sorted set in order, reading a page at a time. The result is not a snapshot."""
+        members: list[bytes] = []
+        while page := self.connection.execute(
+            "ZRANGE", key, len(members), len(members) + PAGE_SIZE - 1
+        ):
+            members += page
+        return members
 
     def publish_event(self, topic: str, message: str) -> None:
         """Publish a Celery event to a Pub/Sub channel, without waiting for a reply."""
@@ -275,7 +357,7 @@ class Store:
         Returns:
             Milliseconds until the next such time, or None if nothing is scheduled.
         """
-        return self.run_script("promote_scheduled", *queues)
+        return self.run_script("promote_scheduled", time.time() * 1000, *queues)
 
     def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 100) -> int | None:
         """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
@@ -295,7 +377,7 @@ class Store:
     # Queues and limits
 
     def set_queue_options(self, queue: str, options: QueueOptions) -> None:
-        """Replace the configured options of a queue. Pauses and overrides stay."""
+        """Replace the configured options of a queue, until the next heartbeat of one of its workers."""
         if self.run_script("set_queue_options", queue, options.encode()):
             self._unblock_tenants(queue)
 
@@ -334,7 +416,7 @@ class Store:
 
     def get_scheduled(self, queue: str) -> list[Envelope]:
         """Return the messages that wait for their ETA, earliest first."""
-        entries = self.connection.execute("ZRANGE", self.keys.scheduled(queue), 0, -1)
+        entries = self._read_sorted_set(self.keys.scheduled(queue))
         return [json.loads(parse_scheduled_entry(entry)) for entry in entries]
 
     def get_backlog(self, queue: QueueSpec) -> int:
@@ -344,7 +426,8 @@ class Store:
             ("ZCARD", self.keys.scheduled(queue.name)),
             *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
         )
-        return sum(int(count or 0) for count in counts)
+        # The scripts report a key of the wrong type.
+        return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
 
     def rollback(self, queue: str, batch_size: int = 100) -> int | None:
         """Move a batch of classified and scheduled messages back to Kombu's lists, where stock workers find them.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import re
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -37,7 +38,7 @@ SETTLEMENTS: dict[str, Callable[[Store, DeliveryTag], bool]] = {
     "not started": lambda store, tag: store.requeue(tag, RequeueReason.NOT_STARTED),
     "rejected": lambda store, tag: store.requeue(tag, RequeueReason.REJECTED),
     "crashed": lambda store, tag: store.requeue(tag, RequeueReason.CRASHED),
-    "schedule": lambda store, tag: store.schedule(tag, 1_000_000),
+    "schedule": lambda store, tag: store.schedule(tag, time.time() + 1000),
     "dead letter": lambda store, tag: store.dead_letter(tag, "a reason"),
 }
 
@@ -81,16 +82,24 @@ class Slot:
         tag, self.held = self.held.tag, None
         return tag
 
-    def ack(self, retried: bool = False) -> None:
-        assert self.store.ack(self.pop_tag(), retried=retried)
+    def ack(self, started: bool = True) -> None:
+        assert self.store.ack(self.pop_tag(), started=started)
+
+    def ack_retried(self) -> None:
+        """End a job that has published its retry."""
+        assert self.held
+        self.store.classify_retry(self.held.tag)
+        self.ack()
 
     def requeue(
         self, reason: RequeueReason = RequeueReason.NOT_STARTED, max_deliveries: int = 0
     ) -> None:
         assert self.store.requeue(self.pop_tag(), reason, max_deliveries)
 
-    def schedule(self, delay_ms: int) -> None:
-        assert self.store.schedule(self.pop_tag(), delay_ms)
+    def schedule(self, delay_ms: int, keep_position: bool = False) -> None:
+        assert self.store.schedule(
+            self.pop_tag(), time.time() + delay_ms / 1000, keep_position=keep_position
+        )
 
     def start(self, *limits: TaskLimit) -> str | None:
         """Fetch until a job acquires all its limits, and return its name; None if no job does."""
@@ -120,11 +129,6 @@ class Fleet:
     def heartbeat(self, worker: str, renew_locks: bool = False, **info: Any) -> HeartbeatReply:
         """Send a heartbeat with these fields of ``WorkerInfo``."""
         return self.store.heartbeat(worker, WorkerInfo(worker, **info), renew_locks=renew_locks)
-
-    def find_stale(self, worker: str, stale_after_ms: int) -> dict[str, int]:
-        """Send a heartbeat, and return the last heartbeat of each stale worker."""
-        reply = self.store.heartbeat(worker, WorkerInfo(worker), stale_after_ms=stale_after_ms)
-        return {stale.worker_id: stale.last_heartbeat_ms for stale in reply.stale_workers}
 
     def slot(
         self, queues: str = "jobs", strategy: Strategy = "priority", worker: str = "worker"

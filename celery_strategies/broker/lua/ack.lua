@@ -1,20 +1,15 @@
 -- End a reservation and delete its message, without fetching another.
--- ARGV: prefix, delivery tag, retried (1 if the task has published a retry, for which its group must wait)
+-- ARGV: prefix, delivery tag, started (0 for a job that was discarded as revoked or expired, which is refunded)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
-local groups = require('groups')
 local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 
-local reservation, retried = reservations.find(ARGV[2]), ARGV[3] == '1'
+local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
-local group = retried and groups.find(reservation)
-if group then
-  groups.pause_for_retry(group, groups.RETRY_ARRIVAL_TIMEOUT_MS)
-end
-settlement.release(reservation, true)
+settlement.release(reservation, ARGV[3] == '1')
 limits.finish()
 return 1

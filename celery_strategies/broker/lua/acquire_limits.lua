@@ -3,6 +3,7 @@
 -- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms}; see TaskLimit in models.py)
 -- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
 -- Safe to repeat: a limit that the reservation already holds is not acquired again.
+local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
 local keys = require('keys')
@@ -24,8 +25,8 @@ local function has_earlier_waiters(limit_id)
   if throttled_by then
     return false
   end
-  return redis.call('EXISTS', keys.blocked_queues(limit_id)) == 1
-    or redis.call('ZSCORE', keys.subqueues(queue, priority), ids.throttled_subqueue(tenant, limit_id))
+  return call('EXISTS', keys.blocked_queues(limit_id)) == 1
+    or call('ZSCORE', keys.subqueues(queue, priority), ids.throttled_subqueue(tenant, limit_id))
 end
 
 local held, requested, to_acquire, expiry = {}, {}, {}, {}
@@ -33,8 +34,9 @@ for _, limit_id in ipairs(reservation.limits or {}) do
   held[limit_id] = true
 end
 for _, request in ipairs(requests) do
-  local workers = request.per_worker and redis.call('ZCARD', keys.consumers(queue)) or 1
+  local workers = request.per_worker and call('ZCARD', keys.consumers(queue)) or 1
   request.rule.workers = workers > 1 and workers or nil
+  request.rule.author = reservations.parse_tag(reservation.tag)
   limit_rules.set(request.id, request.rule, 'default')
   requested[request.id] = true
   if not held[request.id] then

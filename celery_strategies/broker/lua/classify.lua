@@ -2,6 +2,7 @@
 -- ARGV: prefix, worker id, queue, batch size, priority, ...
 -- Returns: the number of messages moved, or nil if another worker holds the lease
 -- Safe to repeat: each call moves the next batch.
+local call = require('commands').call
 local classifier = require('classifier')
 local keys = require('keys')
 local limits = require('limits')
@@ -13,7 +14,7 @@ local LEASE_MS = 3000
 local options, lease_key = queues.get_options(queue), keys.classifier(queue)
 if not options or not options.tenant_header then
   return 0
-elseif (redis.call('GET', lease_key) or worker_id) ~= worker_id then
+elseif (call('GET', lease_key) or worker_id) ~= worker_id then
   return nil
 end
 local moved = 0
@@ -21,9 +22,9 @@ for i = 5, #ARGV do
   moved = moved + classifier.classify(queue, ARGV[i], options, batch_size - moved)
 end
 if moved > 0 then
-  redis.call('SET', lease_key, worker_id, 'PX', LEASE_MS)
+  call('SET', lease_key, worker_id, 'PX', LEASE_MS)
 else
-  redis.call('DEL', lease_key)
+  call('DEL', lease_key)
 end
 limits.finish()
 return moved

@@ -1,6 +1,6 @@
 -- End a reservation and keep its message as a dead letter.
--- ARGV: prefix, delivery tag, reason
--- Returns: {queue, reason}; 1 if the message was already acked; 0 if the reservation had ended
+-- ARGV: prefix, delivery tag, reason, cause (FailureCause in models.py), started (0 or 1)
+-- Returns: {queue, reason}; 1 if a stock worker has restored the message; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local dead_letters = require('dead_letters')
 local limits = require('limits')
@@ -13,8 +13,8 @@ if not reservation then
 end
 local message = reservations.get_message(reservation)
 if message then
-  dead_letters.add(reservation, message, reason)
+  dead_letters.add(reservation, message, reason, ARGV[4])
 end
-settlement.release(reservation, true)
+settlement.release(reservation, ARGV[5] == '1')
 limits.finish()
 return message and { reservation.queue, reason } or 1

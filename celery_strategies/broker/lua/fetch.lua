@@ -1,23 +1,26 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first
--- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, ack on fetch (0 or 1), then
+-- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, then
 --   for each queue in rank order: name, priorities (digits, such as '0369')
--- Returns: {delivery tag, queue, message, fencing token, subqueue}, or nil if no job may run
+-- Returns: {delivery tag, queue, message, fencing token, subqueue, ordered}, or nil if no job may run
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number
 -- Safe to repeat: a reservation that the call does not ack is returned again.
 --
 -- `dequeue`, `limits`, `locks` and `settlement` are required only for queues with options, because loading them takes
 -- as long as a whole fetch from a plain queue.
 local clock = require('clock')
+local commands = require('commands')
 local keys = require('keys')
 local reservations = require('reservations')
 
-local worker_id, slot, acked_tag, strategy, sequence, ack_on_fetch = unpack(ARGV, 2, 7)
-local FIRST_QUEUE_ARGUMENT = 8
+local call = commands.call
+
+local worker_id, slot, acked_tag, strategy, sequence = unpack(ARGV, 2, 6)
+local FIRST_QUEUE_ARGUMENT = 7
 
 local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
 local held, last_sequence, registered, last_position, standby =
-  unpack(redis.call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby'))
+  unpack(call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby'))
 if not registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
 elseif tonumber(sequence) < tonumber(last_sequence or 0) then
@@ -27,12 +30,12 @@ end
 -- Return the script's reply for a reservation. Absent values are false, because nil would truncate the array.
 local function build_reply(reservation, message)
   local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
-  return { reservation.tag, reservation.queue, message, fencing_token, subqueue }
+  return { reservation.tag, reservation.queue, message, fencing_token, subqueue, reservation.ordered or false }
 end
 
-local previous = held and cjson.decode(held)
+local previous = commands.decode(held, worker_key)
 if previous and previous.tag ~= acked_tag then
-  redis.call('HSET', worker_key, sequence_field, sequence)
+  call('HSET', worker_key, sequence_field, sequence)
   return build_reply(previous, reservations.get_message(previous))
 end
 
@@ -52,9 +55,9 @@ for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
   queue_names[position], priorities[position] = ARGV[i], ARGV[i + 1]
   first_key[position + 1] = first_key[position] + #ARGV[i + 1]
 end
-local encoded_options = #queue_names > 0 and redis.call('HMGET', keys.queues, unpack(queue_names)) or {}
+local encoded_options = #queue_names > 0 and call('HMGET', keys.queues, unpack(queue_names)) or {}
 
-standby = standby and cjson.decode(standby)
+standby = commands.decode(standby, worker_key)
 local is_standby_poll = false
 
 -- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each backoff period,
@@ -63,7 +66,7 @@ local function is_backing_off(queue)
   if not standby or not standby.queues[queue] then
     return false
   end
-  is_standby_poll = is_standby_poll or clock.now_ms >= tonumber(redis.call('HGET', worker_key, 'next_poll') or 0)
+  is_standby_poll = is_standby_poll or clock.now_ms >= tonumber(call('HGET', worker_key, 'next_poll') or 0)
   return not is_standby_poll
 end
 
@@ -76,10 +79,14 @@ local function pop_queue(position)
   elseif encoded_options[position] then
     uses_limits = true
     local lists = { unpack(KEYS, first_key[position], first_key[position + 1] - 1) }
-    return require('dequeue').pop(worker_id, queue, digits, lists, cjson.decode(encoded_options[position]))
+    local options = commands.decode(encoded_options[position], keys.queues) -- A heartbeat rewrites invalid options.
+    if not options then
+      return nil
+    end
+    return require('dequeue').pop(worker_id, queue, digits, lists, options)
   end
   for i = 1, #digits do
-    local message = redis.call('RPOP', KEYS[first_key[position] + i - 1])
+    local message = commands.call_list('RPOP', KEYS[first_key[position] + i - 1])
     if message then
       return message, { priority = digits:sub(i, i) }
     end
@@ -88,10 +95,10 @@ end
 
 -- Return the number of jobs in Kombu's lists and the subqueues of the queue at a position.
 local function get_length(position)
-  local classified = encoded_options[position] and redis.call('HGET', keys.state(queue_names[position]), 'size')
-  local length = tonumber(classified or 0)
+  local classified = encoded_options[position] and call('HGET', keys.state(queue_names[position]), 'size')
+  local length = math.max(0, tonumber(classified) or 0)
   for i = first_key[position], first_key[position + 1] - 1 do
-    length = length + redis.call('LLEN', KEYS[i])
+    length = length + (commands.call_list('LLEN', KEYS[i]) or 0)
   end
   return length
 end
@@ -109,7 +116,7 @@ local function order_queues()
   local sort_keys, sign = {}, strategy == 'max_len' and -1 or 1
   for position = 1, #queue_names do
     local length = get_length(position)
-    if length > 0 then
+    if length > 0 or encoded_options[position] then -- A damaged counter must not hide a queue's jobs.
       order[#order + 1], sort_keys[position] = position, sign * length
     end
   end
@@ -125,9 +132,8 @@ local function reserve_next()
     local message, reservation = pop_queue(position)
     if message then
       reservation.queue, reservation.tag = queue_names[position], reservations.build_tag(worker_id, slot)
-      reservation.acked = ack_on_fetch == '1' or nil
       reservations.store_message(reservation, message)
-      redis.call('HSET', worker_key, slot, cjson.encode(reservation), sequence_field, sequence, 'round_robin', position)
+      call('HSET', worker_key, slot, cjson.encode(reservation), sequence_field, sequence, 'round_robin', position)
       if reservation.fencing_token then
         require('locks').acquire(worker_id, reservation)
       end
@@ -138,11 +144,11 @@ end
 
 local reply = reserve_next()
 if not reply then
-  redis.call('HDEL', worker_key, slot)
-  redis.call('HSET', worker_key, sequence_field, sequence)
+  call('HDEL', worker_key, slot)
+  call('HSET', worker_key, sequence_field, sequence)
 end
 if is_standby_poll then
-  redis.call('HSET', worker_key, 'next_poll', clock.now_ms + standby.backoff_ms)
+  call('HSET', worker_key, 'next_poll', clock.now_ms + standby.backoff_ms)
 end
 if uses_limits then
   require('limits').finish()

@@ -1,85 +1,116 @@
--- Register a worker or renew its lease, update its standby state, and report workers whose lease has expired.
--- ARGV: prefix, worker id, info (JSON; WorkerInfo in models.py), stale after (ms), renew locks (0 or 1)
--- Returns: {stale workers as {id, name, last heartbeat}, held locks as {queue, fencing token}, standby queues}
+-- Register a worker or renew its lease, declare its queue options, and update its locks and standby state.
+-- ARGV: prefix, worker id, info (JSON; WorkerInfo in models.py), renew locks (0 or 1), task names (optional JSON
+--   array), then optionally the options (JSON) of each queue in the info
+-- Returns: a JSON object with the fields of HeartbeatReply in models.py, and also `needs_tasks` (the task names are not
+--   stored) and `changed_limits` (the queues for which unblock_tenants.lua must run)
 -- Safe to repeat: the call only overwrites state.
+local call = require('commands').call
 local clock = require('clock')
+local declarations = require('declarations')
 local keys = require('keys')
 local locks = require('locks')
+local queues = require('queues')
 local reservations = require('reservations')
 local workers = require('workers')
 
-local worker_id, encoded_info, stale_after_ms, renew_locks = ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[5] == '1'
+local worker_id, encoded_info, renew_locks, task_names = ARGV[2], ARGV[3], ARGV[4] == '1', ARGV[5]
+local OPTIONS_OFFSET = 5
 local info, worker_key, now = cjson.decode(encoded_info), keys.worker(worker_id), clock.now_ms
+local lease_ms = math.floor(info.stale_after * 1000)
 
--- After this long without a heartbeat, standby workers take over from a worker. It is also stale if disconnected.
-local MISSED_HEARTBEATS_MS = 1500
+-- How long a new worker waits before it recovers others, in case it is the first to reach a server that was down.
+local STARTUP_GRACE_MS = 1000
 -- A standby worker polls once in this many polling intervals.
 local STANDBY_BACKOFF_FACTOR = 3
+-- For how long a problem is passed to the workers after it last occurred.
+local PROBLEM_WINDOW_MS = 10000
 
--- Reset the timestamps and timers that lie in the future only because the server's clock was set back.
-local function reset_future_times()
-  for _, other in ipairs(redis.call('ZRANGEBYSCORE', keys.workers, '(' .. now, '+inf')) do
-    redis.call('ZADD', keys.workers, now, other)
+-- If the server's clock was set back since any worker's last heartbeat, move all leases back by as much.
+local function shift_leases_after_clock_step()
+  local step = (tonumber(call('GET', keys.clock)) or now) - now
+  call('SET', keys.clock, now, 'PX', clock.DAY_MS)
+  if step > 0 then
+    for _, other in ipairs(call('ZRANGE', keys.workers, 0, -1)) do
+      call('ZINCRBY', keys.workers, -step, other)
+    end
+    call('DEL', keys.reconciled)
   end
-  redis.call('ZUNIONSTORE', keys.limit_timers, 1, keys.limit_timers, 'WEIGHTS', 0)
-  redis.call('DEL', keys.reconciled)
-  redis.call('HDEL', worker_key, 'next_poll')
 end
 
--- Record this heartbeat, and return for how many milliseconds the worker's heartbeats have arrived without a gap.
+-- Expire the deadlines of this worker and its queues, which a backward step of the server's clock has made too distant.
+local function expire_deadlines()
+  call('HDEL', worker_key, 'next_poll', 'grace_until')
+  for _, queue in ipairs(info.queues) do
+    queues.request_timer_review(queue, true)
+    call('DEL', keys.classifier(queue))
+  end
+end
+
+-- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat
+-- may have delayed theirs, so they get a grace period as long as the delay, up to one lease.
 local function renew_lease()
-  local last_heartbeat = tonumber(redis.call('ZSCORE', keys.workers, worker_id) or 0)
-  local healthy_since = tonumber(redis.call('HGET', worker_key, 'healthy_since') or now)
-  if last_heartbeat > now then
-    reset_future_times()
+  local last_heartbeat = workers.get_last_heartbeat(worker_id)
+  if last_heartbeat and last_heartbeat > now then
+    expire_deadlines()
   end
-  if last_heartbeat > now or now - last_heartbeat > MISSED_HEARTBEATS_MS or healthy_since > now then
-    healthy_since = now
+  local grace_until = tonumber(call('HGET', worker_key, 'grace_until')) or 0
+  if not last_heartbeat or now - last_heartbeat > workers.MISSED_HEARTBEATS_MS then
+    local grace_ms = last_heartbeat and now - last_heartbeat or STARTUP_GRACE_MS
+    grace_until = math.max(grace_until, now + math.min(grace_ms, lease_ms))
   end
-  redis.call('ZADD', keys.workers, now, worker_id)
-  redis.call('HSET', worker_key, 'registered', 1, 'info', encoded_info, 'healthy_since', healthy_since)
+  call('ZADD', keys.workers, now + lease_ms, worker_id)
+  call('HSET', worker_key, 'registered', 1, 'info', encoded_info, 'heartbeat_at', now, 'grace_until', grace_until)
   for _, reservation in ipairs(reservations.list(worker_id)) do
-    -- Stock workers restore messages that are older than their visibility timeout.
-    redis.call('ZADD', keys.unacked_index, 'XX', clock.now_seconds, reservation.tag)
+    reservations.extend_visibility(reservation.tag)
   end
-  return now - healthy_since
+  return now >= grace_until
 end
 
--- Return whether a worker with a higher consumer priority and a recent heartbeat consumes a queue.
-local function has_preferred_consumer(queue)
-  local preferred = redis.call('ZREVRANGEBYSCORE', keys.consumers(queue), '+inf', '(' .. info.consumer_priority)
-  for _, consumer in ipairs(preferred) do
-    if tonumber(redis.call('ZSCORE', keys.workers, consumer) or 0) > now - MISSED_HEARTBEATS_MS then
-      return true
+-- Declare this worker's options for each of its queues. Returns the queues whose tenant limits have changed.
+local function declare_options(queue_names)
+  local changed = {}
+  for i, queue in ipairs(queue_names) do
+    local encoded = ARGV[OPTIONS_OFFSET + i]
+    if encoded and declarations.declare(queue, encoded, worker_id, info.started_at * 1000) then
+      changed[#changed + 1] = queue
     end
   end
-  return false
+  return changed
 end
 
--- Store, for fetch.lua, on which of its queues this worker is a standby. Returns the names of those queues.
+-- Store, for fetch.lua, on which of its queues this worker is a standby. Returns the set of those queues.
 local function update_standby(queue_names)
-  local names, standby = {}, { queues = {}, backoff_ms = STANDBY_BACKOFF_FACTOR * info.polling_interval * 1000 }
+  local standby = { queues = {}, backoff_ms = STANDBY_BACKOFF_FACTOR * info.polling_interval * 1000 }
   for _, queue in ipairs(queue_names) do
-    if has_preferred_consumer(queue) then
-      names[#names + 1], standby.queues[queue] = queue, true
-    end
+    standby.queues[queue] = workers.has_preferred_consumer(queue, info.consumer_priority) or nil
   end
-  if #names > 0 then
-    redis.call('HSET', worker_key, 'standby', cjson.encode(standby))
+  if next(standby.queues) then
+    call('HSET', worker_key, 'standby', cjson.encode(standby))
   else
-    redis.call('HDEL', worker_key, 'standby')
+    call('HDEL', worker_key, 'standby')
   end
-  return names
+  return standby.queues
 end
 
--- Return {queue, fencing token} for each lock that this worker holds, renewing the locks if the caller asked for that.
-local function refresh_locks()
+-- Return the names of this worker's queues that have options. Only those can have a lock or subqueues.
+local function get_queues_with_options()
+  local found = {}
+  for i, options in ipairs(#info.queues > 0 and call('HMGET', keys.queues, unpack(info.queues)) or {}) do
+    found[#found + 1] = options and info.queues[i] or nil
+  end
+  return found
+end
+
+-- Release this worker's locks on queues where it is a standby or that need no lock any more, and renew the others if
+-- the caller asked for that. Returns the fencing tokens of the remaining locks by queue.
+local function refresh_locks(queue_names, standby)
   local held = {}
-  local options = #info.queues > 0 and redis.call('HMGET', keys.queues, unpack(info.queues)) or {}
-  for i, queue in ipairs(info.queues) do
-    local token = options[i] and cjson.decode(options[i]).single_active and locks.get_token(queue, worker_id)
-    if token then
-      held[#held + 1] = { queue, token }
+  for _, queue in ipairs(queue_names) do
+    local token = locks.get_token(queue, worker_id)
+    if token and (standby[queue] or not (queues.get_options(queue) or {}).single_active) then
+      locks.release(queue)
+    elseif token then
+      held[queue] = token
       if renew_locks then
         locks.renew(queue)
       end
@@ -88,25 +119,55 @@ local function refresh_locks()
   return held
 end
 
--- Return {id, name, last heartbeat} for up to 100 workers that have sent no heartbeat for `stale_after_ms`, or for
--- `min_silence_ms` while also being disconnected.
-local function find_stale_workers(min_silence_ms)
-  local stale = {}
-  local silent = redis.call('ZRANGEBYSCORE', keys.workers, '-inf', now - min_silence_ms, 'WITHSCORES', 'LIMIT', 0, 100)
-  for i = 1, #silent, 2 do
-    local id, last_heartbeat = silent[i], tonumber(silent[i + 1])
-    if last_heartbeat <= now - stale_after_ms or redis.call('PUBSUB', 'NUMSUB', keys.presence_channel(id))[2] == 0 then
-      stale[#stale + 1] = { id, (workers.get_info(id) or {}).name or id, last_heartbeat }
+-- Return whether any of these queues has jobs in its subqueues.
+local function has_classified_jobs(queue_names)
+  for _, queue in ipairs(queue_names) do
+    if (tonumber(call('HGET', keys.state(queue), 'size')) or 0) > 0 then
+      return true
     end
+  end
+  return false
+end
+
+-- Return whether any of these queues has a dead letter that has not taken Celery's failure path.
+local function has_unreported_failures(queue_names)
+  local unreported = {}
+  for i, queue in ipairs(queue_names) do
+    unreported[i] = keys.unreported(queue)
+  end
+  return #unreported > 0 and call('EXISTS', unpack(unreported)) > 0
+end
+
+-- Return the names, by id, of up to 100 workers whose lease has expired.
+local function find_stale_workers()
+  local stale = {}
+  for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', now, 'LIMIT', 0, 100)) do
+    stale[id] = workers.get_info(id).name or id
   end
   return stale
 end
 
-local healthy_ms = renew_lease()
+shift_leases_after_clock_step()
+if call('HEXISTS', worker_key, 'registered') == 0 then
+  call('HSET', worker_key, 'lease_id', clock.now_us)
+end
+if task_names ~= '' then
+  call('HSET', worker_key, 'tasks', task_names)
+end
+local may_recover = renew_lease()
 -- A stopping worker no longer counts as a consumer of its queues.
 local consumed = info.stopping and {} or info.queues
 workers.set_queues(worker_id, consumed, info.consumer_priority)
--- After an outage or a clock change every worker looks stale, so the others get a grace period to send a heartbeat.
-local grace_period_ms = math.min(MISSED_HEARTBEATS_MS, stale_after_ms)
-local stale = healthy_ms >= grace_period_ms and find_stale_workers(grace_period_ms) or {}
-return { stale, refresh_locks(), update_standby(consumed) }
+local changed_limits, standby = declare_options(consumed), update_standby(consumed)
+local queues_with_options = get_queues_with_options()
+return cjson.encode({
+  lease_id = call('HGET', worker_key, 'lease_id'),
+  stale_workers = may_recover and find_stale_workers() or {},
+  held = refresh_locks(queues_with_options, standby),
+  standby = standby,
+  has_classified_jobs = has_classified_jobs(queues_with_options),
+  has_unreported_failures = has_unreported_failures(consumed),
+  problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),
+  needs_tasks = call('HEXISTS', worker_key, 'tasks') == 0,
+  changed_limits = changed_limits,
+})

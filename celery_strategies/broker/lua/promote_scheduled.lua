@@ -1,28 +1,96 @@
 -- Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
--- ARGV: prefix, queue, ...
+-- ARGV: prefix, the worker's time (Unix ms), queue, ...
 -- Returns: milliseconds until the next such time, or nil if nothing is scheduled
 -- Safe to repeat: each call promotes the next batch.
+local call = require('commands').call
 local clock = require('clock')
+local ids = require('ids')
 local keys = require('keys')
+local limit_rules = require('limit_rules')
 local limits = require('limits')
+local messages = require('messages')
+local queues = require('queues')
 local scheduled = require('scheduled')
+local subqueues = require('subqueues')
 
-local BATCH_SIZE = 100
-local now, next_due = clock.now_ms, math.huge
+local worker_time_ms = tonumber(ARGV[2])
+-- The delay after which to call again if the call had no budget left to read the next ETA.
+local RECHECK_MS = 500
 
--- Return the lowest score of a sorted set, or infinity if the set is empty.
-local function get_lowest_score(key)
-  return redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2] or math.huge
+-- How many more messages and timers this call may handle.
+local remaining = 100
+
+-- Put a queue's due messages before their tenants' backlogs, or at the end of their ordered sequences. Returns the
+-- milliseconds until the next call is needed.
+local function promote_messages(queue)
+  local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, function(priority, message)
+    local options = queues.get_options(queue) or {}
+    local tenant, weight = messages.read_headers(message, options)
+    if queues.keeps_order(options, tenant) then
+      subqueues.push_to_kombu(queue, priority, message)
+    else
+      subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })
+    end
+  end)
+  remaining = remaining - count
+  return next_due_ms and next_due_ms - worker_time_ms or count > 0 and 0 or RECHECK_MS
 end
 
-for i = 2, #ARGV do
-  scheduled.promote(ARGV[i], now, BATCH_SIZE)
-  next_due = math.min(next_due, get_lowest_score(keys.scheduled(ARGV[i])))
+-- Re-evaluate the next batch of a queue's timers if queues.request_timer_review() has asked for that. Drops each rule
+-- whose author has left and, after a clock step, each retry delay. The slot that fetches the job then stores the
+-- current value. Returns whether more batches remain.
+local function review_timers(queue)
+  local cursor, clock_stepped = unpack(call('HMGET', keys.state(queue), 'review_cursor', 'review_clock'))
+  if not cursor or remaining <= 0 then
+    return cursor
+  end
+  local next_cursor, entries = unpack(call('ZSCAN', keys.timers(queue), cursor:match('^%d+$') or 0, 'COUNT', 50))
+  for i = 1, #entries, 2 do
+    local limit_id = entries[i]
+    if clock_stepped and ids.parse_limit(limit_id) == 'retry' then
+      limit_rules.resume(limit_id)
+    end
+    limit_rules.drop_if_orphaned(limit_id)
+    limits.mark_changed(limit_id)
+    remaining = remaining - 1
+  end
+  if next_cursor == '0' then
+    call('HDEL', keys.state(queue), 'review_cursor', 'review_clock')
+  else
+    call('HSET', keys.state(queue), 'review_cursor', next_cursor)
+  end
+  return next_cursor ~= '0'
 end
-for _, limit_id in ipairs(redis.call('ZRANGEBYSCORE', keys.limit_timers, '-inf', now, 'LIMIT', 0, BATCH_SIZE)) do
-  redis.call('ZREM', keys.limit_timers, limit_id)
-  limits.mark_changed(limit_id)
+
+-- Unblock the waiters of a queue's limits whose timer is due. Returns the milliseconds until the next call is needed.
+local function fire_timers(queue)
+  local key = keys.timers(queue)
+  for _, limit_id in ipairs(call('ZRANGEBYSCORE', key, '-inf', clock.now_ms, 'LIMIT', 0, math.max(0, remaining))) do
+    call('ZREM', key, limit_id)
+    limits.mark_changed(limit_id)
+    remaining = remaining - 1
+  end
+  local is_reviewing = review_timers(queue)
+  limits.unblock_changed()
+  return is_reviewing and 0 or (call('ZRANGE', key, 0, 0, 'WITHSCORES')[2] or math.huge) - clock.now_ms
+end
+
+-- Reading a queue's next ETA copies its message, so the queues that have due messages use the byte budget first.
+local delay_ms, not_due = math.huge, {}
+for i = 3, #ARGV do
+  local queue = ARGV[i]
+  if call('EXISTS', keys.timers(queue), keys.scheduled(queue)) > 0 then
+    delay_ms = math.min(delay_ms, fire_timers(queue))
+    if call('ZCOUNT', keys.scheduled(queue), '-inf', worker_time_ms) > 0 then
+      delay_ms = math.min(delay_ms, promote_messages(queue))
+    else
+      not_due[#not_due + 1] = queue
+    end
+  end
+end
+for _, queue in ipairs(not_due) do
+  delay_ms = math.min(delay_ms, promote_messages(queue))
 end
 limits.finish()
-next_due = math.min(next_due, get_lowest_score(keys.limit_timers))
-return next_due < math.huge and math.max(0, next_due - now) or nil
+delay_ms = remaining <= 0 and 0 or delay_ms
+return delay_ms < math.huge and math.max(0, math.ceil(delay_ms)) or nil

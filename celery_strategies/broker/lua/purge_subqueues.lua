@@ -2,13 +2,13 @@
 -- ARGV: prefix, queue, subqueue, ...
 -- Returns: the number of messages deleted
 -- Safe to repeat: the second call finds the subqueues empty.
-local cleanup = require('cleanup')
 local limits = require('limits')
+local subqueues = require('subqueues')
 
 local queue, deleted = ARGV[2], 0
 for priority = 0, 9 do
   for i = 3, #ARGV do
-    deleted = deleted + cleanup.delete_subqueue(queue, priority, ARGV[i])
+    deleted = deleted + subqueues.delete(queue, priority, ARGV[i])
   end
 end
 limits.finish()

@@ -3,6 +3,7 @@
 -- ARGV: prefix, interval (ms; the call does nothing this soon after any worker's last run; 0 forces a run)
 -- Returns: the number of counts corrected
 -- Safe to repeat: the counts depend only on the reservations.
+local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
 local keys = require('keys')
@@ -11,7 +12,7 @@ local queues = require('queues')
 local reservations = require('reservations')
 
 local interval_ms = ARGV[2]
-if interval_ms ~= '0' and not redis.call('SET', keys.reconciled, 1, 'NX', 'PX', interval_ms) then
+if interval_ms ~= '0' and not call('SET', keys.reconciled, 1, 'NX', 'PX', interval_ms) then
   return 0
 end
 
@@ -63,11 +64,11 @@ local function refresh_limits(reservation)
 end
 
 local stored, actual = {}, {}
-local fields = redis.call('HGETALL', keys.running)
+local fields = call('HGETALL', keys.running)
 for i = 1, #fields, 2 do
   stored[fields[i]], actual[fields[i]] = tonumber(fields[i + 1]), 0
 end
-for _, worker_id in ipairs(redis.call('ZRANGE', keys.workers, 0, -1)) do
+for _, worker_id in ipairs(call('ZRANGE', keys.workers, 0, -1)) do
   for _, reservation in ipairs(reservations.list(worker_id)) do
     for _, limit_id in ipairs(refresh_limits(reservation)) do
       actual[limit_id] = (actual[limit_id] or 0) + 1
@@ -81,14 +82,14 @@ for limit_id, count in pairs(actual) do
     corrected = corrected + 1
     limits.mark_changed(limit_id)
     if count == 0 then
-      redis.call('HDEL', keys.running, limit_id)
+      call('HDEL', keys.running, limit_id)
     else
-      redis.call('HSET', keys.running, limit_id, count)
+      call('HSET', keys.running, limit_id, count)
     end
   end
 end
 if additions_left <= 0 then
-  redis.call('DEL', keys.reconciled)
+  call('DEL', keys.reconciled)
 end
 limits.finish()
 return corrected

@@ -3,16 +3,18 @@
 -- ARGV: prefix, queue
 -- Returns: by how many jobs the counter was wrong
 -- Safe to repeat: the counter depends only on the subqueues.
+local call = require('commands').call
 local keys = require('keys')
+local subqueues = require('subqueues')
 
 local queue, actual = ARGV[2], 0
 for priority = 0, 9 do
-  for _, subqueue in ipairs(redis.call('ZRANGE', keys.subqueues(queue, priority), 0, -1)) do
-    actual = actual + redis.call('LLEN', keys.jobs(queue, priority, subqueue))
+  for _, subqueue in ipairs(call('ZRANGE', keys.subqueues(queue, priority), 0, -1)) do
+    actual = actual + subqueues.get_length(queue, priority, subqueue)
   end
 end
-local stored = tonumber(redis.call('HGET', keys.state(queue), 'size') or 0)
+local stored = tonumber(call('HGET', keys.state(queue), 'size')) or 0
 if stored ~= actual then
-  redis.call('HSET', keys.state(queue), 'size', actual)
+  call('HSET', keys.state(queue), 'size', actual)
 end
 return math.abs(actual - stored)

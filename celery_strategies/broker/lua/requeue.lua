@@ -1,17 +1,17 @@
--- End a reservation and return its message to the queue. A job that has not started, or whose order matters, goes to
--- the front. Any other job goes to the back, so that a job which always fails cannot block the queue.
--- ARGV: prefix, delivery tag, reason ('not_started', 'rejected' or 'crashed'), max deliveries (0 for unlimited)
--- Returns: 1; {queue, reason} if the job crashed too often and became a dead letter; 0 if the reservation had ended
+-- End a reservation and return its message to the front of the queue. Unless its order matters, a job that was
+-- rejected, or that keeps crashing, goes to the back, so that it cannot block the queue.
+-- ARGV: prefix, delivery tag, reason (RequeueReason in models.py), max deliveries (0 for unlimited)
+-- Returns: 1; {queue, reason} if the job became a dead letter instead; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local dead_letters = require('dead_letters')
-local groups = require('groups')
-local keys = require('keys')
 local limits = require('limits')
 local messages = require('messages')
 local reservations = require('reservations')
 local settlement = require('settlement')
+local subqueues = require('subqueues')
 
 local reservation, reason, max_deliveries = reservations.find(ARGV[2]), ARGV[3], tonumber(ARGV[4])
+local MAX_CRASHES_AT_FRONT = 5
 if not reservation then
   return 0
 end
@@ -19,13 +19,17 @@ local message, started = reservations.get_message(reservation), reason ~= 'not_s
 local failure
 if message then
   message = started and messages.mark_redelivered(message) or message
-  failure = reason == 'crashed' and dead_letters.record_crash(message, max_deliveries)
+  local crashes = reason == 'crashed' and dead_letters.record_crash(message) or 0
+  failure = dead_letters.get_poison_reason(crashes, max_deliveries)
+  if started and reservations.is_acked(reservation.tag) then
+    failure = 'worker lost: the job was interrupted after it had started and was acked'
+  end
   if failure then
-    dead_letters.add(reservation, message, failure)
-  elseif not started or reservation.fencing_token or groups.find(reservation) then
-    settlement.requeue_front(reservation, message)
+    dead_letters.add(reservation, message, failure, 'worker_lost')
+  elseif not reservation.ordered and (reason == 'rejected' or crashes > MAX_CRASHES_AT_FRONT) then
+    subqueues.push_to_kombu(reservation.queue, reservation.priority, message)
   else
-    redis.call('LPUSH', keys.kombu_list(reservation.queue, reservation.priority), message)
+    settlement.requeue_front(reservation, message)
   end
 end
 settlement.release(reservation, started)

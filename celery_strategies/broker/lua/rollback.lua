@@ -1,42 +1,62 @@
--- Move a batch of classified and scheduled messages back to Kombu's lists for stock workers, in fair share order.
+-- Move a batch of classified and scheduled messages back to Kombu's lists for stock workers: throttled and paused jobs
+-- first, since they are the oldest, and the others in fair share order.
 -- The caller first removes the tenant header and the limits from the queue's options.
 -- ARGV: prefix, queue, batch size
 -- Returns: the number of messages moved, or nil if a strategies worker still consumes the queue
+-- Errors: WRONGTYPE if a foreign key has the name of one of Kombu's lists
 -- Safe to repeat: call it until it returns 0.
-local cleanup = require('cleanup')
+local budget = require('budget')
+local commands = require('commands')
 local fair_share = require('fair_share')
 local keys = require('keys')
+local limits = require('limits')
 local scheduled = require('scheduled')
+local subqueues = require('subqueues')
+
+local call = commands.call
 
 local queue, batch_size, moved = ARGV[2], tonumber(ARGV[3]), 0
-if redis.call('ZCARD', keys.consumers(queue)) > 0 then
+if call('ZCARD', keys.consumers(queue)) > 0 then
   return nil
 end
 for priority = 0, 9 do
-  local index = keys.subqueues(queue, priority)
-  -- Pauses and limits do not apply to stock workers.
-  local blocked = redis.call('ZRANGEBYSCORE', index, fair_share.BLOCKED, fair_share.BLOCKED, 'LIMIT', 0, batch_size)
-  for _, subqueue in ipairs(blocked) do
-    cleanup.remove_from_wait_lists(queue, priority, subqueue)
-    fair_share.activate(queue, priority, subqueue)
+  if not commands.call_list('LLEN', keys.kombu_list(queue, priority)) then
+    return redis.error_reply('WRONGTYPE the queue is not a list')
   end
-  while moved < batch_size do
-    local subqueue, finish_time = fair_share.peek(queue, priority)
+end
+
+-- Return a blocked subqueue of a priority if there is one, else charge and return the tenant whose turn it is, else
+-- nil.
+local function select_subqueue(priority)
+  local last, score = unpack(call('ZREVRANGE', keys.subqueues(queue, priority), 0, 0, 'WITHSCORES'))
+  if not last or score == fair_share.BLOCKED then
+    return last
+  end
+  local tenant, finish_time = fair_share.peek(queue, priority)
+  call('DEL', keys.unblocked(queue, priority, tenant))
+  fair_share.charge(queue, priority, tenant, finish_time)
+  return tenant
+end
+
+for priority = 0, 9 do
+  for _ = moved + 1, batch_size do
+    local subqueue = budget.has_remaining() and select_subqueue(priority)
     if not subqueue then
       break
     end
-    local list = keys.jobs(queue, priority, subqueue)
-    local virtual_time, cost = fair_share.get_time_and_cost(queue, priority, subqueue)
-    if redis.call('LMOVE', list, keys.kombu_list(queue, priority), 'RIGHT', 'LEFT') then
-      fair_share.adjust_size(queue, -1)
-      fair_share.advance_time(queue, priority, virtual_time, finish_time)
+    local message = subqueues.pop(queue, priority, subqueue)
+    if message then
+      subqueues.push_to_kombu(queue, priority, message)
+      budget.spend(message)
       moved = moved + 1
     end
-    if redis.call('EXISTS', list) == 1 then
-      redis.call('ZADD', index, finish_time + cost, subqueue)
-    else
-      fair_share.remove(queue, priority, subqueue)
+    if subqueues.get_length(queue, priority, subqueue) == 0 then
+      subqueues.delete(queue, priority, subqueue)
     end
   end
 end
-return moved + scheduled.promote(queue, '+inf', batch_size - moved)
+limits.finish()
+return moved
+  + scheduled.drain(queue, math.huge, batch_size - moved, function(priority, message)
+    subqueues.push_to_kombu(queue, priority, message)
+  end)

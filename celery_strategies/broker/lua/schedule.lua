@@ -1,30 +1,27 @@
--- End a reservation and hold its message back until its ETA. A retry in a FIFO group stays at the front of the group,
--- which is paused instead.
--- ARGV: prefix, delivery tag, delay (ms; relative, because the clocks of worker and server differ)
+-- End a reservation and hold its message back for some time. A job that keeps its position in an ordered sequence is
+-- throttled by a paused limit of its own, and so blocks the jobs behind it.
+-- ARGV: prefix, delivery tag, due time (Unix ms on the worker's clock), delay until then (ms), keep position (0 or 1)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local clock = require('clock')
-local groups = require('groups')
+local ids = require('ids')
+local limit_rules = require('limit_rules')
 local limits = require('limits')
-local messages = require('messages')
 local reservations = require('reservations')
 local scheduled = require('scheduled')
 local settlement = require('settlement')
 
-local reservation, delay_ms = reservations.find(ARGV[2]), tonumber(ARGV[3])
+local reservation, due_ms, delay_ms, keep_position = reservations.find(ARGV[2]), ARGV[3], ARGV[4], ARGV[5] == '1'
 if not reservation then
   return 0
 end
 local message = reservations.get_message(reservation)
-if message then
-  local group, options = groups.find(reservation)
-  local is_group_retry = group and select(3, messages.read_headers(message, options))
-  if is_group_retry then
-    groups.pause_for_retry(group, delay_ms)
-    settlement.requeue_front(reservation, message)
-  else
-    scheduled.add(reservation, message, clock.now_ms + delay_ms)
-  end
+if message and keep_position and reservation.ordered then
+  local limit_id = ids.retry_limit(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
+  limit_rules.pause(limit_id, math.ceil(clock.precise_ms + delay_ms))
+  settlement.throttle(reservation, message, limit_id)
+elseif message then
+  scheduled.add(reservation, message, due_ms)
 end
 settlement.release(reservation, false)
 limits.finish()

@@ -15,6 +15,5 @@ if scope == 'tenants' then
   queues.save_options(queue, options)
 else
   limit_rules.set(limit_id, rule, source)
-  limit_rules.refresh_expiry(limit_id, rule.interval_ms or 0)
 end
 limits.finish()

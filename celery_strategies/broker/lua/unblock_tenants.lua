@@ -2,16 +2,17 @@
 -- ARGV: prefix, queue, priority, ZSCAN cursor ('0' to begin)
 -- Returns: the next cursor, which is '0' after the last batch
 -- Safe to repeat: a tenant is unblocked only if its limit has capacity.
+local call = require('commands').call
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
 
 local queue, priority = ARGV[2], ARGV[3]
-local cursor, entries = unpack(redis.call('ZSCAN', keys.subqueues(queue, priority), ARGV[4], 'COUNT', 50))
+local cursor, entries = unpack(call('ZSCAN', keys.subqueues(queue, priority), ARGV[4], 'COUNT', 50))
 for i = 1, #entries, 2 do
-  local tenant, throttled_by = ids.parse_subqueue(entries[i])
-  if entries[i + 1] == fair_share.BLOCKED and not throttled_by then
+  local tenant = ids.parse_subqueue(entries[i])
+  if entries[i + 1] == fair_share.BLOCKED then
     limits.mark_changed(ids.tenant_limit(queue, tenant))
   end
 end

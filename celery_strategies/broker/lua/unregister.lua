@@ -1,59 +1,89 @@
--- Requeue a batch of a stopped or dead worker's jobs. With the last batch, remove the worker.
--- ARGV: prefix, worker id, then optionally (see Store.unregister): last heartbeat (ms), max deliveries, progress (JSON)
--- Returns: {jobs requeued, dead letters}, or nil if the worker is unknown or has sent another heartbeat
+-- Settle a batch of a stopped or dead worker's jobs. With the last batch, remove the worker.
+-- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, progress
+--   (JSON)
+-- Returns: {jobs requeued, dead letters}, or nil if the worker is unknown, or must be stale and is not
 -- Safe to repeat: call it until it returns nil.
+local budget = require('budget')
+local call = require('commands').call
+local clock = require('clock')
 local dead_letters = require('dead_letters')
 local keys = require('keys')
 local limits = require('limits')
 local messages = require('messages')
+local queues = require('queues')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local workers = require('workers')
 
-local worker_id, expected_heartbeat, max_deliveries = ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
+local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
 local known_progress = ARGV[5] ~= '' and cjson.decode(ARGV[5])
 local BATCH_SIZE = 25
 
-local last_heartbeat = tonumber(redis.call('ZSCORE', keys.workers, worker_id))
-if not last_heartbeat or expected_heartbeat and last_heartbeat ~= expected_heartbeat then
+local lease_expiry = tonumber(call('ZSCORE', keys.workers, worker_id))
+if not lease_expiry or only_if_stale and lease_expiry > clock.now_ms then
   return nil
 end
+local worker_key, info = keys.worker(worker_id), workers.get_info(worker_id)
 -- A worker that is killed during its shutdown counts against no job: a long job may outlast many deploys.
-local crashed = max_deliveries and not (workers.get_info(worker_id) or {}).stopping
+local crashed = max_deliveries and not info.stopping
+
+-- Return how far a reserved job got: 'not_started', 'started' or 'finished'. Without a report, it may have started.
+local function get_progress(reservation)
+  return known_progress and (known_progress[reservation.tag] or 'not_started') or 'started'
+end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
-local held, fetched_at = reservations.list(worker_id), {}
+local held, fetched_at, started_count = reservations.list(worker_id), {}, 0
 for _, reservation in ipairs(held) do
   fetched_at[reservation] = select(3, reservations.parse_tag(reservation.tag))
+  started_count = started_count + (get_progress(reservation) == 'started' and 1 or 0)
 end
 table.sort(held, function(a, b)
   return fetched_at[a] > fetched_at[b]
 end)
+-- The first batch ends the lease. Later batches no longer see all jobs that ran together.
+local is_first_batch = call('HDEL', worker_key, 'registered') == 1
+local ran_alone = is_first_batch and started_count == 1
 
-local requeued, failed = 0, 0
-for i = 1, math.min(#held, BATCH_SIZE) do
-  local reservation = held[i]
-  local progress = known_progress and (known_progress[reservation.tag] or 'not_started') or 'started'
-  local started = progress ~= 'not_started'
-  local is_acked = progress == 'finished' or started and reservation.acked
-  local message = not is_acked and reservations.get_message(reservation)
-  settlement.release(reservation, started)
+-- Return why a started job of this worker must not run again, or nil if it may. Counts the crash against the job.
+local function get_failure_reason(reservation, message)
+  if reservations.is_acked(reservation.tag) then
+    return 'worker lost: ' .. (info.name or worker_id) .. ' exited after the job had started and was acked'
+  elseif crashed then
+    local crashes = dead_letters.record_crash(message)
+    local is_sole_suspect = ran_alone or reservation.isolated
+    return is_sole_suspect and dead_letters.get_poison_reason(crashes, max_deliveries) or nil
+  end
+end
+
+local settled, requeued, failed = 0, 0, 0
+while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
+  settled = settled + 1
+  local reservation = held[settled]
+  local progress = get_progress(reservation)
+  local message = progress ~= 'finished' and reservations.get_message(reservation)
   if message then
-    message = started and messages.mark_redelivered(message) or message
-    local failure = started and crashed and dead_letters.record_crash(message, max_deliveries)
-    if failure then
-      dead_letters.add(reservation, message, failure)
+    budget.spend(message)
+    budget.spend(message) -- Marking and hashing the message take as long as moving it.
+    message = progress == 'started' and messages.mark_redelivered(message) or message
+    local reason = progress == 'started' and get_failure_reason(reservation, message)
+    if reason then
+      dead_letters.add(reservation, message, reason, 'worker_lost')
       failed = failed + 1
     else
       settlement.requeue_front(reservation, message)
       requeued = requeued + 1
     end
   end
+  settlement.release(reservation, progress ~= 'not_started')
 end
-if #held <= BATCH_SIZE then
+if settled == #held then
   workers.set_queues(worker_id, {})
-  redis.call('DEL', keys.worker(worker_id))
-  redis.call('ZREM', keys.workers, worker_id)
+  call('DEL', worker_key)
+  call('ZREM', keys.workers, worker_id)
+  for _, queue in ipairs(info.queues or {}) do
+    queues.request_timer_review(queue)
+  end
 end
 limits.finish()
 return { requeued, failed }

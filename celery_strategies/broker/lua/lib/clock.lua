@@ -1,4 +1,4 @@
--- The Redis server's Unix time at the start of the script. Worker clocks are never used, because they differ.
+-- The Redis server's Unix time at the start of the script. Leases, rates and pauses use only this clock.
 local time = redis.call('TIME')
 
 return {

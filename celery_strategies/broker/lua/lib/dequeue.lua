@@ -1,38 +1,40 @@
 -- Take the next job from a queue that has options: tenants, limits, a pause or a single active consumer.
 -- Requires `classifier` and `locks` only when the queue needs them, because loading a module takes time in every call.
 local clock = require('clock')
+local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
+local queues = require('queues')
+local subqueues = require('subqueues')
+local wait_lists = require('wait_lists')
+
+local call = commands.call
 
 local dequeue = {}
 
--- How many subqueues one call may block. A limit that was just set may apply to thousands; the next fetch continues.
-local MAX_BLOCKED_PER_CALL = 100
 -- A fetch classifies a small backlog completely. It leaves most of a large one to the sidecar.
 local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
 
--- Pop the next message of a subqueue and charge its tenant. Returns false if the list was deleted from outside.
-local function pop_subqueue(queue, priority, subqueue, finish_time)
-  local list = keys.jobs(queue, priority, subqueue)
-  local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local virtual_time, cost = fair_share.get_time_and_cost(queue, priority, tenant)
-  local message = redis.call('RPOP', list)
-  if redis.call('EXISTS', list) == 0 then
-    fair_share.remove(queue, priority, subqueue)
-  elseif throttled_by then
-    limits.block_subqueue(throttled_by, queue, priority, subqueue, clock.precise_ms)
-  else
-    redis.call('ZADD', keys.subqueues(queue, priority), finish_time + cost, subqueue)
+-- How many more subqueues this call may block. A new limit may apply to thousands; the next fetch continues.
+local blocks_left = 100
+
+-- Return whether a tenant's jobs must keep their order, and an earlier one waits for a limit or for its retry.
+local function is_behind_throttled_job(queue, priority, tenant, options)
+  local priorities = queues.is_group(options, tenant) and '0123456789' or priority
+  return queues.keeps_order(options, tenant) and subqueues.has_throttled(queue, priorities, tenant)
+end
+
+-- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
+-- The second result is the tenant's first unblocked subqueue, if any.
+local function select_subqueue(queue, priority, tenant, options)
+  local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), 0, 0)[1]
+  if not unblocked then
+    return tenant
   end
-  if message then
-    fair_share.adjust_size(queue, -1)
-    if not throttled_by then -- A throttled job was charged at its first fetch.
-      fair_share.advance_time(queue, priority, virtual_time, finish_time)
-    end
-  end
-  return message
+  local has_due = call('EXISTS', keys.due(queue, priority, tenant)) == 1
+  return has_due and not queues.keeps_order(options, tenant) and tenant or unblocked, unblocked
 end
 
 -- Return the states of limits by id if all have capacity. Otherwise return nil and the id of the first that has none.
@@ -47,42 +49,35 @@ local function check_limits(limit_ids, options)
   return states
 end
 
--- Pop the next job of a priority in fair share order, blocking each subqueue on the way whose limit has no capacity.
--- Returns the message, its subqueue and the states of the limits to acquire, or nil if no job may run.
-local function pop_eligible(queue, priority, options)
-  for _ = 1, MAX_BLOCKED_PER_CALL do
-    local subqueue, finish_time = fair_share.peek(queue, priority)
-    if not subqueue then
-      return nil
-    end
-    local tenant, throttled_by = ids.parse_subqueue(subqueue)
-    local limit_ids = { throttled_by }
-    if options.has_limits and tenant ~= ids.NO_TENANT then
-      limit_ids[#limit_ids + 1] = ids.tenant_limit(queue, tenant)
-    end
-    local states, exhausted = check_limits(limit_ids, options)
-    local message = states and pop_subqueue(queue, priority, subqueue, finish_time)
-    if message then
-      return message, subqueue, states
-    elseif exhausted then
-      -- A throttled subqueue that was unblocked in vain returns to the front of the wait list.
-      local since_ms = throttled_by and (finish_time - limits.UNBLOCKED_SCORE) / 1e6 or clock.now_ms
-      limits.block_subqueue(exhausted, queue, priority, subqueue, since_ms)
-    end
-    for _, limit_id in ipairs(limit_ids) do
-      limits.unblock_waiters(limit_id)
-    end
+-- Put a subqueue on the wait list of an exhausted limit. On its own task limit's list, it regains its position.
+local function block(queue, priority, subqueue, limit_id)
+  local tenant, throttled_by = ids.parse_subqueue(subqueue)
+  local position = limit_id == throttled_by and wait_lists.get_position(queue, priority, subqueue) or clock.precise_ms
+  wait_lists.add(limit_id, queue, priority, subqueue, position)
+  if throttled_by then
+    call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
+    limits.mark_changed(throttled_by)
+  else
+    fair_share.block(queue, priority, tenant)
   end
-  fair_share.activated_queues[queue] = true
 end
 
--- Classify a bounded number of new messages, so that their tenants compete in this fetch.
-local function classify_new(queue, priorities, lists, options)
-  local classifier, budget = require('classifier'), SMALL_BACKLOG
-  for i, list in ipairs(lists) do
-    local batch_size = redis.call('LLEN', list) <= budget and budget or MIN_CLASSIFIED
-    budget = math.max(MIN_CLASSIFIED, budget - classifier.classify(queue, priorities:sub(i, i), options, batch_size))
+-- Pop a subqueue's next message and charge its tenant. Returns the message (false if the lists were deleted from
+-- outside) and a partial reservation.
+local function pop_and_charge(queue, priority, subqueue, finish_time)
+  local tenant, throttled_by = ids.parse_subqueue(subqueue)
+  local cost, weight = fair_share.charge(queue, priority, tenant, finish_time)
+  local message, due = subqueues.pop(queue, priority, subqueue)
+  if throttled_by then
+    wait_lists.advance_time(queue, priority, subqueue)
+    if subqueues.get_length(queue, priority, subqueue) == 0 then
+      subqueues.remove_throttled(queue, priority, subqueue)
+    else
+      call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
+      wait_lists.join(queue, priority, subqueue)
+    end
   end
+  return message, { subqueue = subqueue, due = due, cost = cost, weight = weight }
 end
 
 -- Acquire each limit in `states` that has a rule, and record it in the reservation.
@@ -93,7 +88,67 @@ local function acquire_limits(reservation, states)
       reservation.limits = reservation.limits or {}
       table.insert(reservation.limits, limit_id)
     end
-    limits.mark_changed(limit_id) -- Even if the rule was removed, each start unblocks the next waiter.
+  end
+end
+
+-- Pop the next job of the tenant whose turn it is and acquire its limits, or else block the subqueue that has the job.
+-- Returns the message and a partial reservation, or nil.
+local function serve_tenant(queue, priority, tenant, finish_time, options)
+  local subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
+  local _, throttled_by = ids.parse_subqueue(subqueue)
+  local limit_ids = { throttled_by }
+  if options.has_limits and tenant ~= ids.NO_TENANT then
+    limit_ids[#limit_ids + 1] = ids.tenant_limit(queue, tenant)
+  end
+  for _, limit_id in ipairs(limit_ids) do
+    limits.mark_changed(limit_id) -- Whether or not this job starts, the next waiter may have to be unblocked.
+  end
+  local states, exhausted = check_limits(limit_ids, options)
+  if exhausted then
+    -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
+    block(queue, priority, unblocked or subqueue, exhausted)
+  elseif not throttled_by and is_behind_throttled_job(queue, priority, tenant, options) then
+    fair_share.block(queue, priority, tenant)
+  else
+    local message, reservation = pop_and_charge(queue, priority, subqueue, finish_time)
+    if message then
+      reservation.share_by_time = options.share_by_time
+      acquire_limits(reservation, states)
+      return message, reservation
+    end
+  end
+end
+
+-- Pop the next job of a priority's subqueues in fair share order. Returns the message and a partial reservation, or
+-- nil.
+local function pop_eligible(queue, priority, options)
+  while true do
+    local tenant, finish_time = fair_share.peek(queue, priority)
+    if not tenant then
+      return nil
+    end
+    local message, reservation = serve_tenant(queue, priority, tenant, finish_time, options)
+    subqueues.remove_tenant_if_idle(queue, priority, tenant)
+    if message then
+      return message, reservation
+    end
+    limits.unblock_changed()
+    blocks_left = blocks_left - 1
+    if blocks_left <= 0 then
+      fair_share.activated_queues[queue] = true
+      return nil
+    end
+  end
+end
+
+-- Classify a bounded number of new messages, so that their tenants compete in this fetch.
+local function classify_new(queue, priorities, lists, options)
+  local classifier, remaining = require('classifier'), SMALL_BACKLOG
+  for i, list in ipairs(lists) do
+    local length = commands.call_list('LLEN', list) or 0
+    local batch_size = length <= remaining and length or MIN_CLASSIFIED
+    remaining =
+      math.max(MIN_CLASSIFIED, remaining - classifier.classify(queue, priorities:sub(i, i), options, batch_size))
   end
 end
 
@@ -109,25 +164,23 @@ function dequeue.pop(worker_id, queue, priorities, lists, options)
     limits.block_queue(exhausted, queue)
     return nil
   end
-  local has_new = redis.call('EXISTS', unpack(lists)) > 0
+  local has_new = commands.call_list('EXISTS', unpack(lists)) > 0
   if has_new and options.tenant_header then
     classify_new(queue, priorities, lists, options)
+  elseif not next(options) then
+    queues.drop_options_if_unused(queue)
   end
   for i, list in ipairs(lists) do
     local priority = priorities:sub(i, i)
-    local message, subqueue, states = pop_eligible(queue, priority, options)
-    if not message and has_new and not options.tenant_header then
-      message = redis.call('RPOP', list)
+    local message, reservation = pop_eligible(queue, priority, options)
+    local reads_list = not message and has_new and not options.tenant_header
+    if reads_list and not is_behind_throttled_job(queue, priority, ids.NO_TENANT, options) then
+      message, reservation = commands.call_list('RPOP', list), {}
     end
     if message then
-      local reservation = {
-        priority = priority,
-        subqueue = subqueue,
-        fencing_token = fencing_token,
-        share_by_time = subqueue and options.share_by_time,
-      }
+      reservation.priority, reservation.fencing_token = priority, fencing_token
+      reservation.ordered = queues.keeps_order(options, (ids.parse_subqueue(reservation.subqueue))) or nil
       acquire_limits(reservation, queue_states)
-      acquire_limits(reservation, states or {})
       return message, reservation
     end
   end

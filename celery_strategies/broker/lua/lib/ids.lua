@@ -17,13 +17,18 @@ function ids.tenant_limit(queue, tenant)
   return 'tenant:' .. queue .. '\n' .. tenant
 end
 
--- Return a limit id's scope ('task', 'queue', 'tenant' or 'tenants'), then its queue and its tenant if it has them.
+-- Return the id of the limit whose pause delays the first job of an ordered sequence until its retry is due.
+function ids.retry_limit(queue, priority, tenant)
+  return 'retry:' .. queue .. '\n' .. priority .. ':' .. tenant
+end
+
+-- Return a limit id's scope (LimitScope in models.py), and for the limits of queues and tenants, those names.
 function ids.parse_limit(limit_id)
   local scope, target = limit_id:match('^(%a+):(.*)$')
   if scope == 'tenant' then
     return scope, target:match('^(.*)\n([^\n]*)$')
   end
-  return scope, scope ~= 'task' and target or nil
+  return scope, (scope == 'queue' or scope == 'tenants') and target or nil
 end
 
 -- Return the id of the subqueue for a tenant's jobs that a task limit throttles. The id of the subqueue for the

@@ -8,7 +8,9 @@ local keys = {
   workers = root .. 'workers',
   queues = root .. 'queues',
   running = root .. 'running',
-  limit_timers = root .. 'limit_timers',
+  revoked = root .. 'revoked',
+  problems = root .. 'problems',
+  clock = root .. 'clock',
   reconciled = root .. 'reconciled',
 }
 
@@ -26,8 +28,15 @@ local function keyed_by_queue(kind)
   end
 end
 
+-- Return a function that builds the key 'strategies:{<queue>}:<kind>:<priority>:<subqueue>'.
+local function keyed_by_subqueue(kind)
+  return function(queue, priority, subqueue)
+    return root .. '{' .. queue .. '}:' .. kind .. ':' .. priority .. ':' .. subqueue
+  end
+end
+
 keys.worker = keyed_by_id('worker')
-keys.presence_channel = keyed_by_id('presence')
+keys.unknown_since = keyed_by_id('unknown_since')
 keys.limit = keyed_by_id('limit')
 keys.blocked_queues = keyed_by_id('blocked_queues')
 keys.crashes = keyed_by_id('crashes')
@@ -41,10 +50,18 @@ keys.consumers = keyed_by_queue('consumers')
 keys.wakeup = keyed_by_queue('wakeup')
 keys.classifier = keyed_by_queue('classifier')
 keys.run_times = keyed_by_queue('run_times')
+keys.timers = keyed_by_queue('timers')
+keys.declarations = keyed_by_queue('declarations')
+keys.unreported = keyed_by_queue('unreported')
+keys.report_attempts = keyed_by_queue('report_attempts')
 
--- Return the key of the list with a subqueue's messages. The next message is at the right end.
-function keys.jobs(queue, priority, subqueue)
-  return root .. '{' .. queue .. '}:jobs:' .. priority .. ':' .. subqueue
+keys.jobs = keyed_by_subqueue('jobs')
+keys.due = keyed_by_subqueue('due')
+keys.unblocked = keyed_by_subqueue('unblocked')
+
+-- Return the name to which a key of the wrong type is moved.
+function keys.displaced(key)
+  return root .. 'displaced:' .. key:sub(#root + 1)
 end
 
 -- Return the key of the list to which Kombu publishes a priority of a queue. The next message is at the right end.

@@ -3,21 +3,18 @@
 -- A subqueue whose limit has no capacity is blocked, and joins the limit's wait list in its queue. When the limit has
 -- capacity again, the first waiter of each queue is unblocked. Nothing is reserved for a waiter, so a worker that dies
 -- before fetching holds up no other worker.
+local call = require('commands').call
 local clock = require('clock')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local queues = require('queues')
+local wait_lists = require('wait_lists')
 
-local limits = {
-  -- An unblocked throttled subqueue is scored this plus the current time, and so precedes all tenants.
-  UNBLOCKED_SCORE = -1e15,
-}
+local limits = {}
 
 -- A start that is late by up to this much does not delay the next one. Otherwise a rate could never be fully used.
 local RATE_TOLERANCE_MS = 100
--- Larger than any time in milliseconds, so that a wait list is ordered by priority first.
-local PRIORITY_SCALE = 1e13
 
 local now = clock.now_ms
 local changed = {}
@@ -46,17 +43,18 @@ end
 function limits.get_state(limit_id, options)
   local fields = { 'concurrency', 'interval_ms', 'burst', 'override', 'workers', 'next_start', 'paused_until' }
   local concurrency, interval_ms, burst, override, workers, next_start, paused_until =
-    unpack(redis.call('HMGET', keys.limit(limit_id), unpack(fields)))
+    unpack(call('HMGET', keys.limit(limit_id), unpack(fields)))
+  concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not interval_ms then
     local rule = get_configured_rule(limit_id, options) or {}
     concurrency, interval_ms, burst = rule.concurrency, rule.interval_ms, rule.burst
   end
-  interval_ms, burst, next_start = (interval_ms or 0) / (workers or 1), burst or 1, tonumber(next_start or 0)
+  interval_ms, burst, next_start = (interval_ms or 0) / (tonumber(workers) or 1), burst or 1, tonumber(next_start) or 0
   if next_start > now + interval_ms * burst then
     next_start = now -- No rate gets this far ahead: the clock was set back, or the rule has changed.
   end
-  local available_at = math.max(next_start - interval_ms * (burst - 1), tonumber(paused_until or 0))
-  local saturated = concurrency and tonumber(redis.call('HGET', keys.running, limit_id) or 0) >= tonumber(concurrency)
+  local available_at = math.max(next_start - interval_ms * (burst - 1), tonumber(paused_until) or 0)
+  local saturated = concurrency and (tonumber(call('HGET', keys.running, limit_id)) or 0) >= concurrency
   return {
     has_capacity = not saturated and available_at <= now,
     saturated = saturated,
@@ -71,82 +69,51 @@ end
 -- Count a starting job toward a limit's concurrency and rate. `state` comes from get_state(), and has capacity.
 function limits.acquire(limit_id, state)
   local key = keys.limit(limit_id)
-  redis.call('HINCRBY', keys.running, limit_id, 1)
+  call('HINCRBY', keys.running, limit_id, 1)
   if state.interval_ms > 0 then
-    redis.call('HSET', key, 'next_start', math.max(now - RATE_TOLERANCE_MS, state.next_start) + state.interval_ms)
+    call('HSET', key, 'next_start', math.max(now - RATE_TOLERANCE_MS, state.next_start) + state.interval_ms)
   end
   if not state.override then
     -- There may be a limit for every customer, so unused ones expire.
-    redis.call('PEXPIRE', key, clock.DAY_MS + math.floor(state.interval_ms))
+    call('PEXPIRE', key, clock.DAY_MS + math.floor(state.interval_ms))
   end
   changed[limit_id] = true
 end
 
 -- Stop counting a job toward a limit's concurrency. With `refund`, also return the rate that the job consumed.
 function limits.release(limit_id, refund)
-  if redis.call('HINCRBY', keys.running, limit_id, -1) <= 0 then
-    redis.call('HDEL', keys.running, limit_id)
+  if call('HINCRBY', keys.running, limit_id, -1) <= 0 then
+    call('HDEL', keys.running, limit_id)
   end
   local state = refund and limits.get_state(limit_id)
   if state and state.interval_ms > 0 then
-    redis.call('HSET', keys.limit(limit_id), 'next_start', state.next_start - state.interval_ms)
+    call('HSET', keys.limit(limit_id), 'next_start', state.next_start - state.interval_ms)
   end
   changed[limit_id] = true
 end
 
--- Record that a queue has jobs waiting for a limit, so that its workers are woken when the limit has capacity.
+-- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity.
 function limits.block_queue(limit_id, queue)
-  redis.call('SADD', keys.blocked_queues(limit_id), queue)
+  call('SADD', keys.blocked_queues(limit_id), queue)
   changed[limit_id] = true
-end
-
--- Block a subqueue and add it to a limit's wait list, which is ordered by priority and then by `since_ms`.
-function limits.block_subqueue(limit_id, queue, priority, subqueue, since_ms)
-  local score = priority * PRIORITY_SCALE + since_ms
-  redis.call('ZADD', keys.subqueues(queue, priority), fair_share.BLOCKED, subqueue)
-  redis.call('ZADD', keys.wait_list(queue, limit_id), score, ids.waiter(priority, subqueue))
-  limits.block_queue(limit_id, queue)
-end
-
--- Remove a queue from a limit's blocked queues if the queue's wait list is empty.
-function limits.prune_blocked_queue(limit_id, queue)
-  if redis.call('EXISTS', keys.wait_list(queue, limit_id)) == 0 then
-    redis.call('SREM', keys.blocked_queues(limit_id), queue)
-  end
-end
-
--- Make the first subqueue on a limit's wait list eligible. Without one, the whole queue was blocked: wake its workers.
-local function unblock_first_waiter(limit_id, queue)
-  local waiter = redis.call('ZPOPMIN', keys.wait_list(queue, limit_id))[1]
-  if waiter then
-    local priority, subqueue = ids.parse_waiter(waiter)
-    local tenant, throttled_by = ids.parse_subqueue(subqueue)
-    if throttled_by then
-      redis.call('ZADD', keys.subqueues(queue, priority), limits.UNBLOCKED_SCORE + now, subqueue)
-      fair_share.activated_queues[queue] = true
-    else
-      fair_share.activate(queue, priority, tenant)
-    end
-  else
-    queues.wake_workers(queue)
-  end
-  limits.prune_blocked_queue(limit_id, queue)
 end
 
 -- If a limit has capacity, unblock its first waiter in each queue; fetching that job unblocks the next waiter. If only
 -- a rate or a pause is in the way, set a timer instead.
-function limits.unblock_waiters(limit_id)
-  local blocked_queues = redis.call('SMEMBERS', keys.blocked_queues(limit_id))
+local function unblock_waiters(limit_id)
+  local blocked_queues = call('SMEMBERS', keys.blocked_queues(limit_id))
   if #blocked_queues == 0 then
     return
   end
   local state = limits.get_state(limit_id)
-  if state.has_capacity then
-    for _, queue in ipairs(blocked_queues) do
-      unblock_first_waiter(limit_id, queue)
+  for _, queue in ipairs(blocked_queues) do
+    if state.has_capacity then
+      if not wait_lists.unblock_first(limit_id, queue) then
+        queues.wake_workers(queue) -- The whole queue was blocked.
+      end
+    elseif not state.saturated then
+      call('ZADD', keys.timers(queue), state.available_at, limit_id)
     end
-  elseif not state.saturated then
-    redis.call('ZADD', keys.limit_timers, state.available_at, limit_id)
   end
 end
 
@@ -155,7 +122,7 @@ function limits.unblock_changed()
   local limit_ids = changed
   changed = {}
   for limit_id in pairs(limit_ids) do
-    limits.unblock_waiters(limit_id)
+    unblock_waiters(limit_id)
   end
 end
 

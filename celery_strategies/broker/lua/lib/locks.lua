@@ -2,61 +2,64 @@
 --   lock_owner, lock_renewed_at  the worker that holds the lock, and the time (ms) of its last fetch or renewal
 --   fencing_token                increases whenever the owner changes
 --   active_tag                   the delivery tag of the running job, which blocks every fetch from the queue
+local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
 local queues = require('queues')
 local reservations = require('reservations')
+local workers = require('workers')
 
 local locks = {}
 
 -- How long an owner without a running job keeps the lock if it does not renew it.
 local LOCK_TTL_MS = 2000
 
--- Return the fencing token under which a worker may fetch, or nil if a job is running or another worker holds the lock.
--- Writes nothing: the lock is acquired only together with a job.
+-- Return the fencing token under which a worker may fetch, or nil if a job is running, another worker holds the lock,
+-- or the worker is a standby. Writes nothing: the lock is acquired only together with a job.
 function locks.check(queue, worker_id)
   local owner, renewed_at, token, active_tag =
-    unpack(redis.call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at', 'fencing_token', 'active_tag'))
-  if active_tag and reservations.find(active_tag) then
+    unpack(call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at', 'fencing_token', 'active_tag'))
+  local consumer_priority = call('ZSCORE', keys.consumers(queue), worker_id) or 0
+  if active_tag and reservations.find(active_tag) or workers.has_preferred_consumer(queue, consumer_priority) then
     return nil
-  elseif owner == worker_id then
+  elseif owner == worker_id and tonumber(token) then
     return token
   end
-  local is_fresh = owner and math.abs(clock.now_ms - renewed_at) < LOCK_TTL_MS
-  if is_fresh and redis.call('EXISTS', keys.worker(owner)) == 1 then
+  local is_fresh = owner and math.abs(clock.now_ms - (tonumber(renewed_at) or 0)) < LOCK_TTL_MS
+  if is_fresh and call('EXISTS', keys.worker(owner)) == 1 then
     return nil
   end
   -- Using the time keeps tokens increasing even if Redis has lost its latest writes.
-  return string.format('%.0f', math.max(tonumber(token or 0) + 1, clock.now_ms))
+  return string.format('%.0f', math.max((tonumber(token) or 0) + 1, clock.now_ms))
 end
 
 -- Restart the TTL of a queue's lock.
 function locks.renew(queue)
-  redis.call('HSET', keys.state(queue), 'lock_renewed_at', clock.now_ms)
+  call('HSET', keys.state(queue), 'lock_renewed_at', clock.now_ms)
 end
 
 -- Make a worker the owner of the lock, and the reserved job the queue's one running job.
 function locks.acquire(worker_id, reservation)
   local state, token = keys.state(reservation.queue), reservation.fencing_token
-  redis.call('HSET', state, 'lock_owner', worker_id, 'fencing_token', token, 'active_tag', reservation.tag)
+  call('HSET', state, 'lock_owner', worker_id, 'fencing_token', token, 'active_tag', reservation.tag)
   locks.renew(reservation.queue)
 end
 
 -- Return the fencing token of a queue's lock if this worker is the owner, else nil.
 function locks.get_token(queue, worker_id)
-  local owner, token = unpack(redis.call('HMGET', keys.state(queue), 'lock_owner', 'fencing_token'))
-  return owner == worker_id and token or nil
+  local owner, token = unpack(call('HMGET', keys.state(queue), 'lock_owner', 'fencing_token'))
+  return owner == worker_id and tonumber(token) and token or nil
 end
 
 -- Record that the queue's running job has ended, and wake idle workers. The owner keeps the lock.
 function locks.clear_active_job(queue)
-  redis.call('HDEL', keys.state(queue), 'active_tag')
+  call('HDEL', keys.state(queue), 'active_tag')
   queues.wake_workers(queue)
 end
 
 -- Give up a queue's lock, and wake idle workers. A running job still blocks the queue until it ends.
 function locks.release(queue)
-  redis.call('HDEL', keys.state(queue), 'lock_owner', 'lock_renewed_at')
+  call('HDEL', keys.state(queue), 'lock_owner', 'lock_renewed_at')
   queues.wake_workers(queue)
 end
 

@@ -1,16 +1,40 @@
--- Read and mark Kombu messages. Messages are moved as raw bytes and never re-encoded.
+-- Read and mark Kombu messages. Messages are moved as raw bytes and never re-encoded. Only plain searches run over a
+-- whole message, because Lua's patterns take milliseconds for a large body.
 local ids = require('ids')
 
 local messages = {}
 
 local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
+-- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
+local function strip_body(message)
+  local _, opening = message:find('^{"body": ?"')
+  local closing = opening and message:find('"', opening + 1, true)
+  if closing and message:sub(closing - 1, closing - 1) ~= '\\' then
+    return '{"body":"' .. message:sub(closing)
+  end
+  return message
+end
+
+-- Return JSON with each unpaired UTF-16 surrogate replaced. Python writes those for half an emoji; cjson refuses them.
+local function replace_lone_surrogates(json)
+  json = json:gsub('\\\\', '\\u005c'):gsub('\\u([dD][89abAB]%x%x)\\u([dD][c-fC-F]%x%x)', '\\U%1\\U%2')
+  return (json:gsub('\\u[dD][89a-fA-F]%x%x', '\\ufffd'):gsub('\\U', '\\u'))
+end
+
+-- Return a message's headers, or an empty table if it is malformed. The slot that fetches it reports the error.
+local function decode_headers(message)
+  local json = strip_body(message)
+  local ok, envelope = pcall(cjson.decode, json)
+  if not ok and tostring(envelope):find('unicode', 1, true) then
+    ok, envelope = pcall(cjson.decode, replace_lone_surrogates(json))
+  end
+  return ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope.headers or {}
+end
+
 -- Return a message's tenant, its weight (nil if absent), and whether it is a Celery retry. `options` name the headers.
--- A malformed message has NO_TENANT; the slot that fetches it reports the error.
 function messages.read_headers(message, options)
-  local without_body = message:gsub('^{"body": "[^"\\]*"', '{"body": ""')
-  local ok, envelope = pcall(cjson.decode, without_body)
-  local headers = ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope.headers or {}
+  local headers = decode_headers(message)
   local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
   if type(tenant) == 'number' then
     tenant = string.format('%.0f', tenant)
@@ -21,12 +45,35 @@ function messages.read_headers(message, options)
   return tenant, weight, (tonumber(headers.retries) or 0) > 0
 end
 
+-- Return the position after the last occurrence of `text` in a message, or nil.
+local function find_after_last(message, text)
+  local position
+  while true do
+    local _, last = message:find(text, position or 1, true)
+    if not last then
+      return position
+    end
+    position = last + 1
+  end
+end
+
 -- Return the message with Kombu's `redelivered` flag set, and otherwise unchanged.
 function messages.mark_redelivered(message)
-  if message:find('"redelivered": true', 1, true) then
+  local position = find_after_last(message, '"delivery_info":')
+  local start = position and message:match('^%s*{()', position)
+  if not start then
     return message
   end
-  return (message:gsub('"delivery_info": {"', '"delivery_info": {"redelivered": true, "', 1))
+  local rest = message:sub(start)
+  local flag = rest:match('^[^}]*"redelivered":%s*(%a+)')
+  if flag == 'true' then
+    return message
+  elseif flag then
+    rest = rest:gsub('"redelivered":%s*%a+', '"redelivered": true', 1)
+  else
+    rest = '"redelivered": true' .. (rest:find('^%s*}') and '' or ', ') .. rest
+  end
+  return message:sub(1, start - 1) .. rest
 end
 
 return messages

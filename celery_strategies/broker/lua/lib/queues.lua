@@ -1,22 +1,57 @@
 -- Queue options (QueueOptions in models.py), and wakeups for idle workers.
+local commands = require('commands')
+local ids = require('ids')
 local keys = require('keys')
+
+local call = commands.call
 
 local queues = {}
 
 -- Return the options of a queue, or nil for a plain queue, which has only Kombu's lists.
 function queues.get_options(queue)
-  local encoded = redis.call('HGET', keys.queues, queue)
-  return encoded and cjson.decode(encoded) or nil
+  return commands.decode(call('HGET', keys.queues, queue), keys.queues)
 end
 
 -- Store the options of a queue.
 function queues.save_options(queue, options)
-  redis.call('HSET', keys.queues, queue, cjson.encode(options))
+  call('HSET', keys.queues, queue, cjson.encode(options))
 end
 
 -- Give a plain queue empty options, because a fetch checks subqueues only in queues that have options.
 function queues.enable_subqueues(queue)
-  redis.call('HSETNX', keys.queues, queue, '{}')
+  call('HSETNX', keys.queues, queue, '{}')
+end
+
+-- Delete a queue's empty options if it has no subqueues, so that fetches take the faster path again.
+function queues.drop_options_if_unused(queue)
+  local indexes = {}
+  for priority = 0, 9 do
+    indexes[priority + 1] = keys.subqueues(queue, priority)
+  end
+  if call('EXISTS', unpack(indexes)) == 0 then
+    call('HDEL', keys.queues, queue)
+  end
+end
+
+-- Return whether a tenant is a FIFO group under these queue options.
+function queues.is_group(options, tenant)
+  return options.ordered and tenant ~= ids.NO_TENANT
+end
+
+-- Return whether a tenant's jobs form an ordered sequence: as a group, or under a single active consumer.
+function queues.keeps_order(options, tenant)
+  return options.single_active or queues.is_group(options, tenant)
+end
+
+-- Make promote_scheduled.lua re-evaluate all timers of a queue, after its workers have changed or the clock has
+-- stepped.
+function queues.request_timer_review(queue, clock_stepped)
+  if call('EXISTS', keys.timers(queue)) == 1 then
+    call('HSET', keys.state(queue), 'review_cursor', 0)
+    if clock_stepped then
+      call('HSET', keys.state(queue), 'review_clock', 1)
+    end
+  end
 end
 
 -- Make fetches check the limits and pauses of a queue and its tenants. Returns the updated options.
@@ -29,7 +64,7 @@ end
 
 -- Wake the idle workers of a queue. A push to one of Kombu's lists needs no wakeup, since workers track those too.
 function queues.wake_workers(queue)
-  redis.call('INCR', keys.wakeup(queue))
+  call('INCR', keys.wakeup(queue))
 end
 
 return queues

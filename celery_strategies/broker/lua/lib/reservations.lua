@@ -6,10 +6,16 @@
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   share_by_time  true if the tenant is charged for the job's run time
 --   fencing_token  set if the queue has a single active consumer
---   acked          true if the fetch acked the message
+--   due            true if the message came from its subqueue's list of due jobs
+--   cost, weight   the virtual time that the fetch charged the tenant, and the tenant's weight header
+--   ordered        true if the job is the first of an ordered sequence
+--   suspect, isolated   see admit_suspect.lua
 -- The message itself is in Kombu's `unacked` hash, in Kombu's format, so that stock workers can restore it.
 local clock = require('clock')
+local commands = require('commands')
 local keys = require('keys')
+
+local call = commands.call
 
 local reservations = {}
 
@@ -27,17 +33,17 @@ end
 -- Return the reservation with this delivery tag, or nil if it has ended.
 function reservations.find(tag)
   local worker_id, slot = reservations.parse_tag(tag)
-  local encoded = redis.call('HGET', keys.worker(worker_id), slot)
-  local reservation = encoded and cjson.decode(encoded)
+  local key = worker_id and keys.worker(worker_id)
+  local reservation = key and commands.decode(call('HGET', key, slot), key)
   return reservation and reservation.tag == tag and reservation or nil
 end
 
 -- Return all reservations of a worker, in no particular order.
 function reservations.list(worker_id)
-  local fields, found = redis.call('HGETALL', keys.worker(worker_id)), {}
+  local fields, found = call('HGETALL', keys.worker(worker_id)), {}
   for i = 1, #fields, 2 do
     if fields[i]:find('^%d+$') then
-      found[#found + 1] = cjson.decode(fields[i + 1])
+      found[#found + 1] = commands.decode(fields[i + 1], keys.worker(worker_id))
     end
   end
   return found
@@ -46,7 +52,7 @@ end
 -- Store a changed reservation.
 function reservations.save(reservation)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
-  redis.call('HSET', keys.worker(worker_id), slot, cjson.encode(reservation))
+  call('HSET', keys.worker(worker_id), slot, cjson.encode(reservation))
 end
 
 -- Return the text that follows the message in Kombu's `unacked` record, the JSON array [message, exchange, queue].
@@ -54,19 +60,28 @@ local function record_suffix(queue)
   return ',"",' .. cjson.encode(queue) .. ']'
 end
 
--- Add the message of a new reservation to Kombu's `unacked` hash and, unless the fetch acks it, to the index.
+-- Add the message of a new reservation to Kombu's `unacked` hash and index.
 function reservations.store_message(reservation, message)
   redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
-  if not reservation.acked then
-    -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
-    redis.call('ZADD', keys.unacked_index, clock.now_seconds, reservation.tag)
-  end
+  -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
+  redis.call('ZADD', keys.unacked_index, clock.now_seconds, reservation.tag)
 end
 
--- Return a reservation's message byte for byte, or false if the slot acked it early or a stock worker restored it.
+-- Restart the visibility timeout after which stock workers would restore a reserved message, unless it is acked.
+function reservations.extend_visibility(tag)
+  -- A foreign key stops fetches, which log it. It must not also cost the worker its lease.
+  redis.pcall('ZADD', keys.unacked_index, 'XX', clock.now_seconds, tag)
+end
+
+-- Return whether a reserved job was acked early, which removes it from Kombu's index.
+function reservations.is_acked(tag)
+  return not redis.call('ZSCORE', keys.unacked_index, tag)
+end
+
+-- Return a reservation's message byte for byte, or false if a stock worker has restored it.
 function reservations.get_message(reservation)
-  local record = (reservation.acked or redis.call('ZSCORE', keys.unacked_index, reservation.tag))
-    and redis.call('HGET', keys.unacked, reservation.tag)
+  redis.call('ZCARD', keys.unacked_index) -- If a foreign key is in the way, fail before the message is copied anywhere.
+  local record = redis.call('HGET', keys.unacked, reservation.tag)
   return record and record:sub(2, -#record_suffix(reservation.queue) - 1)
 end
 

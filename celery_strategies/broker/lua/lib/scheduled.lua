@@ -1,25 +1,40 @@
--- The sorted set of messages that wait for their ETA. A member is '<delivery tag> <priority> <message>'; the tag keeps
--- identical messages apart.
+-- The sorted set of messages that wait for their ETA. A member is '<time>:<delivery tag> <priority> <message>'. The
+-- time orders equal ETAs, and the tag keeps identical messages apart.
+--
+-- Scores are on the workers' clocks, which define an ETA in Celery. A step of the Redis clock does not affect them.
+local budget = require('budget')
+local call = require('commands').call
+local clock = require('clock')
 local keys = require('keys')
 
 local scheduled = {}
 
--- Add a reserved message, to be promoted at a Unix time in milliseconds.
+-- Add a reserved message that is due at a Unix time in milliseconds.
 function scheduled.add(reservation, message, due_ms)
-  local entry = reservation.tag .. ' ' .. reservation.priority .. ' ' .. message
-  redis.call('ZADD', keys.scheduled(reservation.queue), due_ms, entry)
+  local entry = clock.now_us .. ':' .. reservation.tag .. ' ' .. reservation.priority .. ' ' .. message
+  call('ZADD', keys.scheduled(reservation.queue), due_ms, entry)
 end
 
--- Move up to `batch_size` messages that are due by `until_ms` to the back of Kombu's lists. Returns the number moved.
-function scheduled.promote(queue, until_ms, batch_size)
-  local key = keys.scheduled(queue)
-  local entries = redis.call('ZRANGEBYSCORE', key, '-inf', until_ms, 'LIMIT', 0, batch_size)
-  for _, entry in ipairs(entries) do
-    local priority, message = entry:match('^%S+ (%d) (.*)$')
-    redis.call('LPUSH', keys.kombu_list(queue, priority), message)
-    redis.call('ZREM', key, entry)
+-- Remove up to `batch_size` messages that are due by `until_ms`, earliest first, passing each to
+-- `enqueue(priority, message)`. Returns the number removed, and the score of the next message if that is known.
+function scheduled.drain(queue, until_ms, batch_size, enqueue)
+  local key, count = keys.scheduled(queue), 0
+  while count < batch_size and budget.has_remaining() do
+    local entry, due_ms = unpack(call('ZRANGE', key, 0, 0, 'WITHSCORES'))
+    if not entry then
+      return count, math.huge
+    end
+    budget.spend(entry)
+    if tonumber(due_ms) > until_ms then
+      return count, tonumber(due_ms)
+    end
+    -- A malformed entry is enqueued as it is, and becomes a dead letter.
+    local priority, start = entry:match('^%S+ (%d) ()')
+    enqueue(priority or '0', entry:sub(start or 1))
+    call('ZREMRANGEBYRANK', key, 0, 0)
+    count = count + 1
   end
-  return #entries
+  return count
 end
 
 return scheduled

@@ -1,21 +1,43 @@
--- End reservations, and return their messages to the queue.
-local clock = require('clock')
+-- End reservations, and return their messages to the queue. A script first stores the message in its new position, and
+-- then calls release().
+local call = require('commands').call
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
+local subqueues = require('subqueues')
+local wait_lists = require('wait_lists')
 
 local settlement = {}
 
+-- One in this many jobs that do not start is still charged to its tenant. Otherwise a tenant with a huge number of
+-- scheduled, throttled or expired jobs would keep its turn until the slots had worked through all of them.
+local UNSTARTED_JOBS_PER_TURN = 100
+
+-- Give a tenant back the turn that a fetch charged, in the queue and on the wait list of the job's task limit.
+local function refund_turn(reservation)
+  local queue, priority, cost = reservation.queue, reservation.priority, reservation.cost
+  local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
+  fair_share.adjust(queue, priority, tenant, -cost)
+  if throttled_by then
+    wait_lists.refund(queue, priority, reservation.subqueue, cost)
+  end
+  reservation.cost = nil
+end
+
 -- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has
--- not `started` is refunded to rate limits, and is not charged run time.
+-- not `started` is refunded to its rate limits and to its tenant's share.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
   reservations.delete_message(reservation.tag)
-  redis.call('HDEL', keys.worker(worker_id), slot)
-  if reservation.share_by_time and started then
+  call('HDEL', keys.worker(worker_id), slot)
+  if reservation.cost and not started then
+    if call('HINCRBY', keys.state(reservation.queue), 'unstarted', 1) % UNSTARTED_JOBS_PER_TURN ~= 0 then
+      refund_turn(reservation)
+    end
+  elseif reservation.cost and reservation.share_by_time then
     fair_share.charge_run_time(reservation)
   end
   if reservation.fencing_token then
@@ -26,42 +48,29 @@ function settlement.release(reservation, started)
   end
 end
 
--- Add a reserved message to its tenant's throttled subqueue for a task limit: at the back, or with `to_front` at the
--- front of both the subqueue and the limit's wait list.
-function settlement.throttle(reservation, message, limit_id, to_front)
-  local queue, priority = reservation.queue, reservation.priority
+-- Add a reserved message to its tenant's throttled subqueue for a limit: at the front if it came from there.
+function settlement.throttle(reservation, message, limit_id)
   local subqueue = ids.throttled_subqueue(ids.parse_subqueue(reservation.subqueue), limit_id)
-  queues.enable_subqueues(queue)
-  redis.call(to_front and 'RPUSH' or 'LPUSH', keys.jobs(queue, priority, subqueue), message)
-  fair_share.adjust_size(queue, 1)
-  if to_front or not redis.call('ZSCORE', keys.subqueues(queue, priority), subqueue) then
-    limits.block_subqueue(limit_id, queue, priority, subqueue, to_front and 0 or clock.precise_ms)
-  end
+  local placement = { front = subqueue == reservation.subqueue, due = reservation.due, weight = reservation.weight }
+  subqueues.push(reservation.queue, reservation.priority, subqueue, message, placement)
 end
 
--- Put a message at the front of its tenant's subqueue, and refund the virtual time that its fetch cost the tenant.
-local function return_to_tenant(queue, priority, tenant, message)
-  local index = keys.subqueues(queue, priority)
-  redis.call('RPUSH', keys.jobs(queue, priority, tenant), message)
-  fair_share.adjust_size(queue, 1)
-  local virtual_time, cost = fair_share.get_time_and_cost(queue, priority, tenant)
-  local finish_time = redis.call('ZSCORE', index, tenant) or virtual_time + cost
-  if finish_time ~= fair_share.BLOCKED then
-    redis.call('ZADD', index, finish_time - cost, tenant)
-    fair_share.activated_queues[queue] = true
-  end
-end
-
--- Put a reserved message at the front of the subqueue or Kombu list from which it was fetched.
+-- Put a reserved message before the backlog of its tenant and priority, and refund the tenant's turn.
 function settlement.requeue_front(reservation, message)
-  local queue, priority = reservation.queue, reservation.priority
-  local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
-  if throttled_by then
-    settlement.throttle(reservation, message, throttled_by, true)
-  elseif reservation.subqueue and (queues.get_options(queue) or {}).tenant_header then
-    return_to_tenant(queue, priority, tenant, message)
-  else
-    redis.call('RPUSH', keys.kombu_list(queue, priority), message)
+  local queue, priority, subqueue = reservation.queue, reservation.priority, reservation.subqueue
+  local options = queues.get_options(queue) or {}
+  if not subqueue and (options.tenant_header or fair_share.get_score(queue, priority, ids.NO_TENANT)) then
+    -- The job came from Kombu's list, but the backlog is in subqueues by now.
+    subqueue = require('messages').read_headers(message, options)
+  end
+  if not subqueue then
+    subqueues.push_to_kombu(queue, priority, message, true)
+    return
+  end
+  subqueues.push(queue, priority, subqueue, message, { front = true, due = true, weight = reservation.weight })
+  fair_share.activated_queues[queue] = true
+  if reservation.cost then
+    refund_turn(reservation)
   end
 end
 

@@ -1,0 +1,59 @@
+-- Keep the stored options of a queue equal to those that its living workers declare with every heartbeat.
+local commands = require('commands')
+local keys = require('keys')
+local queues = require('queues')
+
+local call = commands.call
+
+local declarations = {}
+
+-- Larger than any time in milliseconds, so that strictness outranks a worker's start time.
+local STRICTNESS_SCALE = 1e13
+
+-- Return the tenant limits in a queue's options as text. Equal limits may yield different text, which does no harm.
+local function encode_tenant_limits(options)
+  return cjson.encode({ options.tenant_limits or {}, options.tenant_default_limit or {} })
+end
+
+-- Replace the configured options of a queue with `encoded` (JSON), unless they are already stored. Pauses and overrides
+-- stay. Returns whether tenant limits may have changed, in which case unblock_tenants.lua must run.
+function declarations.apply(queue, encoded)
+  local stored = call('HGET', keys.queues, queue)
+  local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil
+  if previous and previous.digest == digest or not stored and not digest then
+    return false
+  end
+  previous = previous or { has_limits = stored and true or nil } -- Unreadable options may have had pauses.
+  local options = cjson.decode(encoded)
+  local any_limit = options.queue_limit or options.tenant_limits or options.tenant_default_limit
+  options.has_limits = previous.has_limits or any_limit and true
+  options.tenant_default_override, options.digest = previous.tenant_default_override, digest
+  -- Even empty options are saved, because jobs may remain in the queue's subqueues.
+  queues.save_options(queue, options)
+  if options.share_by_time then
+    call('HSET', keys.state(queue), 'share_by_time', 1)
+  else
+    call('HDEL', keys.state(queue), 'share_by_time')
+  end
+  queues.wake_workers(queue)
+  return encode_tenant_limits(options) ~= encode_tenant_limits(previous)
+end
+
+-- Record a worker's options for a queue, and apply them if they take precedence over those of the other workers.
+-- Ordering options win over others, any options over none, and then the latest start. Returns the result of apply().
+function declarations.declare(queue, encoded, worker_id, started_at_ms)
+  local key, options = keys.declarations(queue), cjson.decode(encoded)
+  if next(options) then
+    local strictness = (options.single_active and 2 or 0) + (options.ordered and 1 or 0)
+    call('ZADD', key, strictness * STRICTNESS_SCALE + started_at_ms, worker_id)
+  end
+  local winner = call('ZREVRANGE', key, 0, 0)[1] or worker_id
+  if winner == worker_id then
+    return declarations.apply(queue, encoded)
+  elseif not call('ZSCORE', keys.workers, winner) then
+    call('ZREM', key, winner) -- The worker's own keys were deleted from outside.
+  end
+  return false
+end
+
+return declarations

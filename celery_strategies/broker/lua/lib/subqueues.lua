@@ -1,0 +1,140 @@
+-- Add jobs to subqueues and remove them, keeping the index, the wait lists and the counters consistent.
+--
+-- In each priority, a tenant has one main subqueue, and one throttled subqueue for each task limit that its jobs wait
+-- for. A subqueue is two FIFO lists: jobs that have come due or were requeued, and then all others.
+local commands = require('commands')
+local fair_share = require('fair_share')
+local ids = require('ids')
+local keys = require('keys')
+local limits = require('limits')
+local queues = require('queues')
+local wait_lists = require('wait_lists')
+
+local call = commands.call
+
+local subqueues = {}
+
+-- Return the field of the queue's state hash that counts a tenant's throttled subqueues.
+local function throttled_field(priority, tenant)
+  return 'throttled:' .. priority .. ':' .. tenant
+end
+
+-- Return whether a tenant has throttled jobs in any of the `priorities`, a string of digits.
+function subqueues.has_throttled(queue, priorities, tenant)
+  local fields = {}
+  for priority in priorities:gmatch('%d') do
+    fields[#fields + 1] = throttled_field(priority, tenant)
+  end
+  for _, count in ipairs(call('HMGET', keys.state(queue), unpack(fields))) do
+    if count then
+      return true
+    end
+  end
+  return false
+end
+
+-- Return the number of jobs in a subqueue.
+function subqueues.get_length(queue, priority, subqueue)
+  return call('LLEN', keys.due(queue, priority, subqueue)) + call('LLEN', keys.jobs(queue, priority, subqueue))
+end
+
+-- Add `delta` to the number of jobs in all subqueues of a queue.
+function subqueues.adjust_size(queue, delta)
+  if delta ~= 0 then
+    call('HINCRBY', keys.state(queue), 'size', delta)
+  end
+end
+
+-- List a non-empty subqueue in the index, unless it is listed. A throttled subqueue also joins its limit's wait list.
+function subqueues.register(queue, priority, subqueue)
+  local tenant, throttled_by = ids.parse_subqueue(subqueue)
+  if not throttled_by then
+    if not fair_share.get_score(queue, priority, tenant) then
+      fair_share.activate(queue, priority, tenant)
+    end
+  elseif fair_share.block(queue, priority, subqueue) then
+    call('HINCRBY', keys.state(queue), throttled_field(priority, tenant), 1)
+    wait_lists.join(queue, priority, subqueue)
+    limits.mark_changed(throttled_by)
+  end
+end
+
+-- Add a message to the back of a subqueue. `placement` may have `front`, `due` (use the list of due jobs), and `weight`
+-- (the message's weight header).
+function subqueues.push(queue, priority, subqueue, message, placement)
+  local list = (placement.due and keys.due or keys.jobs)(queue, priority, subqueue)
+  call(placement.front and 'RPUSH' or 'LPUSH', list, message)
+  subqueues.adjust_size(queue, 1)
+  queues.enable_subqueues(queue)
+  fair_share.record_weight(queue, priority, ids.parse_subqueue(subqueue), placement.weight, true)
+  subqueues.register(queue, priority, subqueue)
+end
+
+-- Add a message to the back of Kombu's list, or with `front` to the front. If a foreign key has taken the list's name,
+-- the message goes to the subqueue of jobs without a tenant.
+function subqueues.push_to_kombu(queue, priority, message, front)
+  if not commands.call_list(front and 'RPUSH' or 'LPUSH', keys.kombu_list(queue, priority), message) then
+    subqueues.push(queue, priority, ids.NO_TENANT, message, { front = front })
+  end
+end
+
+-- Pop a subqueue's next message. Returns the message (false if there is none), and true if it had come due.
+function subqueues.pop(queue, priority, subqueue)
+  local due_message = call('RPOP', keys.due(queue, priority, subqueue))
+  local message = due_message or call('RPOP', keys.jobs(queue, priority, subqueue))
+  subqueues.adjust_size(queue, message and -1 or 0)
+  return message, due_message and true or nil
+end
+
+-- Remove a tenant from the index if it has neither jobs in its main subqueue nor an unblocked throttled subqueue.
+function subqueues.remove_tenant_if_idle(queue, priority, tenant)
+  local jobs, due = keys.jobs(queue, priority, tenant), keys.due(queue, priority, tenant)
+  if call('EXISTS', jobs, due, keys.unblocked(queue, priority, tenant)) == 0 then
+    call('ZREM', keys.subqueues(queue, priority), tenant)
+    if not subqueues.has_throttled(queue, tostring(priority), tenant) then
+      fair_share.forget_weight(queue, priority, tenant)
+    end
+  end
+end
+
+-- Remove every reference to a throttled subqueue that is empty. If it was the tenant's last, unblock the jobs that
+-- waited behind it to keep their order.
+function subqueues.remove_throttled(queue, priority, subqueue)
+  local tenant = ids.parse_subqueue(subqueue)
+  local field = throttled_field(priority, tenant)
+  call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
+  wait_lists.forget_position(queue, priority, subqueue)
+  local was_listed = call('ZREM', keys.subqueues(queue, priority), subqueue) == 1
+  if was_listed and call('HINCRBY', keys.state(queue), field, -1) <= 0 then
+    call('HDEL', keys.state(queue), field)
+    for other_priority = 0, 9 do
+      if fair_share.get_score(queue, other_priority, tenant) == fair_share.BLOCKED then
+        wait_lists.unblock_tenant(queue, other_priority, tenant)
+      end
+    end
+  end
+end
+
+-- Reset the count of a tenant's throttled subqueues, before they are registered again after the loss of the index.
+function subqueues.reset_throttled(queue, priority, tenant)
+  call('HDEL', keys.state(queue), throttled_field(priority, tenant))
+end
+
+-- Delete a subqueue with its jobs and every reference to it. Returns the number of jobs deleted.
+function subqueues.delete(queue, priority, subqueue)
+  local tenant, throttled_by = ids.parse_subqueue(subqueue)
+  local deleted = subqueues.get_length(queue, priority, subqueue)
+  call('UNLINK', keys.jobs(queue, priority, subqueue), keys.due(queue, priority, subqueue))
+  subqueues.adjust_size(queue, -deleted)
+  for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), throttled_by }) do
+    wait_lists.remove(limit_id, queue, priority, subqueue)
+    limits.mark_changed(limit_id)
+  end
+  if throttled_by then
+    subqueues.remove_throttled(queue, priority, subqueue)
+  end
+  subqueues.remove_tenant_if_idle(queue, priority, tenant)
+  return deleted
+end
+
+return subqueues
