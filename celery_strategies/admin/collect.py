@@ -79,6 +79,30 @@ def _build_worker(record: WorkerRecord) -> Worker:
     )
 
 
+def _mark_blocked(
+    job_lists: list[JobList], subqueues: list[JobList], options: QueueOptions
+) -> list[JobList]:
+    """Set ``blocked_by`` in the lists that wait behind the throttled first job of their ordered sequence."""
+
+    def get_sequence(job_list: JobList) -> tuple[str | None, int | None] | None:
+        """Return the tenant and priority of a list's ordered sequence, if any. A group spans all priorities."""
+        if options.ordered and job_list.tenant is not None:
+            return job_list.tenant, None
+        is_classified = job_list.is_subqueue or not options.tenant_header
+        return (
+            (job_list.tenant, job_list.priority)
+            if options.single_active and is_classified
+            else None
+        )
+
+    heads = {get_sequence(each): each.throttled_by for each in subqueues if each.throttled_by}
+    heads.pop(None, None)
+    return [
+        each if each.throttled_by else each._replace(blocked_by=heads.get(get_sequence(each)))
+        for each in job_lists
+    ]
+
+
 class _Collector:
     """Reads the time and the workers once, then joins them with each queue and limit."""
 
@@ -101,6 +125,11 @@ class _Collector:
         record = queries.get_queue(self.store, name, self.now_ms)
         subqueues = queries.get_subqueues(self.store, name) if stored_options else []
         options = stored_options or QueueOptions()
+        if options.ordered or options.single_active:
+            record = record._replace(
+                kombu_lists=_mark_blocked(record.kombu_lists, subqueues, options)
+            )
+            subqueues = _mark_blocked(subqueues, subqueues, options)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
         tenants = self._collect_tenants(name, options, record, subqueues, limit)
@@ -111,7 +140,7 @@ class _Collector:
         counts = JobCounts(
             waiting=states[JobState.WAITING] + sum(tenant.waiting for tenant in tenants),
             scheduled=record.scheduled,
-            throttled=sum(tenant.throttled for tenant in tenants),
+            throttled=states[JobState.THROTTLED] + sum(tenant.throttled for tenant in tenants),
             paused=states[JobState.PAUSED] + sum(tenant.paused for tenant in tenants),
             running=len(self.jobs_by_queue[name]),
             failed=record.dead_letters,
@@ -137,14 +166,14 @@ class _Collector:
     def collect_task_limits(self) -> dict[LimitId, Limit]:
         """Read the task limits that have running jobs, or throttled jobs in the queues collected so far."""
         in_use = {*self.jobs_by_limit, *self.backlog_by_limit}
-        limit_ids = sorted(limit_id for limit_id in in_use if limit_id.scope == "task")
+        limit_ids = sorted(limit_id for limit_id in in_use if limit_id.scope in ("task", "retry"))
         return {limit.id: limit for limit in self._collect_limits(limit_ids)}
 
     def _add_limit_backlogs(self, queue: str, job_lists: list[JobList]) -> None:
         """Count throttled jobs toward their task limit, and other jobs toward their queue and tenant limits."""
         for job_list in job_lists:
-            if job_list.throttled_by:
-                self.backlog_by_limit[job_list.throttled_by] += job_list.length
+            if limit_id := job_list.throttled_by or job_list.blocked_by:
+                self.backlog_by_limit[limit_id] += job_list.length
                 continue
             self.backlog_by_limit[LimitId.for_queue(queue)] += job_list.length
             if job_list.tenant is not None:
@@ -197,6 +226,10 @@ class _Collector:
         return [self._build_limit(limit_id, record) for limit_id, record in records.items()]
 
     def _build_limit(self, limit_id: LimitId, record: LimitRecord) -> Limit:
+        if (
+            limit_id.scope == "retry"
+        ):  # Redis stores the delay as a pause, but no operator can resume it.
+            record = LimitRecord(available_at_ms=record.paused_until_ms)
         is_paused = record.paused_until_ms > self.now_ms
         return Limit(
             id=limit_id,

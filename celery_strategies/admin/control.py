@@ -165,7 +165,7 @@ class Control:
             raise StrategiesError(f"{queue} still has consumers: stop {names} first")
         for worker in self.snapshot.workers:
             if not worker.is_alive:
-                self.store.unregister(worker.id, last_heartbeat_ms=worker.last_heartbeat_ms)
+                self.store.unregister(worker.id, only_if_stale=True)
         options = replace(
             state.options,
             tenant_header=None,

@@ -152,7 +152,7 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
     expected = build_queue_options(kombu.Queue(queue.name), settings)
     if queue.consumers and _normalize_limits(expected) != _normalize_limits(queue.options):
         message = f"the workers of {queue.name} and this app have different strategies_limits"
-        hint = "use the same settings everywhere: those of the last worker to start apply"
+        hint = "use the same settings everywhere: those of the newest live worker apply"
         yield Finding("limits", message, hint, is_error=False)
     no_tenant = queue.tenants.get(None)
     if queue.has_tenants and no_tenant and no_tenant.backlog:

@@ -133,7 +133,7 @@ class _Explainer:
                 and other.virtual_finish_time < own.virtual_finish_time
             ]
             if ahead:
-                yield f"{format_tenant(own.tenant)} is served after {_format_names(ahead)}"
+                yield f"{format_tenant(own.tenant)} is served after {_format_names(list(dict.fromkeys(ahead)))}"
 
     def check_limits(self) -> Iterator[str]:
         """Report exhausted limits, and the running jobs that fill them."""
@@ -144,15 +144,24 @@ class _Explainer:
             elif limit.available_at_ms > self.snapshot.now_ms:
                 delay = format_duration((limit.available_at_ms - self.snapshot.now_ms) / 1000)
                 yield f"{limit.name} allows the next start in {delay}"
-        if self.job_list.is_blocked and self.snapshot.get_capacity(self.queue, self.job_list):
+        if self.job_list.blocked_by:
+            yield "the jobs run in order, and an earlier one waits for a limit or for its retry"
+        elif self.job_list.is_blocked and self.snapshot.get_capacity(self.queue, self.job_list):
             yield "other jobs are ahead on the limit's wait list"
 
     def check_position(self) -> Iterator[str]:
         """Report older jobs of the same priority and tenant."""
         own, ahead = self.job_list, self.jobs_ahead
         if not own.is_subqueue and not self.queue.has_tenants:
-            # Throttled jobs whose limit has capacity again go before new jobs.
+            # Due jobs, and throttled jobs whose limit has capacity again go before new jobs.
             ahead += sum(other.length for other in self.eligible if other.priority == own.priority)
+        elif not own.is_due:
+            subqueue = (own.priority, own.tenant, own.throttled_by)
+            ahead += sum(
+                other.length
+                for other in self.queue.subqueues
+                if other.is_due and (other.priority, other.tenant, other.throttled_by) == subqueue
+            )
         if ahead:
             yield f"behind {format_count(ahead)}" + (f" of {own.tenant}" if own.tenant else "")
 

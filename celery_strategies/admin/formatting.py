@@ -46,4 +46,9 @@ def format_tenant(name: str | None) -> str:
 
 def format_limit_name(limit_id: LimitId) -> str:
     """Return the name of a task limit or a queue, or ``acme in reports`` for a tenant."""
+    if limit_id.scope == "retry":
+        priority, _, tenant = str(limit_id.name).partition(":")
+        return (
+            f"the retry delay of {format_tenant(tenant)} in {limit_id.queue} (priority {priority})"
+        )
     return " in ".join(filter(None, (limit_id.name, limit_id.queue)))

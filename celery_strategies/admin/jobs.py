@@ -147,9 +147,9 @@ def _describe_reservation(store: Store, snapshot: Snapshot, tag: DeliveryTag | N
     if worker and not worker.is_alive:
         _, acked_early = store.get_reserved_message(tag)
         return f"was running on {worker.name}, which is dead. " + (
-            "The job was acknowledged when it started, so it is lost"
+            "The job was acknowledged when it started, so it becomes a dead letter"
             if acked_early
-            else "Any live worker with -P strategies requeues the job within 10 s"
+            else "Any live worker with -P strategies requeues the job"
         )
     runtime = format_duration(snapshot.now_ms / 1000 - tag.fetched_at_us / 1_000_000)
     return f"has been running on {worker.name if worker else tag.worker_id} for {runtime}"

@@ -29,7 +29,7 @@ class JobState(str, Enum):
     WAITING = "waiting"
     #: Set aside by a worker until its ETA.
     SCHEDULED = "scheduled"
-    #: Set aside by a worker until a task limit has capacity.
+    #: Set aside by a worker until a task limit has capacity, or in an ordered sequence whose first job must wait.
     THROTTLED = "throttled"
     #: Would be waiting or throttled, but its queue or tenant is paused.
     PAUSED = "paused"
@@ -287,8 +287,8 @@ class Snapshot:
         limits = [queue.limit]
         if job_list.is_subqueue:
             limits.append(queue.tenants[job_list.tenant].limit)
-        if job_list.throttled_by:
-            limits.append(self.task_limits[job_list.throttled_by])
+        if limit_id := job_list.throttled_by or job_list.blocked_by:
+            limits.append(self.task_limits[limit_id])
         return limits
 
     def get_capacity(self, queue: Queue, job_list: JobList) -> float:
@@ -317,7 +317,11 @@ class Snapshot:
         orphaned = sum(not job.worker_is_alive for job in queue.running_jobs)
         if queue.options.single_active and orphaned < queue.counts.running:
             return 0
-        ready = queue.unclassified + queue.due + orphaned
+        ready = (
+            queue.due
+            + orphaned
+            + sum(each.length for each in queue.kombu_lists if not each.blocked_by)
+        )
         # Subqueues that share a limit compete for its capacity.
         capacities: dict[LimitId, float] = {}
         for subqueue in queue.subqueues:
@@ -338,4 +342,4 @@ def get_queued_state(job_list: JobList, limits: list[Limit]) -> JobState:
     """Return whether the jobs of a list are paused, throttled or waiting, given their queue and tenant limits."""
     if any(limit.paused_until_ms for limit in limits):
         return JobState.PAUSED
-    return JobState.THROTTLED if job_list.throttled_by else JobState.WAITING
+    return JobState.THROTTLED if job_list.throttled_by or job_list.blocked_by else JobState.WAITING
