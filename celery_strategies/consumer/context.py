@@ -7,8 +7,9 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from contextvars import copy_context
 
 from kombu import Connection
 
@@ -20,12 +21,13 @@ from celery_strategies.ipc.table import SlotTable
 from celery_strategies.ipc.wakeup import WakeupPipe
 from celery_strategies.settings import Settings
 from celery_strategies.sidecar.context import SidecarConfig
+from celery_strategies.sidecar.heartbeat import HEARTBEAT_INTERVAL, send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
 
 logger = logging.getLogger(__name__)
 
-#: Seconds between two checks of the sidecar by the supervisor thread.
-SUPERVISE_INTERVAL = 0.5
+#: Seconds between two runs of a background thread.
+BACKGROUND_INTERVAL = 0.1
 
 
 class WorkerContext:
@@ -37,8 +39,7 @@ class WorkerContext:
         name: The worker's name in ``celery strategies status``.
         max_slots: The largest number of slots that the worker can grow to.
         pool: The name of the Celery pool, if any.
-        task_names: The tasks whose starts are counted.
-        ack_on_fetch: Whether every job is acked early, so that the fetch can do it and save a call.
+        task_names: The tasks that the worker knows.
     """
 
     def __init__(
@@ -49,18 +50,17 @@ class WorkerContext:
         name: str,
         max_slots: int,
         pool: str | None = None,
-        task_names: Iterable[str] = (),
-        ack_on_fetch: bool = False,
+        task_names: tuple[str, ...] = (),
     ) -> None:
         self.broker = broker
         self.settings = settings
-        self.ack_on_fetch = ack_on_fetch
         #: New for each start, so that a restarted worker does not inherit its predecessor's reservations.
         self.worker_id = uuid.uuid4().hex[:12]
         self.main_pid = os.getpid()
         self.info = WorkerInfo(
             name=name,
             pid=self.main_pid,
+            started_at=time.time(),
             pool=pool,
             strategy=settings.strategy,
             consumer_priority=settings.consumer_priority,
@@ -76,33 +76,51 @@ class WorkerContext:
         #: The connection of the main process.
         self.store = open_store(broker)
         self.store.connection.retry_stale = True
-        # The subscription shows other workers that this one is alive while its sidecar starts.
-        self.store.connection.presence_channel = self.store.keys.presence_channel(self.worker_id)
-        with suppress(*REDIS_ERRORS):  # The sidecar registers the worker once Redis is reachable.
-            self.store.heartbeat(self.worker_id, self.info)
-        self.sidecar = SidecarProcess(
-            SidecarConfig(
-                broker=broker,
-                worker_id=self.worker_id,
-                info=self.info,
-                max_deliveries=settings.max_deliveries,
-                table_capacity=max_slots,
-                table_fd=self.table.fd,
-                control_log_fd=self.control_log.fd,
-                slot_wakeup_fds=self.slot_wakeup.fds,
-                sidecar_wakeup_fds=self.sidecar_wakeup.fds,
-            )
+        self._next_heartbeat = 0.0
+        self._config = SidecarConfig(
+            broker=broker,
+            worker_id=self.worker_id,
+            info=self.info,
+            task_names=task_names,
+            max_deliveries=settings.max_deliveries,
+            table_capacity=max_slots,
+            table_fd=self.table.fd,
+            control_log_fd=self.control_log.fd,
+            slot_wakeup_fds=self.slot_wakeup.fds,
+            sidecar_wakeup_fds=self.sidecar_wakeup.fds,
         )
 
+        self.sidecar = SidecarProcess(self._config, self.table.worker)
+        self.supervise_sidecar()
+
+    def supervise_sidecar(self) -> None:
+        """Keep the sidecar running, and renew the lease in its place while it starts. Call this periodically."""
+        self.sidecar.supervise()
+        worker = self.table.worker
+        if (
+            not (worker.sidecar_started or worker.stopped)
+            and time.monotonic() >= self._next_heartbeat
+        ):
+            with suppress(*REDIS_ERRORS):  # The sidecar keeps trying, and logs the error.
+                self._send_heartbeat(self.queues)
+
+    def _send_heartbeat(self, queues: Mapping[QueueSpec, QueueOptions]) -> None:
+        """Send a heartbeat from the main process that declares these queues."""
+        self._next_heartbeat = time.monotonic() + HEARTBEAT_INTERVAL
+        options = {queue.name: queue_options for queue, queue_options in queues.items()}
+        send_heartbeat(self.store, self._config, self.table, options)
+
     def set_queues(self, queues: Mapping[QueueSpec, QueueOptions]) -> None:
-        """Make all slots consume exactly these queues, in this order, and store the options in Redis."""
+        """Make all slots consume exactly these queues, in this order, once Redis has their options."""
+        if list(queues.items()) == list(self.queues.items()):
+            return
+        self._send_heartbeat(queues)
         for queue in self.queues:
             if queue not in queues:
                 self.control_log.broadcast(RemoveQueue(queue.name))
         # Only changes are sent, because a worker may be given a thousand queues one by one.
         for position, (queue, options) in enumerate(queues.items()):
             if self.queues.get(queue) != options:
-                self.store.set_queue_options(queue.name, options)
                 self.control_log.broadcast(AddQueue(queue, options, position))
         self.queues = dict(queues)
         self.wake_all()
@@ -112,23 +130,31 @@ class WorkerContext:
         self.slot_wakeup.notify(self.table.count_slots())
         self.sidecar_wakeup.notify()
 
-    def start_supervisor_thread(self) -> None:
-        """Supervise the sidecar from a daemon thread, for workers whose main thread runs jobs."""
+    def run_in_background(self, function: Callable[[], None], name: str) -> None:
+        """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped."""
 
-        def supervise_until_stopped() -> None:
+        def run_until_stopped() -> None:
             while not self.table.worker.stopped:
-                self.sidecar.supervise()
-                time.sleep(SUPERVISE_INTERVAL)
+                try:
+                    function()
+                except Exception:  # The children that this thread has forked would die with it.
+                    logger.exception("Unexpected error in the %s thread", name)
+                time.sleep(BACKGROUND_INTERVAL)
 
-        threading.Thread(target=supervise_until_stopped, name="Supervisor", daemon=True).start()
+        # Children that the thread forks inherit the context variables of the main thread.
+        threading.Thread(
+            target=copy_context().run, args=(run_until_stopped,), name=name, daemon=True
+        ).start()
 
     def close(self) -> None:
         """Stop the sidecar and unregister the worker, requeuing unfinished jobs. Call this after the slots stop."""
         self.sidecar.stop(self._mark_stopped)
         try:
-            self.store.unregister(
-                self.worker_id, progress=self.table.get_all_progress(self.worker_id)
-            )
+            # A cold shutdown calls this from a signal handler, which may have interrupted a call on self.store.
+            with closing(open_store(self.broker)) as store:
+                store.unregister(
+                    self.worker_id, progress=self.table.get_all_progress(self.worker_id)
+                )
         except REDIS_ERRORS as error:
             logger.warning(
                 "Cannot unregister this worker: %s. Other workers will requeue its jobs", error

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import json
+import random
+import time
 from abc import abstractmethod
 from base64 import b64decode
+from collections.abc import Callable
 from typing import Any, Protocol, cast
 
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import Envelope, RequeueReason, Reservation
+from celery_strategies.broker.models import Envelope, FailureCause, RequeueReason, Reservation
+from celery_strategies.broker.store import Store
 from celery_strategies.consumer.slot import Slot
+from celery_strategies.ipc.table import Phase
+
+#: Seconds by which a suspect job is postponed while its worker runs another suspect.
+SUSPECT_DELAY = 1
 
 
 class MessageOwner(Protocol):
@@ -25,11 +32,11 @@ class MessageOwner(Protocol):
 
 
 class OwnerChannel:
-    """The part of a Kombu channel that a message uses. Acks and rejects go to the message's owner."""
+    """The part of a Kombu channel that a message uses. Acks and rejects go to the message's owner, if any."""
 
     no_ack_consumers = None
 
-    def __init__(self, owner: MessageOwner) -> None:
+    def __init__(self, owner: MessageOwner | None) -> None:
         self.owner = owner
 
     def decode_body(self, body: str, encoding: str | None = None) -> str | bytes:
@@ -38,19 +45,21 @@ class OwnerChannel:
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Forward an ack to the owner."""
-        self.owner.ack()
+        if self.owner is not None:
+            self.owner.ack()
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Forward a reject to the owner."""
-        self.owner.reject(requeue)
+        if self.owner is not None:
+            self.owner.reject(requeue)
 
 
-def build_message(envelope: Envelope, owner: MessageOwner) -> Message:
+def build_message(envelope: Envelope, owner: MessageOwner | None) -> Message:
     """Return a Kombu message whose ack or reject goes to *owner*."""
     return Message(envelope, channel=cast("Any", OwnerChannel(owner)))
 
 
-def get_owner(message: Message) -> MessageOwner:
+def get_owner(message: Message) -> MessageOwner | None:
     """Return the owner of a message from :func:`build_message`."""
     return cast("OwnerChannel", message.channel).owner
 
@@ -59,20 +68,44 @@ class MessageSlot(Slot):
     """A slot that decodes each reservation into a Kombu message and passes it to :meth:`receive`."""
 
     #: Set before rejecting a message that no worker can run, to keep it as a dead letter.
-    dead_letter_reason: str | None = None
-    #: Whether the job's code has started. An ack before that is an early ack.
-    job_started = False
-    #: Whether the reservation has ended other than by an ack.
+    reject_as: tuple[str, FailureCause] | None = None
+    #: Whether Redis has confirmed the end of the reservation.
     released = False
 
     @abstractmethod
     def receive(self, message: Message) -> None:
         """Pass a message to the code that processes it, and that acks or rejects it."""
 
+    @property
+    def job_started(self) -> bool:
+        """Whether the current job has started."""
+        return self.table.phases[self.index] >= Phase.RUNNING
+
     def handle(self, reservation: Reservation) -> None:
         """Decode and receive a message. A message that is neither acked nor rejected is requeued."""
-        self.job_started = self.released = False
-        self.dead_letter_reason = None
+        self.released, self.reject_as = False, None
+        message = self._decode(reservation)
+        if message is None:
+            return
+        if not self._admit_suspect(message):
+            self.postpone(SUSPECT_DELAY)
+            return
+        try:
+            self.receive(message)
+        finally:
+            # An ack that another thread sends later must not apply to the slot's next job.
+            cast("OwnerChannel", message.channel).owner = None
+        if self.released:
+            return
+        if not self.pending_ack:
+            # Celery deliberately leaves some messages unacked, and expects their redelivery.
+            self.requeue(RequeueReason.REJECTED)
+        elif not self.job_started:
+            # The job was revoked or has expired. An ack by the next fetch would charge it.
+            self._release(lambda store: store.ack(reservation.tag, started=False))
+
+    def _decode(self, reservation: Reservation) -> Message | None:
+        """Return a reservation's Kombu message. Return None after making a malformed one a dead letter."""
         assert reservation.message is not None
         try:
             envelope = json.loads(reservation.message)
@@ -84,44 +117,66 @@ class MessageSlot(Slot):
                 envelope["headers"] = {}
             message = build_message(envelope, self)
         except Exception as error:  # Whatever the error, every other slot would raise it too.
-            self.dead_letter(f"not a Kombu message: {error!r}")
-            return
+            self.dead_letter(f"not a Kombu message: {error!r}", FailureCause.INVALID)
+            return None
         if not has_headers:
             # Kombu's own recovery deletes messages without headers.
             with self.stores.acquire() as store:
                 store.replace_reserved_message(reservation.tag, reservation.queue, envelope)
-        try:
-            self.receive(message)
-        except ConnectionLost:
-            return  # The next fetch returns the same reservation.
-        if not self.pending_ack and not self.released:
-            # Celery deliberately leaves some messages unacked, and expects their redelivery.
-            self.requeue(RequeueReason.REJECTED)
+        return message
 
-    def ack(self) -> None:
-        """Ack the message with the next fetch. An early ack is also sent at once, since the job may take long."""
-        super().ack()
-        if not self.job_started and not self.context.ack_on_fetch:
-            with self.stores.acquire() as store:
-                store.ack_early(self.reservation.tag)
+    def _admit_suspect(self, message: Message) -> bool:
+        """Return False if the job is suspected of crashing workers, and must not run beside this worker's jobs."""
+        max_deliveries = self.context.settings.max_deliveries
+        info: object = message.delivery_info
+        is_first_delivery = isinstance(info, dict) and info and not info.get("redelivered")
+        if is_first_delivery or not max_deliveries:
+            return True
+        return self.call_with_retry(
+            lambda store: store.admit_suspect(self.reservation.tag, max_deliveries)
+        )
+
+    def ack_early(self) -> bool:
+        """Ack the message in Redis now. Return False if the reservation has ended, because the lease was lost."""
+        self.released = not self.call_with_retry(
+            lambda store: store.ack_early(self.reservation.tag)
+        )
+        return not self.released
 
     def reject(self, requeue: bool) -> None:
-        """Requeue the message. Without *requeue*, drop it, or keep it if ``dead_letter_reason`` is set."""
+        """Requeue the message. Without *requeue*, drop it, or keep it if ``reject_as`` is set."""
         if requeue:
             self.requeue(RequeueReason.REJECTED)
-        elif self.dead_letter_reason:
-            self.dead_letter(self.dead_letter_reason)
+        elif self.reject_as:
+            self.dead_letter(*self.reject_as)
         else:
-            super().ack()
+            self.ack()
 
     def requeue(self, reason: RequeueReason) -> None:
         """Return the current message to its queue."""
-        self.released = True
-        with self.stores.acquire() as store:
-            store.requeue(self.reservation.tag, reason, self.context.settings.max_deliveries)
+        max_deliveries = self.context.settings.max_deliveries
+        self._release(lambda store: store.requeue(self.reservation.tag, reason, max_deliveries))
 
-    def dead_letter(self, reason: str) -> None:
+    def schedule(self, due_at: float, *, keep_position: bool) -> None:
+        """Hold the current message back in Redis, with the arguments of ``Store.schedule``."""
+        self._release(
+            lambda store: store.schedule(self.reservation.tag, due_at, keep_position=keep_position)
+        )
+        self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
+
+    def postpone(self, delay: float) -> None:
+        """Offer the current job to all workers again after about *delay* seconds, without losing its order."""
+        self.schedule(time.time() + delay * random.uniform(0.5, 1.5), keep_position=True)
+
+    def dead_letter(self, reason: str, cause: FailureCause) -> None:
         """Keep the current message as a dead letter."""
-        self.released = True
-        with self.stores.acquire() as store:
-            store.dead_letter(self.reservation.tag, reason)
+        self._release(
+            lambda store: store.dead_letter(
+                self.reservation.tag, reason, cause, started=self.job_started
+            )
+        )
+
+    def _release(self, operation: Callable[[Store], object]) -> None:
+        """Run an operation that ends the reservation, until Redis has confirmed it."""
+        self.call_with_retry(operation)
+        self.released, self.pending_ack = True, None

@@ -18,7 +18,7 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connect import StorePool, validate_broker
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import RequeueReason
+from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import MessageSlot, get_owner
 from celery_strategies.consumer.queues import resolve_queues
@@ -44,17 +44,27 @@ class ConsumerSlot(MessageSlot):
 
     def receive(self, message: Message) -> None:
         """Run the consumer's callbacks. An exception counts as a crash of the message, and propagates."""
-        self.table.phases[self.index] = Phase.RUNNING
         consumer: Any = self.consumers[self.reservation.queue]
         if consumer.no_ack:
-            message.ack()
+            if not self.ack_early():
+                return
+            super().ack()
+        self.table.mark_running(self.index, f"a message of queue {self.reservation.queue}")
         try:
             consumer._receive_callback(message)
         except ConnectionLost:
             raise
         except Exception:
-            self.requeue(RequeueReason.CRASHED)
+            if not (self.pending_ack or self.released):
+                self.requeue(RequeueReason.CRASHED)
+            self.table.phases[self.index] = Phase.FINISHED
             raise
+
+    def ack(self) -> None:
+        """Ack the message in Redis at once, since the callback may keep running."""
+        super().ack()
+        self.table.phases[self.index] = Phase.FINISHED
+        self.ack_early()
 
 
 class StrategyConsumerMixin(ConsumerMixin):
@@ -114,7 +124,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         )
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
-        context.start_supervisor_thread()
+        context.run_in_background(context.supervise_sidecar, "Watchdog")
         self._slot = ConsumerSlot(context, StorePool(self.connection, 1))
         try:
             super().run(_tokens, **options)
@@ -166,7 +176,7 @@ class StrategyConsumerMixin(ConsumerMixin):
     def on_decode_error(self, message: Any, exc: Exception) -> None:
         """Keep a message whose body cannot be decoded as a dead letter. Kombu would drop it."""
         slot = cast("ConsumerSlot", get_owner(message))
-        slot.dead_letter_reason = f"cannot be decoded: {truncate_line(repr(exc))}"
+        slot.reject_as = f"cannot be decoded: {truncate_line(repr(exc))}", FailureCause.INVALID
         message.reject()
 
     def _consume_from(self, *consumers: Consumer) -> Any:

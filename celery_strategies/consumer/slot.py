@@ -6,16 +6,21 @@ import logging
 import os
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from celery_strategies.broker.connect import StorePool
-from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
-from celery_strategies.broker.models import DeliveryTag, Reservation
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost, ResponseError
+from celery_strategies.broker.models import DeliveryTag, Failure, Reservation
+from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 #: Seconds after which an idle slot fetches without being woken, in case a wakeup was lost.
 MAX_IDLE_WAIT = 10
@@ -55,6 +60,26 @@ class Slot(ABC):
     def apply(self, command: ControlCommand) -> None:  # noqa: B027  # Overriding is optional.
         """Apply a command from the main process, on behalf of all slots of this process."""
 
+    def report_failure(self, failure: Failure) -> bool:
+        """Tell a dead letter's callers, if this kind of job has any. Return True to delete the letter."""
+        return False
+
+    def call_with_retry(self, operation: Callable[[Store], T]) -> T:
+        """Repeat an operation until Redis has confirmed it. Once the worker is stopping, raise the error instead."""
+        while True:
+            try:
+                with self.stores.acquire() as store:
+                    return operation(store)
+            except REDIS_ERRORS as error:
+                if self.table.worker.stopping or self._is_orphan():
+                    raise ConnectionLost(str(error)) from error
+                self.log_redis_error(error)
+                self.sleep(RETRY_DELAY)
+
+    def _is_orphan(self) -> bool:
+        """Return whether this is a child process whose main process has died."""
+        return self.is_child_process and os.getppid() != self.context.main_pid
+
     def ack(self) -> None:
         """Mark the current message to be acked by the next fetch."""
         self.pending_ack = self.reservation.tag
@@ -79,22 +104,23 @@ class Slot(ABC):
             self.context.slot_wakeup.notify()
 
     def run_once(self) -> bool:
-        """Fetch and handle one message. Return False if there was none, or if the slot must stop."""
+        """Fetch and handle one message. Return False if there was nothing to do, or if the slot must stop."""
         self.context.control_log.replay(self.apply)
-        is_orphan = self.is_child_process and os.getppid() != self.context.main_pid
-        if self.state.should_stop or is_orphan:
+        if self.state.should_stop or self.table.worker.stopping or self._is_orphan():
             self.on_idle()
             self._running = False
             return False
 
+        has_reported = self.table.worker.has_unreported_failures and self._report_next_failure()
         previous_ack = self._last_ack
         reservation = self._fetch()
         if reservation is None:
             self.table.phases[self.index] = Phase.IDLE
-            return False
+            return has_reported
         # In this order: if the process dies between the two lines, the job counts as not started.
         self.table.phases[self.index] = Phase.FETCHED
         self.state.job = reservation.tag.fetched_at_us
+        self.state.label = b""
         self.reservation = reservation
         self._wake_next_slot()
         if reservation.message is None or reservation.tag == previous_ack:
@@ -104,8 +130,31 @@ class Slot(ABC):
             # A command that preceded the message, such as a revoke, must apply to it.
             self.context.control_log.replay(self.apply)
             self.handle(reservation)
-        if self.pending_ack:
-            self.table.phases[self.index] = Phase.FINISHED
+        self.table.phases[self.index] = Phase.FINISHED
+        return True
+
+    def _report_next_failure(self) -> bool:
+        """Claim and report one dead letter of the worker's queues, and return whether there was one."""
+        self.table.worker.has_unreported_failures = False
+        queues, claim_ms = (
+            self.context.control_log.options,
+            int(self.context.settings.stale_after * 1000),
+        )
+        with self.stores.acquire() as store:
+            failure = store.claim_failure(queues, claim_ms)
+        if failure is None:
+            return False
+        self.table.worker.has_unreported_failures = True
+        try:
+            delete = self.report_failure(failure)
+        except Exception:  # The claim expires, and a slot tries again.
+            logger.exception(
+                "Cannot report the failure of dead letter %s of queue %s",
+                failure.entry_id,
+                failure.queue,
+            )
+        else:
+            self.call_with_retry(lambda store: store.confirm_failure(failure, delete=delete))
         return True
 
     def _fetch(self) -> Reservation | None:
@@ -120,7 +169,6 @@ class Slot(ABC):
                 context.settings.strategy,
                 ack=self.pending_ack,
                 sequence=self.state.sequence,
-                ack_on_fetch=context.ack_on_fetch,
             )
         if self.pending_ack:
             self._last_ack, self.pending_ack = self.pending_ack, None

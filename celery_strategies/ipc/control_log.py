@@ -1,4 +1,4 @@
-"""An append-only log of commands from the main process. Slots and the sidecar replay it, even if they start later."""
+"""A log of commands from the main process. Slots and the sidecar replay it, even if they start later."""
 
 from __future__ import annotations
 
@@ -10,6 +10,11 @@ from typing import NamedTuple, TypeAlias
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.ipc.files import create_anonymous_file, decode_frames, encode_frame
 from celery_strategies.ipc.table import SlotTable
+
+#: The log is compacted whenever it has grown by this many bytes.
+COMPACTION_INTERVAL = 1 << 22
+#: The number of revoked task ids that a compaction keeps, which is as many as Celery remembers.
+MAX_REVOKED = int(os.environ.get("CELERY_WORKER_REVOKES_MAX", "50000"))
 
 
 class AddQueue(NamedTuple):
@@ -69,8 +74,10 @@ class ControlLog:
     def __init__(self, table: SlotTable, fd: int | None = None) -> None:
         self.fd = create_anonymous_file() if fd is None else fd
         self._worker = table.worker
-        self._offset = 0
+        self._offset = self._version = 0
+        self._compact_at = COMPACTION_INTERVAL
         self._lock = threading.Lock()
+        self._entries: list[AddQueue] = []
         #: The queues to consume, in rank order, as of the last replay.
         self.queues: tuple[QueueSpec, ...] = ()
         self.options: dict[str, QueueOptions] = {}
@@ -80,24 +87,60 @@ class ControlLog:
         frame = encode_frame(command)
         os.pwrite(self.fd, frame, self._worker.control_log_size)
         self._worker.control_log_size += len(frame)
+        if self._worker.control_log_size > self._compact_at:
+            self._compact()
 
     def replay(self, apply: Callable[[ControlCommand], None]) -> None:
         """Call *apply* with each command that this process has not seen. Other threads wait until that is done."""
-        if self._offset == self._worker.control_log_size:
+        worker = self._worker
+        if self._offset == worker.control_log_size and self._version == worker.control_log_version:
             return
         with self._lock:
-            data = os.pread(self.fd, self._worker.control_log_size - self._offset, self._offset)
-            for command in decode_frames(data)[0]:
-                self._update_queues(command)
+            version = worker.control_log_version
+            offset = self._offset if version == self._version else 0
+            data = os.pread(self.fd, max(0, worker.control_log_size - offset), offset)
+            if version % 2 or version != worker.control_log_version:
+                return  # A compaction has interfered. The next call reads its result.
+            commands, _ = decode_frames(data)
+            self._entries = _apply_queue_commands(self._entries if offset else [], commands)
+            self.options = {entry.queue.name: entry.options for entry in self._entries}
+            self.queues = tuple(entry.queue for entry in self._entries)
+            for command in commands:
                 apply(command)
-            self._offset += len(data)
+            self._offset, self._version = offset + len(data), version
 
-    def _update_queues(self, command: ControlCommand) -> None:
-        """Apply a command to ``queues`` and ``options``, if it concerns them."""
+    def _compact(self) -> None:
+        """Replace the log by the shortest one with the same effect."""
+        commands, _ = decode_frames(os.pread(self.fd, self._worker.control_log_size, 0))
+        revoked: list[str] = []
+        latest: dict[object, ControlCommand] = {}
+        for command in commands:
+            if isinstance(command, RevokeTasks):
+                revoked += command.task_ids
+            elif not isinstance(command, (AddQueue, RemoveQueue)):
+                latest[command.name if isinstance(command, UpdateTask) else type(command)] = command
+        queues = [
+            entry._replace(position=position)
+            for position, entry in enumerate(_apply_queue_commands([], commands))
+        ]
+        data = b"".join(
+            map(encode_frame, [*queues, *latest.values(), RevokeTasks(revoked[-MAX_REVOKED:])])
+        )
+        self._worker.control_log_version += 1
+        os.pwrite(self.fd, data, 0)
+        self._worker.control_log_size = len(data)
+        self._worker.control_log_version += 1
+        self._compact_at = len(data) + COMPACTION_INTERVAL
+
+
+def _apply_queue_commands(
+    entries: list[AddQueue], commands: list[ControlCommand]
+) -> list[AddQueue]:
+    """Return the consumed queues, in rank order, after the commands that add and remove queues."""
+    for command in commands:
         if isinstance(command, AddQueue):
-            queues = [queue for queue in self.queues if queue.name != command.queue.name]
-            queues.insert(command.position, command.queue)
-            self.options[command.queue.name] = command.options
-            self.queues = tuple(queues)
+            entries = [entry for entry in entries if entry.queue.name != command.queue.name]
+            entries.insert(command.position, command)
         elif isinstance(command, RemoveQueue):
-            self.queues = tuple(queue for queue in self.queues if queue.name != command.name)
+            entries = [entry for entry in entries if entry.queue.name != command.name]
+    return entries

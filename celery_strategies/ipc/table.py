@@ -15,6 +15,8 @@ from celery_strategies.ipc.files import create_anonymous_file
 
 #: The shortest time between two log lines of one worker about Redis errors, in seconds.
 ERROR_LOG_INTERVAL = 60
+#: In bytes.
+MAX_LABEL_SIZE = 128
 
 
 class Phase(IntEnum):
@@ -28,17 +30,18 @@ class Phase(IntEnum):
     #: The slot holds a job that has not started.
     FETCHED = 3
     RUNNING = 4
-    #: The job has finished, and the next fetch acks it.
+    #: The slot is done with the job. If the reservation still exists, the next fetch acks it.
     FINISHED = 5
 
 
 class SharedStruct(ctypes.Structure):
-    """A C structure whose fields are declared by annotations: ``bool``, ``int`` or ``float``."""
+    """A C structure whose fields are declared by annotations: ``bool``, ``int``, ``float`` or ``bytes``."""
 
     C_TYPES: ClassVar[dict[str, type]] = {
         "bool": ctypes.c_bool,
         "int": ctypes.c_uint64,
         "float": ctypes.c_double,
+        "bytes": ctypes.c_char * MAX_LABEL_SIZE,
     }
 
     @classmethod
@@ -48,10 +51,19 @@ class SharedStruct(ctypes.Structure):
 
 
 class WorkerState(SharedStruct):
-    """The state of the worker as a whole."""
+    """The state of the worker as a whole. Times are ``time.monotonic()`` seconds, which all processes share."""
 
     #: In bytes.
     control_log_size: int
+    #: Increases before and after each compaction of the control log, and so is odd during one.
+    control_log_version: int
+    #: From the last heartbeat: see ``HeartbeatReply``.
+    lease_id: int
+    has_unreported_failures: bool
+    #: When the sidecar last reached Redis.
+    heartbeat_at: float
+    #: Whether the current sidecar process has finished loading.
+    sidecar_started: bool
     #: Whether Redis will notify the sidecar of new messages.
     tracking: bool
     #: Whether a slot has found a job since the sidecar last woke one.
@@ -60,18 +72,25 @@ class WorkerState(SharedStruct):
     stopping: bool
     #: Whether all slots have stopped, so that the sidecar may exit.
     stopped: bool
-    #: Unix time in seconds.
-    error_logged_at: float
+    next_error_log_at: float
 
 
 class SlotState(SharedStruct):
-    """The state of one slot, which outlives the slot's process. Times are Unix times in seconds."""
+    """The state of one slot, which outlives the slot's process."""
 
     #: The sequence number of the last fetch.
     sequence: int
     #: Identifies the current or last job: the ``fetched_at_us`` of its delivery tag.
     job: int
+    #: The job's name for the log, such as ``proj.add[<task id>]``.
+    label: bytes
+    #: The length of the job's message in a child's message file.
+    message_size: int
+    #: Unix time in seconds.
     started_at: float
+    #: The job's hard time limit in seconds.
+    time_limit: float
+    #: In ``time.monotonic()`` seconds.
     soft_deadline: float
     hard_deadline: float
     #: The job for which the soft time limit signal was last sent.
@@ -115,9 +134,9 @@ class SlotTable:
 
     def should_log_error(self) -> bool:
         """Return True once in each ``ERROR_LOG_INTERVAL``, across all processes of the worker."""
-        is_due = time.time() > self.worker.error_logged_at + ERROR_LOG_INTERVAL
+        is_due = time.monotonic() > self.worker.next_error_log_at
         if is_due:
-            self.worker.error_logged_at = time.time()
+            self.worker.next_error_log_at = time.monotonic() + ERROR_LOG_INTERVAL
         return is_due
 
     def has_idle_slot(self) -> bool:
@@ -131,6 +150,23 @@ class SlotTable:
     def count_busy(self) -> int:
         """Return the number of slots that hold a job."""
         return sum(phase >= Phase.FETCHED for phase in self.phases)
+
+    def count_fetches(self) -> int:
+        """Return the number of fetches that all slots have ever attempted."""
+        return sum(slot.sequence for slot in self.slots)
+
+    def get_unsettled_labels(self) -> list[str]:
+        """Return the names of the jobs that have started, and whose end Redis has not confirmed."""
+        return [
+            slot.label.decode(errors="replace")
+            for slot, phase in zip(self.slots, self.phases, strict=True)
+            if phase >= Phase.RUNNING and slot.label
+        ]
+
+    def mark_running(self, slot: int, label: str) -> None:
+        """Record that a slot's job has started. From now on, the death of its process counts against the job."""
+        self.slots[slot].label = label.encode(errors="replace")[-MAX_LABEL_SIZE:]
+        self.phases[slot] = Phase.RUNNING
 
     def is_ready(self) -> bool:
         """Return whether a slot has fetched, or none was ever started. False while slots crash at startup."""

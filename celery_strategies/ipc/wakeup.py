@@ -53,6 +53,12 @@ class WakeupPipe:
         """Consume up to *count* notifications without waiting, and return whether there were any."""
         return bool(read_nowait(self.reader, count))
 
+    def is_pending(self) -> bool:
+        """Return whether a notification is unread, without consuming it."""
+        poll = select.poll()
+        poll.register(self.reader, select.POLLIN)
+        return bool(poll.poll(0))
+
     def _poll(self, timeout: float) -> None:
         """Block until the pipe is readable, for up to *timeout* seconds."""
         if not hasattr(select, "epoll"):  # macOS, gevent and eventlet have no epoll.

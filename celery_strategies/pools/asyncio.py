@@ -87,13 +87,13 @@ sync_task_executor = DaemonExecutor()
 
 
 def wait_for_task(task: asyncio.Task[object], deadline: float) -> bool:
-    """Suspend the slot until an asyncio task is done or a Unix time has passed. Return whether the task is done."""
+    """Suspend the slot until an asyncio task is done or a monotonic time has passed. Return whether it is done."""
     if deadline == math.inf:
         suspend_until_done(task)
         return True
     done: Future[bool | None] = task.get_loop().create_future()
     task.add_done_callback(lambda _: resolve(done, True))
-    return bool(await_with_timeout(done, deadline - time.time()))
+    return bool(await_with_timeout(done, deadline - time.monotonic()))
 
 
 class AsyncSlot(CancellableSlot):

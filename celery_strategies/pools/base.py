@@ -30,6 +30,8 @@ from celery_strategies.settings import Settings
 MIN_CAPACITY = 256
 #: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
 FINAL_ACK_TIMEOUT = 5
+#: Seconds for which Celery's event loop may fail to supervise before the watchdog thread takes over.
+WATCHDOG_DELAY = 0.3
 
 
 class SlotHandle(Protocol):
@@ -65,12 +67,13 @@ class SlotPool(BasePool, Generic[Handle]):
             name=self.options["initargs"][1],
             max_slots=max(MIN_CAPACITY, 2 * self.limit),
             pool=self.settings.pool,
-            task_names=self.app.tasks,
-            ack_on_fetch=not any(task.acks_late for task in self.app.tasks.values()),
+            task_names=tuple(self.app.tasks),
         )
         self.table = self.context.table
         signals.worker_shutting_down.connect(self.on_close)
         self.start_missing_slots()
+        self._supervised_at = time.monotonic()
+        self.context.run_in_background(self._supervise_if_overdue, "Watchdog")
 
     @cached_property
     def runner(self) -> TaskRunner:
@@ -98,16 +101,32 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def supervise(self) -> None:
         """Reap and replace slots that have exited, and supervise the sidecar. Called several times a second."""
-        with self._supervise_lock:
+        # The lock also keeps a fork from copying the state of another thread's half-finished supervision.
+        if not self._supervise_lock.acquire(blocking=False):
+            return
+        try:
+            self.context.supervise_sidecar()
+            exited = [index for index, slot in self.slots.items() if not slot.is_alive()]
+            for index in exited:
+                self.report_exit(index)
             # An index is not reused until Redis has ended its last reservation. The next call retries.
             with suppress(*REDIS_ERRORS):
-                for index, slot in list(self.slots.items()):
-                    if not slot.is_alive():
-                        self.reap(index)
-                        del self.slots[index]
-                        self.table.phases[index] = Phase.UNUSED
+                for index in exited:
+                    self.reap(index)
+                    del self.slots[index]
+                    self.table.phases[index] = Phase.UNUSED
             self.start_missing_slots()
-        self.context.sidecar.supervise()
+        finally:
+            self._supervised_at = time.monotonic()
+            self._supervise_lock.release()
+
+    def _supervise_if_overdue(self) -> None:
+        """Supervise while Celery's event loop does not: it is reconnecting, shutting down, or running a solo job."""
+        if time.monotonic() > self._supervised_at + WATCHDOG_DELAY:
+            self.supervise()
+
+    def report_exit(self, index: int) -> None:
+        """Tell Celery that a slot has exited. This needs no reservation, and is called until the slot is reaped."""
 
     def reap(self, index: int) -> None:
         """Ack or requeue the message that an exited slot still holds, depending on how far the job got."""
@@ -159,7 +178,7 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def shrink(self, n: int = 1) -> None:
         """Stop *n* slots after their current job, idle slots first, but keep at least one."""
-        active = [index for index in self.slots if not self.table.slots[index].should_stop]
+        active = [index for index in list(self.slots) if not self.table.slots[index].should_stop]
         n = min(n, len(active) - 1)
         self.limit -= n
         self.stop_slots(sorted(active, key=lambda index: (self.table.phases[index], -index))[:n])
@@ -179,7 +198,9 @@ class SlotPool(BasePool, Generic[Handle]):
         hub, deadline = get_event_loop(), math.inf
         while self.slots and time.monotonic() < deadline:
             self.supervise()
-            if deadline == math.inf and not any(slot.is_alive() for slot in self.slots.values()):
+            if deadline == math.inf and not any(
+                slot.is_alive() for slot in list(self.slots.values())
+            ):
                 deadline = time.monotonic() + FINAL_ACK_TIMEOUT
             if hub is not None:
                 hub.fire_timers()  # Keeps Celery's heartbeat events going.

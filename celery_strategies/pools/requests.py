@@ -36,8 +36,6 @@ class DetachedJob:
     ) -> None:
         #: Whether Celery has rejected the message and asked for its redelivery.
         self.should_requeue = False
-        #: Whether the request has been told that its hard time limit has passed.
-        self.timed_out = False
         message = build_message(envelope, self)
         message.accept = prepare_accept_content(app.conf.accept_content)
         body, headers, decoded, utc = message.body, message.headers, False, True

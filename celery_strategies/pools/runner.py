@@ -6,6 +6,7 @@ nothing itself, and runs each task synchronously in the slot that fetched it.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -23,6 +24,7 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import FailureCause
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import get_owner
 from celery_strategies.ipc.control_log import (
@@ -33,7 +35,7 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.pools import coroutines, upstream
-from celery_strategies.pools.tasks import TaskSlot, TimeLimits, TraceResult
+from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 
 #: What Celery calls a task's strategy: the function that turns a message into a request and submits it.
@@ -117,8 +119,10 @@ class TaskRunner(Consumer):
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
             slot, fields = get_slot(message), protocol1_body or message.headers
-            eta = fields.get("eta")
-            if eta and slot.schedule_if_not_due(eta):
+            if is_discarded(fields):
+                handler(message, protocol1_body, *rest)
+                return
+            if slot.schedule_if_not_due(fields):
                 return
             # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
             if is_limited or slot.reservation.throttled_by:
@@ -129,7 +133,7 @@ class TaskRunner(Consumer):
                 if not slot.acquire_limits(get_job_limits(task, configured, args, kwargs)):
                     return
             handler(message, protocol1_body, *rest)
-            if eta:
+            if fields.get("eta"):
                 # Celery registers the request as scheduled after the timer call, by which time the job has run.
                 state.requests.pop(fields["id"], None)
 
@@ -180,22 +184,26 @@ class TaskRunner(Consumer):
 
     def on_decode_error(self, message: Message, exc: Exception) -> None:
         """Keep an undecodable message as a dead letter. Celery would ack it."""
-        get_slot(message).dead_letter_reason = f"cannot be decoded: {exc!r}"
+        get_slot(message).reject_as = f"cannot be decoded: {exc!r}", FailureCause.INVALID
         message.reject()
 
     def on_unknown_message(self, body: object, message: Message) -> None:
         """Let Celery reject a message that names no task, and keep it as a dead letter."""
-        get_slot(message).dead_letter_reason = "not a task message"
+        get_slot(message).reject_as = "not a task message", FailureCause.INVALID
         super().on_unknown_message(body, message)
 
     def on_unknown_task(self, body: object, message: Message, exc: Exception) -> None:
-        """Let Celery reject the message of an unregistered task, and keep it as a dead letter."""
-        get_slot(message).dead_letter_reason = f"unknown task {exc}"
-        super().on_unknown_task(body, message, exc)
+        """Postpone the job of an unregistered task. After the grace period, let Celery reject it as a dead letter."""
+        slot = get_slot(message)
+        if not slot.postpone_unknown_task(
+            message.headers if "task" in message.headers else message.payload
+        ):
+            slot.reject_as = f"unknown task {exc}", FailureCause.NOT_REGISTERED
+            super().on_unknown_task(body, message, exc)
 
     def on_invalid_task(self, body: object, message: Message, exc: Exception) -> None:
         """Let Celery reject a malformed task message, and keep it as a dead letter."""
-        get_slot(message).dead_letter_reason = f"invalid task message: {exc!r}"
+        get_slot(message).reject_as = f"invalid task message: {exc!r}", FailureCause.INVALID
         super().on_invalid_task(body, message, exc)
 
     def on_task_request(self, request: Request) -> None:
@@ -225,6 +233,14 @@ class TaskRunner(Consumer):
             partial(target, name, task_id, fields, body, content_type, encoding),
             TimeLimits(soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard),
         )
+
+
+def is_discarded(fields: TaskFields) -> bool:
+    """Return whether Celery will discard a job as revoked or expired, so that it need not wait for anything."""
+    expires_at = parse_time(fields, "expires")
+    return fields.get("id") in state.revoked or (
+        expires_at is not None and expires_at < time.time()
+    )
 
 
 def get_slot(message: Message) -> TaskSlot:

@@ -20,10 +20,9 @@ class SoloPool(SlotPool[TaskSlot]):
     """The pool for ``strategies_pool = "solo"``."""
 
     def on_start(self) -> None:
-        """Start one slot regardless of the concurrency, and a thread that supervises the sidecar."""
+        """Start one slot regardless of the concurrency."""
         self.limit = 1
         super().on_start()
-        self.context.start_supervisor_thread()
 
     def start_slot(self, index: int) -> TaskSlot:
         """Create the slot, and make the event loop run it."""

@@ -5,23 +5,25 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from billiard.common import terminate_handler_fired
-from billiard.einfo import ExceptionInfo
-from celery.exceptions import InvalidTaskError, Retry
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery import VERSION as CELERY_VERSION
+from celery.exceptions import InvalidTaskError, Reject, Retry
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker.request import Request
+from celery.worker.state import task_ready
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import TaskLimit
+from celery_strategies.broker.models import Failure, FailureCause, RequeueReason, TaskLimit
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
-from celery_strategies.ipc.table import Phase
+from celery_strategies.pools.failures import report_failure
 from celery_strategies.pools.fencing import active_tokens
 
 if TYPE_CHECKING:
@@ -29,6 +31,13 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
+#: Seconds by which a job of an unknown task is postponed. The delay grows by a tenth of the time already waited.
+MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
+#: From version 5.7 on, Celery takes the failure path for a rejected job itself.
+REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCause.ERROR
+
+#: The headers of a task message, or with task protocol 1 its body.
+TaskFields: TypeAlias = Mapping[str, Any]
 #: What Celery's tracer returns: whether the task failed, its result or ``ExceptionInfo``, and the run time.
 TraceResult: TypeAlias = tuple[int, Any, float]
 #: Celery's tracer, bound to the arguments of one job.
@@ -67,42 +76,68 @@ class TaskSlot(MessageSlot):
         self.runner.flush_events()
         super().on_idle()
 
+    def report_failure(self, failure: Failure) -> bool:
+        """Take Celery's failure path for a dead letter. Return True if the job had in fact succeeded."""
+        return report_failure(self.runner.app, failure, self.runner.event_dispatcher)
+
     def receive(self, message: Message) -> None:
-        """Pass a message to Celery's task handler. A message that cannot become a task becomes a dead letter."""
+        """Pass a message to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
         message.accept = self.runner.accept_content
         try:
             self.runner.handle_message(message)
         except ConnectionLost:
             raise
         except LimitError as error:
-            self.dead_letter(str(error))
+            self.dead_letter(str(error), FailureCause.ERROR)
         except Exception as error:
             logger.exception("Cannot handle a message of queue %s", self.reservation.queue)
-            if not (self.job_started or self.released or self.pending_ack):
-                self.dead_letter(truncate_line(repr(error)))
+            if self.released:
+                return
+            if isinstance(error, MemoryError) and self.job_started and not self.pending_ack:
+                self.requeue(
+                    RequeueReason.CRASHED
+                )  # Celery leaves the message unacked, to be redelivered.
+            else:
+                prefix = "cannot record the outcome: " if self.job_started else ""
+                self.dead_letter(prefix + truncate_line(repr(error)), FailureCause.ERROR)
 
-    def schedule_if_not_due(self, eta: str) -> bool:
-        """Schedule the current message in Redis if its ISO 8601 ETA is in the future, and return whether it was.
+    def schedule_if_not_due(self, fields: TaskFields) -> bool:
+        """Schedule the current message in Redis if its ETA is in the future, and return whether it was.
 
         Raises:
             InvalidTaskError: The ETA cannot be parsed.
         """
-        try:
-            due: Any = maybe_iso8601(eta)
-            delay = maybe_make_aware(due).timestamp() - time.time()
-        except (AttributeError, TypeError, ValueError) as error:
-            raise InvalidTaskError(f"invalid ETA value {eta!r}: {error}") from error
-        if delay > 0:
-            self.released = True
-            with self.stores.acquire() as store:
-                store.schedule(self.reservation.tag, math.ceil(delay * 1000))
-            self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
-        return delay > 0
+        due_at = parse_time(fields, "eta")
+        if due_at is None or due_at <= time.time():
+            return False
+        self.schedule(due_at, keep_position=bool(fields.get("retries")))
+        return True
+
+    def postpone_unknown_task(self, fields: TaskFields) -> bool:
+        """Leave a job whose task is unknown here to other workers. Return False once the grace period is over."""
+        if self.schedule_if_not_due(fields):
+            return True
+        job = self.reservation.queue, str(fields.get("id")), str(fields["task"])
+        grace = self.context.settings.unknown_task_grace
+        waited_ms = self.call_with_retry(
+            lambda store: store.track_unknown_task(*job, int(grace * 1000))
+        )
+        if waited_ms is None:
+            return False
+        if not waited_ms:
+            logger.warning(
+                "Task %s[%s] is not registered on this worker. Postponing the job",
+                fields["task"],
+                fields.get("id"),
+            )
+        self.postpone(min(MIN_UNKNOWN_TASK_DELAY + waited_ms / 10_000, MAX_UNKNOWN_TASK_DELAY))
+        return True
 
     def acquire_limits(self, limits: list[TaskLimit]) -> bool:
         """Acquire the current job's task limits. Return False if the job was throttled in Redis instead."""
-        with self.stores.acquire() as store:
-            self.released = not store.acquire_limits(self.reservation.tag, limits)
+        self.released = not self.call_with_retry(
+            lambda store: store.acquire_limits(self.reservation.tag, limits)
+        )
         if self.released:
             self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
         return not self.released
@@ -112,37 +147,76 @@ class TaskSlot(MessageSlot):
         return trace()
 
     def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
-        """Record the job's start in the slot table, run the job, and report the outcome to its request."""
-        self.request, self.time_limits = request, time_limits
-        now = self.state.started_at = time.time()
-        self.state.soft_deadline = now + (time_limits.soft or math.inf)
-        self.state.hard_deadline = now + (time_limits.hard or math.inf)
-        self.table.record_start(self.index, request.type)
-        self.table.phases[self.index] = Phase.RUNNING
-        request.on_accepted(self.pid, time.monotonic())  # Acks, unless the task has acks_late.
+        """Ack a job unless it has ``acks_late``, run it, and report the outcome to its request."""
+        if not request.task.acks_late and not self.ack_early():
+            task_ready(request)  # The worker has lost its lease, and the job is back in its queue.
+            return
+        self._record_start(request, time_limits)
+        request.on_accepted(self.pid, time.monotonic())
+        if self.pending_ack and request.task.acks_late:
+            self.ack_early()  # A custom request class has acked.
         self.runner.flush_events()
-        self.job_started = True
         active_tokens[request.id] = self.reservation.fencing_token
         try:
-            result = self.execute(trace)
+            try:
+                result = self.execute(trace)
+            finally:
+                self.state.soft_deadline = self.state.hard_deadline = math.inf
+                active_tokens.pop(request.id, None)
         except BaseException as error:
             if terminate_handler_fired():
                 raise  # A signal is ending this child. The main process settles the message.
-            request.on_failure(ExceptionInfo())
             if not isinstance(error, Exception) and self.is_child_process:
                 self.state.should_stop = True  # As in Celery, sys.exit() ends the task's process.
+            self._preserve_retry_order()
+            request.on_failure(ExceptionInfo())
         else:
             if result is not None:
-                request.on_success(result)
-                if self.context.settings.group_mode and _is_retry(result):
-                    self.released = True
-                    with self.stores.acquire() as store:
-                        store.ack(self.reservation.tag, retried=True)
-        finally:
-            active_tokens.pop(request.id, None)
+                self._report_result(request, result)
+
+    def _record_start(self, request: Request, time_limits: TimeLimits) -> None:
+        """Write a starting job and its deadlines to the slot table."""
+        self.request, self.time_limits = request, time_limits
+        state, now = self.state, time.monotonic()
+        state.started_at = time.time()
+        state.time_limit = time_limits.hard or math.inf
+        state.soft_deadline = now + (time_limits.soft or math.inf)
+        state.hard_deadline = now + state.time_limit
+        self.table.record_start(self.index, request.type)
+        self.table.mark_running(self.index, f"{request.type}[{request.id}]")
+
+    def _report_result(self, request: Request, result: TraceResult) -> None:
+        """Pass the tracer's result to the request. Keep a job as a dead letter if its retry could not be published."""
+        failed, value, _ = result
+        error = value.exception if failed else None
+        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+        if isinstance(error, Retry):
+            self._preserve_retry_order()
+        request.on_success(result)
+        # Task.retry() raises such a Reject, on which Celery drops the message.
+        reason = vars(error).get("reason") if isinstance(error, Reject) else None
+        if isinstance(reason, Exception) and not self.released:
+            self.dead_letter(f"rejected: {truncate_line(repr(reason))}", REJECT_CAUSE)
+
+    def _preserve_retry_order(self) -> None:
+        """If the job is ordered and has published a retry, put the retry first while the job still blocks the rest."""
+        if self.reservation.ordered:
+            self.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
 
 
-def _is_retry(result: TraceResult) -> bool:
-    """Return whether a traced task ended by publishing a retry."""
-    failed, value, _ = result
-    return bool(failed) and isinstance(value.exception, Retry)
+def parse_time(fields: TaskFields, name: Literal["eta", "expires"]) -> float | None:
+    """Return an ISO 8601 field of a task message as a Unix time in seconds, or None if it is not set.
+
+    Raises:
+        InvalidTaskError: The value cannot be parsed.
+    """
+    value = fields.get(name)
+    if not value:
+        return None
+    try:
+        moment: Any = maybe_iso8601(value)
+        return maybe_make_aware(moment).timestamp()
+    except (AttributeError, TypeError, ValueError) as error:
+        raise InvalidTaskError(
+            f"invalid {'ETA' if name == 'eta' else name} value {value!r}: {error}"
+        ) from error

@@ -10,8 +10,11 @@ from functools import partial
 from typing import cast
 
 from billiard.exceptions import WorkerLostError
+from celery.worker import state
+from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.models import RequeueReason
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools.base import SlotPool
 from celery_strategies.pools.tasks import TaskSlot, Trace, TraceResult
@@ -37,6 +40,15 @@ class ThreadPool(SlotPool[TaskSlot]):
 class CancellableSlot(TaskSlot):
     """A slot whose job can be cancelled while the slot keeps running."""
 
+    #: Whether a cold shutdown has cancelled the job.
+    interrupted = False
+
+    def receive(self, message: Message) -> None:
+        """Run a job. If a shutdown interrupts it, requeue it, which makes an acked job a dead letter."""
+        super().receive(message)
+        if self.interrupted and not self.released:
+            self.requeue(RequeueReason.INTERRUPTED)
+
     @property
     def pid(self) -> int:
         """A number that distinguishes this slot from the others in the process."""
@@ -54,12 +66,15 @@ class CancellablePool(ThreadPool):
 
     def terminate_job(self, pid: int, signum: int | None = None) -> None:
         """Cancel the running job of the slot with this ``pid``."""
-        for index, slot in self.slots.items():
+        for index, slot in cast("dict[int, CancellableSlot]", self.slots.copy()).items():
             if slot.pid == pid and self.table.phases[index] == Phase.RUNNING:
-                if not self.table.worker.stopping:
+                slot.interrupted = (
+                    self.table.worker.stopping and slot.request.id not in state.revoked
+                )
+                if not slot.interrupted:
                     # Celery acks only after announcing the revoke. By then the slot would have requeued the message.
                     slot.request.acknowledge()
-                cast("CancellableSlot", slot).cancel_job()
+                slot.cancel_job()
 
 
 def trace_in_greenlet(trace: Trace) -> TraceResult:

@@ -86,6 +86,7 @@ class Settings:
         consumer_priority: The worker stands by for consumers with a higher value.
         max_deliveries: Process crashes after which a job is dead-lettered; 0 means unlimited.
         stale_after: Length of a worker's lease, in seconds.
+        unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         fair_share: The tenant resolver, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
         fair_key_header: Header that holds the tenant.
@@ -108,6 +109,7 @@ class Settings:
     consumer_priority: int = 0
     max_deliveries: int = 5
     stale_after: float = 10.0
+    unknown_task_grace: float = 300.0
     fair_share: Callable[[Publication], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"
     fair_key_header: str = "fair_key"

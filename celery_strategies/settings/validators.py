@@ -246,6 +246,7 @@ VALIDATORS: dict[str, Validator] = {
     "consumer_priority": partial(_validate_integer, minimum=-(10**6), maximum=10**6),
     "max_deliveries": partial(_validate_integer, minimum=0),
     "stale_after": partial(_validate_seconds, minimum=2, maximum=3600),
+    "unknown_task_grace": partial(_validate_seconds, minimum=0, maximum=86400),
     "fair_share": lambda setting, value: value is True or _resolve_callable(setting, value),
     "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),
     "fair_key_header": _validate_header_name,

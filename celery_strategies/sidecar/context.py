@@ -23,6 +23,7 @@ class SidecarConfig:
     broker: Connection
     worker_id: str
     info: WorkerInfo
+    task_names: tuple[str, ...]
     max_deliveries: int
     table_capacity: int
     table_fd: int
@@ -50,7 +51,6 @@ class SidecarContext:
         self.socket_timeout = config.info.stale_after / 3
         self.store = open_store(config.broker, TrackingConnection, self.socket_timeout)
         self.connection = cast("TrackingConnection", self.store.connection)
-        self.connection.presence_channel = self.store.keys.presence_channel(config.worker_id)
 
     @property
     def queue_names(self) -> tuple[str, ...]:

@@ -1,29 +1,77 @@
-"""Renew the worker's lease and its single active consumer locks."""
+"""Renew the worker's lease and its single active consumer locks, and act on the reply."""
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from pathlib import Path
 
-from celery_strategies.broker.models import LockState, StaleWorker
-from celery_strategies.sidecar.context import SidecarContext
+from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOptions
+from celery_strategies.broker.store import Store
+from celery_strategies.ipc.table import ERROR_LOG_INTERVAL, SlotTable
+from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
+
+logger = logging.getLogger(__name__)
 
 #: In seconds.
 HEARTBEAT_INTERVAL = 0.5
-#: Seconds of uninterrupted heartbeats before the sidecar recovers other workers. After an outage, all look stale.
-GRACE_PERIOD = 5
-#: A lease that never expires, in milliseconds.
-UNLIMITED_MS = 1e12
+
+
+def send_heartbeat(
+    store: Store,
+    config: SidecarConfig,
+    table: SlotTable,
+    queues: Mapping[str, QueueOptions],
+    *,
+    renew_locks: bool = False,
+) -> HeartbeatReply:
+    """Send a worker's current state to Redis. If the worker had lost its lease, log the jobs that this affects."""
+    info = replace(
+        config.info,
+        queues=tuple(queues),
+        slots=table.count_slots(),
+        ready=table.is_ready(),
+        stopping=table.worker.stopping,
+    )
+    # Read first, because the heartbeat lets the slots fetch new jobs.
+    previous_lease, jobs = table.worker.lease_id, table.get_unsettled_labels()
+    reply = store.heartbeat(
+        config.worker_id,
+        info,
+        options=queues.values(),
+        task_names=config.task_names,
+        renew_locks=renew_locks,
+    )
+    table.worker.lease_id = reply.lease_id
+    if previous_lease not in (0, reply.lease_id):
+        logger.warning(
+            "This worker lost its lease. These jobs may run twice, or be reported as lost: %s",
+            ", ".join(jobs) or "none",
+        )
+    return reply
+
+
+def is_suspended(pid: int) -> bool:
+    """Return whether a process is stopped by a signal such as SIGSTOP. Always False without Linux's ``/proc``."""
+    try:
+        status = Path(f"/proc/{pid}/stat").read_bytes()
+    except OSError:
+        return False
+    # The state follows the command name, which is in parentheses and may contain any character.
+    return status.rpartition(b")")[2].split()[:1] == [b"T"]
 
 
 class Heartbeat:
-    """Send heartbeats, and report changes of the worker's lock state to the main process."""
+    """Send the periodic heartbeats of a worker that is not suspended."""
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
         self.next_run = 0.0
-        self._healthy_since = 0.0
         self._reported_stopping = False
         self._reported_locks: LockState | None = None
+        self._fetch_count = 0
+        self._problems_logged_at: dict[str, float] = {}
 
     def is_due(self, now: float) -> bool:
         """Return whether the interval has passed, or a shutdown has begun since the last heartbeat."""
@@ -31,31 +79,46 @@ class Heartbeat:
             now >= self.next_run or self._context.table.worker.stopping != self._reported_stopping
         )
 
-    def send(self, now: float) -> list[StaleWorker]:
-        """Send a heartbeat, and return the workers whose jobs should be recovered."""
+    def send(self, now: float) -> Mapping[str, str]:
+        """Send a heartbeat, and return the names, by id, of the workers whose jobs should be recovered."""
         context, table = self._context, self._context.table
-        if now > self.next_run + 2 * HEARTBEAT_INTERVAL:
-            self._healthy_since = now  # Whatever delayed this heartbeat may have delayed others.
         self.next_run = now + HEARTBEAT_INTERVAL
-        healthy_for = now - self._healthy_since
-        info = replace(
-            context.config.info,
-            queues=context.queue_names,
-            slots=table.count_slots(),
-            ready=table.is_ready(),
-            stopping=table.worker.stopping,
+        self._reported_stopping = table.worker.stopping
+        if is_suspended(context.config.info.pid):
+            return {}
+        can_fetch = self._has_responsive_idle_slot()
+        # A worker that cannot fetch lets its locks expire, so that another worker can take over.
+        reply = send_heartbeat(
+            context.store, context.config, table, context.control_log.options, renew_locks=can_fetch
         )
-        self._reported_stopping = info.stopping
-        reply = context.store.heartbeat(
-            context.config.worker_id,
-            info,
-            stale_after_ms=info.stale_after * 1000
-            if healthy_for > info.stale_after
-            else UNLIMITED_MS,
-            # A worker without a free slot lets its locks expire, so that another worker can take over.
-            renew_locks=table.has_idle_slot(),
-        )
+        table.worker.heartbeat_at = now
         if reply.locks != self._reported_locks:
             self._reported_locks = reply.locks
             context.reports.send(reply.locks)
-        return reply.stale_workers if healthy_for > GRACE_PERIOD else []
+        if reply.has_unreported_failures:
+            table.worker.has_unreported_failures = True
+        # No key changes when a lock expires or a standby's backoff ends, so a slot must poll for such jobs.
+        if can_fetch and (reply.has_classified_jobs or reply.has_unreported_failures):
+            context.slot_wakeup.notify()
+        self._log_problems(reply.problems, now)
+        return reply.stale_workers
+
+    def _has_responsive_idle_slot(self) -> bool:
+        """Return whether a slot is idle, unless a wakeup is unread and no slot has fetched since the last call."""
+        table = self._context.table
+        previous, self._fetch_count = self._fetch_count, table.count_fetches()
+        is_stuck = self._fetch_count == previous and self._context.slot_wakeup.is_pending()
+        return table.has_idle_slot() and not is_stuck
+
+    def _log_problems(self, problems: Iterable[str], now: float) -> None:
+        """Log the damaged and foreign keys that scripts have met, each at most once in ``ERROR_LOG_INTERVAL``."""
+        recent = {
+            text: at
+            for text, at in self._problems_logged_at.items()
+            if now < at + ERROR_LOG_INTERVAL
+        }
+        for problem in problems:
+            if problem not in recent:
+                recent[problem] = now
+                logger.warning("%s", problem)
+        self._problems_logged_at = recent

@@ -43,6 +43,7 @@ class Sidecar:
 
     def run(self) -> None:
         """Run until the worker stops, reconnecting as needed. If the main process died, recover its jobs."""
+        self.context.table.worker.sidecar_started = True
         while self._is_worker_running():
             try:
                 self._connect()
@@ -61,11 +62,7 @@ class Sidecar:
         )
 
     def _connect(self) -> None:
-        """Connect, and write the queue options, which Redis may have lost, before a heartbeat lets slots fetch."""
-        log = self.context.control_log
-        log.replay(self._apply)
-        for queue in log.queues:
-            self.context.store.set_queue_options(queue.name, log.options[queue.name])
+        """Connect, and make a heartbeat due at once."""
         self.heartbeat.next_run = 0.0
         self.waker.on_connect()
 

@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from celery_strategies.broker.models import LockState
 from celery_strategies.ipc.reports import LogReport, ReportReader
+from celery_strategies.ipc.table import WorkerState
 from celery_strategies.sidecar.context import SidecarConfig
 
 logger = logging.getLogger(__name__)
@@ -28,8 +29,9 @@ EXIT_TIMEOUT = 2
 class SidecarProcess:
     """A running sidecar. The constructor starts the process."""
 
-    def __init__(self, config: SidecarConfig) -> None:
+    def __init__(self, config: SidecarConfig, worker: WorkerState) -> None:
         self._config = config
+        self._worker = worker
         self._lock = threading.Lock()
         self._stopped = False
         #: Called with the worker's lock state whenever that changes.
@@ -45,8 +47,10 @@ class SidecarProcess:
                 self._handle_reports()
                 if self._process.poll() is None:
                     self._process.send_signal(signal.SIGCONT)
-                elif time.monotonic() > self._started_at + RESTART_INTERVAL:
-                    self._restart()
+                else:
+                    self._worker.sidecar_started = False
+                    if time.monotonic() > self._started_at + RESTART_INTERVAL:
+                        self._restart()
         finally:
             self._lock.release()
 

@@ -43,7 +43,8 @@ class Waker:
         self._wake_slot()
 
     def on_queues_changed(self) -> None:
-        """Discard the backoff and the counter values, which belong to the previous set of queues."""
+        """Track the new set of queues at once."""
+        self._worker.tracking = False
         self._resume_at = 0.0
         self._counters = []
 

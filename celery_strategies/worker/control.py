@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 
 from celery.utils.collections import AttributeDict
@@ -11,6 +11,7 @@ from celery.worker import state
 from celery.worker.consumer import Consumer
 from celery.worker.control import Panel, control_command, nok, ok
 
+from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import LimitId
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.ipc.control_log import RevokeStamps, RevokeTasks, SetEvents, UpdateTask
@@ -21,6 +22,8 @@ from celery_strategies.settings import parse_limit_rule
 
 #: The priority of ETA entries in a stock worker's timer, which ``inspect scheduled`` reports.
 ETA_TIMER_PRIORITY = 6
+#: For how many seconds, and up to what number, Redis keeps revoked task ids: the same as a worker does.
+REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
 
 
 @control_command(signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N] [rate=N/s] [burst=N]")
@@ -81,6 +84,8 @@ class ControlHandlers:
             DetachedJob(self.pool.app, self.context.info.name, envelope).request
             for queue in self.context.queues
             for envelope in self.context.store.get_scheduled(queue.name)
+            # A job may wait for a worker that knows its task. Protocol 1 has no such header.
+            if envelope["headers"].get("task") in (None, *self.pool.app.tasks)
         ]
         return [
             {
@@ -94,7 +99,10 @@ class ControlHandlers:
     def broadcast_state(self) -> None:
         """Send the revoked tasks and the event setting to the slots. Called after each connect."""
         # Redis has the revokes from before this worker started, or while it was disconnected.
-        state.revoked.update(self.context.store.get_revoked())
+        with suppress(
+            ResponseError
+        ):  # Slots log why Redis refuses scripts. It must not end the worker.
+            state.revoked.update(self.context.store.get_revoked(*REVOKE_RETENTION))
         self._broadcast_revoked()
         self._broadcast_event_setting()
 
@@ -120,11 +128,12 @@ class ControlHandlers:
 
     def _broadcast_revoked(self) -> None:
         """Store newly revoked task ids in Redis, and send them to the slots."""
-        new = set(state.revoked) - self._known_revoked
+        revoked = set(state.revoked)
+        new, self._known_revoked = list(revoked - self._known_revoked), revoked
         if new:
-            self._known_revoked |= new
-            self.context.store.add_revoked(new, time.time() + state.REVOKE_EXPIRES)
-            self.context.control_log.broadcast(RevokeTasks(list(new)))
+            self.context.control_log.broadcast(RevokeTasks(new))
+            with suppress(ResponseError):
+                self.context.store.add_revoked(new, *REVOKE_RETENTION)
 
     def _broadcast_event_setting(self) -> None:
         """Turn the slots' task events on or off to match the main process's event dispatcher."""

@@ -12,9 +12,13 @@ from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer, Control, Tasks
 from kombu.asynchronous.timer import Entry
 
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.diagnostics import get_server_info
+from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.worker.control import ControlHandlers
 from celery_strategies.worker.queue_declarer import QueueDeclarer
+from celery_strategies.worker.reconnect import shorten_backoff
 
 logger = get_logger(__name__)
 
@@ -39,7 +43,11 @@ class SlotsStep(bootsteps.StartStopStep):
         super().__init__(consumer, **options)
 
     def create(self, consumer: Consumer) -> None:
-        """Make a green worker's remote control detect and survive the loss of its connection."""
+        """Make remote control reconnect promptly, and in a green worker also detect the loss of its connection."""
+        ensure_connected = consumer.ensure_connected
+        consumer.ensure_connected = lambda connection: ensure_connected(
+            shorten_backoff(connection, consumer.pool.table.worker)
+        )
         for step in consumer.steps:
             if isinstance(step, Control) and step.is_green:
                 step.box.loop = partial(run_with_reconnect, step.box.loop)
@@ -49,6 +57,8 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Consumer) -> None:
         """Install the remote control handlers, and start the supervision and autoscaler timers."""
+        if not self.timers:
+            warn_about_data_loss(consumer.pool.context.store)
         consumer.pool.event_dispatcher = consumer.event_dispatcher
         if consumer.event_dispatcher is not None:
             # If buffered, the event about a dead child could arrive after the events of the job's next run.
@@ -78,6 +88,25 @@ class SlotsStep(bootsteps.StartStopStep):
                 "queues": [queue.name for queue in context.queues],
             }
         }
+
+
+def warn_about_data_loss(store: Store) -> None:
+    """Log the settings of the Redis server under which it may drop jobs."""
+    try:
+        server = get_server_info(store)
+    except ResponseError as error:
+        logger.info("Cannot check the persistence and eviction settings of Redis: %s", error)
+        return
+    if server.eviction_policy.startswith(("allkeys", "volatile")):
+        logger.warning(
+            "Redis has maxmemory-policy %s, and evicts %s when it is full. Set the policy to noeviction",
+            server.eviction_policy,
+            "jobs" if server.eviction_policy.startswith("allkeys") else "pauses and rate limits",
+        )
+    if not server.append_only:
+        logger.warning(
+            "Redis has appendonly no: without this persistence, a crash of Redis loses all jobs since its last snapshot"
+        )
 
 
 def run_with_reconnect(pidbox_loop: Callable[[Consumer], None], consumer: Consumer) -> None:

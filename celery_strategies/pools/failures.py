@@ -1,0 +1,109 @@
+"""Take Celery's failure path for a dead letter: store the state, fail its chord and chain, and call its errbacks."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import Celery, signals, states
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.events.dispatcher import EventDispatcher
+from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
+from celery.worker.strategy import proto1_to_proto2
+from kombu.serialization import prepare_accept_content
+
+from celery_strategies.broker.models import Failure, FailureCause
+from celery_strategies.consumer.messages import build_message
+from celery_strategies.errors import StrategiesError
+
+
+def capture_exception(error: Exception) -> ExceptionInfo:
+    """Return an exception with a traceback, in the form that ``Request.on_failure`` expects."""
+    try:
+        raise error
+    except type(error):
+        return ExceptionInfo()
+
+
+def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatcher | None) -> bool:
+    """Tell a dead letter's callers that the job has failed.
+
+    Returns:
+        True if the dead letter can be deleted, because the job succeeded just before its worker died.
+
+    Raises:
+        Exception: Whatever the result backend raises, or the broker when an errback is published.
+    """
+    request: Any = _build_request(app, failure.message)
+    if request is None:
+        return False
+    task = app.tasks.get(request.task)
+    backend: Any = (task or app).backend
+    # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
+    if failure.cause is FailureCause.WORKER_LOST and failure.attempt == 1:
+        is_readable = backend.persistent and not isinstance(backend, DisabledBackend)
+        state = backend.get_state(request.id) if is_readable else states.PENDING
+        if state in states.READY_STATES:
+            # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
+            return state == states.SUCCESS and not request.chord
+
+    error = _build_exception(failure, request.task)
+    store_result = not task or not request.ignore_result or task.store_errors_even_if_ignored
+    backend.mark_as_failure(request.id, error, request=request, store_result=store_result)
+    # For an unknown or invalid message, Celery has already sent task_unknown or task_rejected instead.
+    if task and failure.cause in (FailureCause.WORKER_LOST, FailureCause.ERROR):
+        info = capture_exception(error)
+        signals.task_failure.send(
+            sender=task,
+            task_id=request.id,
+            exception=error,
+            args=request.args,
+            kwargs=request.kwargs,
+            traceback=info.traceback,
+            einfo=info,
+        )
+        if event_dispatcher and task.send_events:
+            event_dispatcher.send(
+                "task-failed", uuid=request.id, exception=repr(error), traceback=info.traceback
+            )
+    return False
+
+
+def _build_exception(failure: Failure, task_name: str) -> Exception:
+    """Return the exception that the job's result and errbacks get."""
+    match failure.cause:
+        case FailureCause.WORKER_LOST:
+            return WorkerLostError(failure.reason)
+        case FailureCause.NOT_REGISTERED:
+            return NotRegistered(task_name)
+        case FailureCause.INVALID:
+            return InvalidTaskError(failure.reason)
+        case _:
+            return StrategiesError(failure.reason)
+
+
+def _build_request(app: Celery, raw_message: bytes) -> Context | None:
+    """Return as much of a job's request as can be decoded, or None if the message has no task id."""
+    fields: dict[str, Any] = {}
+    with suppress(
+        Exception
+    ):  # The message may be malformed in any way, and the dead letter says how.
+        message = build_message(json.loads(raw_message), None)
+        message.accept = prepare_accept_content(app.conf.accept_content)
+        fields.update(
+            message.headers,
+            reply_to=message.properties.get("reply_to"),
+            correlation_id=message.properties.get("correlation_id"),
+            delivery_info=message.delivery_info or {},
+        )
+        body = message.decode()
+        if "task" not in fields:
+            body, headers, _, _ = proto1_to_proto2(message, body)
+            fields.update(headers)
+        args, kwargs, callbacks = body
+        fields.update(callbacks or {}, args=args, kwargs=kwargs)
+    is_task = isinstance(fields.get("id"), str) and isinstance(fields.get("task"), str)
+    return Context(fields) if is_task else None

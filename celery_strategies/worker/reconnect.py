@@ -1,0 +1,48 @@
+"""End Celery's reconnect backoff as soon as Redis is reachable.
+
+Slots resume at once after an outage, while Celery's consumer waits up to 30 seconds for its next attempt. Until then,
+the running jobs could be neither inspected nor revoked.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from kombu import Connection
+
+from celery_strategies.ipc.table import WorkerState
+
+#: Seconds after a failed attempt from which a heartbeat shows that Redis is back.
+MIN_RETRY_INTERVAL = 0.4
+
+
+class _RedisIsBackError(Exception):
+    """Interrupts Kombu's sleep between two connection attempts."""
+
+
+def shorten_backoff(connection: Connection, worker: WorkerState) -> Connection:
+    """Make the next ``ensure_connection`` on *connection* start over, once, when the sidecar has reached Redis."""
+    ensure_connection: Callable[..., Connection] = connection.ensure_connection
+
+    def ensure_connection_promptly(
+        *args: Any, callback: Callable[[], object] | None = None, **kwargs: Any
+    ) -> Connection:
+        """Call Kombu's method with a callback, which Kombu runs every second while it waits."""
+        del connection.ensure_connection
+        started_at = time.monotonic()
+
+        def interrupt_if_reachable() -> None:
+            if callback is not None:
+                callback()
+            if worker.heartbeat_at > started_at + MIN_RETRY_INTERVAL:
+                raise _RedisIsBackError
+
+        with suppress(_RedisIsBackError):
+            return ensure_connection(*args, callback=interrupt_if_reachable, **kwargs)
+        return ensure_connection(*args, callback=callback, **kwargs)
+
+    vars(connection)["ensure_connection"] = ensure_connection_promptly
+    return connection
