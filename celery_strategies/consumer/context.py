@@ -94,13 +94,14 @@ class WorkerContext:
         self.supervise_sidecar()
 
     def supervise_sidecar(self) -> None:
-        """Keep the sidecar running, and renew the lease in its place while it starts. Call this periodically."""
+        """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place."""
         self.sidecar.supervise()
         worker = self.table.worker
-        if (
-            not (worker.sidecar_started or worker.stopped)
-            and time.monotonic() >= self._next_heartbeat
-        ):
+        if worker.sidecar_started or worker.stopped:
+            return
+        if self.table.has_idle_slot():
+            self.slot_wakeup.notify()
+        if time.monotonic() >= self._next_heartbeat:
             with suppress(*REDIS_ERRORS):  # The sidecar keeps trying, and logs the error.
                 self._send_heartbeat(self.queues)
 

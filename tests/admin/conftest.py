@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -17,7 +18,6 @@ from celery_strategies.broker.models import (
     WorkerInfo,
 )
 from celery_strategies.broker.store import Store
-from tests.support.redis_server import RedisServer
 
 
 @pytest.fixture
@@ -29,12 +29,12 @@ def store(app: Celery) -> Iterator[Store]:
 class FakeWorker:
     """A worker that is registered in Redis but executes nothing. A fetched job runs until the test acks it."""
 
-    def __init__(self, redis: RedisServer, store: Store, info: WorkerInfo):
+    def __init__(self, store: Store, info: WorkerInfo):
         self.store, self.info = store, info
-        # Closing this subscription simulates a crash.
-        self.presence = redis.client.pubsub()
-        self.presence.subscribe(store.keys.presence_channel(info.name))
         store.heartbeat(info.name, info)
+
+    def expire_lease(self) -> None:
+        self.store.heartbeat(self.info.name, replace(self.info, stale_after=0))
 
     def fetch(self, slot: int = 0, ack: DeliveryTag | None = None) -> Reservation | None:
         queues = [QueueSpec(queue) for queue in self.info.queues]
@@ -45,17 +45,15 @@ class FakeWorker:
 
 
 @pytest.fixture
-def fake_worker(redis: RedisServer, store: Store) -> Iterator[Callable[..., FakeWorker]]:
+def fake_worker(store: Store) -> Callable[..., FakeWorker]:
     """Register a fake worker: ``fake_worker("web1", "alerts jobs", slots=2)``."""
-    workers = []
 
     def register(
         name: str = "web1", queues: str = "jobs", slots: int = 4, **fields: Any
     ) -> FakeWorker:
-        info = WorkerInfo(name, queues=tuple(queues.split()), slots=slots, **fields)
-        workers.append(FakeWorker(redis, store, info))
-        return workers[-1]
+        info = WorkerInfo(
+            name, queues=tuple(queues.split()), slots=slots, **{"stale_after": 120, **fields}
+        )
+        return FakeWorker(store, info)
 
-    yield register
-    for worker in workers:
-        worker.presence.close()
+    return register

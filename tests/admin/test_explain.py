@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import time
 
 import pytest
 
@@ -41,7 +42,7 @@ def test_a_job_is_found_in_every_state(command, publish, store, fake_worker, red
     jobs = [publish(name) for name in ("running", "late", "broken", "next")]
     web1 = fake_worker()
     _, late, broken = (web1.fetch(slot) for slot in range(3))
-    store.schedule(late.tag, 600_000)
+    store.schedule(late.tag, time.time() + 600)
     store.dead_letter(broken.tag, "unknown task")
     output = [command(f"explain {job}") for job in jobs]
     assert output[0].startswith("work in jobs has been running on web1 for 0.")
@@ -226,13 +227,13 @@ def test_a_job_of_a_dead_worker_is_reported_as_recoverable_or_lost(
     web1 = fake_worker("web1")
     reservations = [web1.fetch(slot) for slot in range(2)]
     store.ack_early(reservations[0].tag)
-    web1.presence.close()
+    web1.expire_lease()
     wait_until(lambda: "which is dead" in command(f"explain {jobs[0]}"), "the lease expires")
     lost, back = (command(f"explain {job}") for job in jobs)
     assert lost.startswith(
         "work in jobs was running on web1, which is dead. The job was acknowledged"
     )
-    assert back.endswith("requeues the job within 10 s\n")
+    assert back.endswith("requeues the job\n")
 
 
 def test_a_missing_job_is_a_one_line_error(command):

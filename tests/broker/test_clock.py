@@ -42,13 +42,13 @@ def test_living_workers_stay_alive_and_dead_ones_are_found(
     fleet: Fleet, set_clock: SetClock, minutes: int
 ) -> None:
     for _ in range(2):
-        fleet.heartbeat("living")
-        fleet.heartbeat("dead")
+        fleet.heartbeat("living", stale_after=60)
+        fleet.heartbeat("dead", stale_after=2)
     set_clock(minutes)
 
     def find_stale() -> set[str]:
-        fleet.find_stale("living", 200)
-        return set(fleet.find_stale("worker", 200))
+        fleet.heartbeat("living", stale_after=60)
+        return set(fleet.heartbeat("worker", stale_after=2).stale_workers)
 
     assert not find_stale()
     found: set[str] = set()
@@ -62,7 +62,7 @@ def test_a_rate_limit_keeps_working(fleet: Fleet, set_clock: SetClock, minutes: 
     fleet.publish("a*9")
     assert [fleet.slot().start(rate) for _ in range(3)] == ["a1", None, None]
     set_clock(minutes)
-    fleet.heartbeat("worker")
+    fleet.heartbeat("worker", queues=["jobs"])
     slot = fleet.slot()
 
     def start() -> str | None:
@@ -87,3 +87,18 @@ def test_a_lock_is_handed_over_and_never_lets_two_jobs_run(
     assert other.fetch() is None
     leader.ack()
     assert wait_until(other.fetch, timeout=5) == "a2"
+
+
+@pytest.mark.parametrize("keep_position", [False, True], ids=["eta", "retry in a sequence"])
+def test_a_backward_step_strands_no_scheduled_job(
+    fleet: Fleet, set_clock: SetClock, keep_position: bool
+) -> None:
+    fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
+    fleet.publish("a*1")
+    slot = fleet.slot()
+    slot.fetch()
+    slot.schedule(200, keep_position)
+    set_clock(-10)
+    fleet.heartbeat("worker", queues=["jobs"])
+    wait_until(lambda: fleet.store.promote_scheduled(["jobs"]) is None)
+    assert slot.fetch() == "a1"

@@ -47,14 +47,11 @@ def test_a_retry_is_not_overtaken_behind_a_large_unclassified_backlog(groups: Fl
     assert first.fetch() == "a1"
     groups.publish("b*1 c*1000 a*1")
     retry(groups, "a1 again", "a")
-    first.ack(retried=True)
-    found = groups.fetch(4).split()
-    assert "a2" not in found
-    assert "b1" in found
-    groups.classify()
-    assert first.fetch() == "a1 again"
-    first.ack(retried=True)  # Its third try is on its way.
+    first.ack_retried()
+    groups.fetch(4)
+    assert sorted(groups.slots) == ["a1 again", "b1", "c1"]
     retry(groups, "a1 at last", "a")
+    groups.slots["a1 again"].ack_retried()
     assert [first.fetch() for _ in range(3)] == ["a1 at last", "a2", "a3"]
 
 
@@ -63,9 +60,9 @@ def test_a_group_waits_until_its_retry_is_due(groups: Fleet) -> None:
     first, other = groups.slot(), groups.slot()
     assert [first.fetch(), other.fetch()] == ["a1", "b1"]
     retry(groups, "a1 again", "a")
-    first.ack(retried=True)
+    first.ack_retried()
     assert first.fetch() == "a1 again"
-    first.schedule(300)
+    first.schedule(300, keep_position=True)
     assert [first.fetch(), other.fetch(), other.fetch()] == [None, "b2", None]
 
     def fetch_when_due() -> str | None:
@@ -92,7 +89,7 @@ def test_an_operators_pause_outlasts_a_retry(groups: Fleet) -> None:
     assert slot.fetch() == "a1"
     groups.store.pause("jobs", "a", 9_999_999_999_999)
     retry(groups, "a1 again", "a")
-    slot.ack(retried=True)
+    slot.ack_retried()
     assert slot.fetch() is None
     groups.store.resume("jobs", "a")
     assert slot.fetch() == "a1 again"

@@ -131,12 +131,14 @@ def test_a_message_acknowledged_early_is_held_until_it_is_done(fleet: Fleet) -> 
     fleet.store.ack_early(slot.held.tag)
     assert fleet.fetch() == "."
     assert slot.fetch() == "a2"
-    early = fleet.store.fetch("worker", 50, JOBS, ack_on_fetch=True)
+    early = fleet.store.fetch("worker", 50, JOBS)
     assert early is None
     slot.ack()
-    early = fleet.store.fetch("worker", 50, JOBS, ack_on_fetch=True)
+    early = fleet.store.fetch("worker", 50, JOBS)
     assert early
     assert get_name(early.message) == "a3"
+    assert fleet.client.exists("unacked_index")  # A fetch never acks the job that it returns.
+    assert [fleet.store.ack_early(early.tag) for _ in range(2)] == [True, True]
     assert not fleet.client.exists("unacked_index")
     assert fleet.store.fetch("worker", 50, JOBS) == early
 
@@ -145,7 +147,7 @@ REMAINING = {
     "ack": "b1",
     "not started": "a1 b1",
     "rejected": "b1 a1",
-    "crashed": "b1 a1",
+    "crashed": "a1 b1",
     "dead letter": "b1",
 }
 
@@ -175,8 +177,9 @@ def test_a_scheduled_message_is_promoted_when_it_is_due(fleet: Fleet) -> None:
     assert fleet.drain() == "a2"
     while fleet.store.promote_scheduled(["jobs"]) is not None:
         pass
-    assert fleet.client.llen("jobs\x06\x163") == 1
-    assert fleet.drain() == "a1"
+    fleet.publish("urgent*1", priority=2)
+    fleet.publish("same*1", priority=3)
+    assert fleet.drain() == "urgent1 a1 same1"
 
 
 def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_tried_again(

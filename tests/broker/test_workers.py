@@ -22,15 +22,16 @@ def test_a_dead_workers_messages_are_next_in_their_order(fleet: Fleet, tenants: 
     if tenants:
         fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(4)))
     fleet.publish("a*8")
-    fleet.heartbeat("dead")
+    fleet.heartbeat("dead", stale_after=0.02)
     slots = [fleet.slot(worker="dead") for _ in range(4)]
     assert [slots[number].fetch() for number in (3, 1, 2, 0)] == ["a1", "a2", "a3", "a4"]
-    stale = wait_until(lambda: fleet.find_stale("worker", 20).get("dead"))
+    wait_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
     fleet.heartbeat("dead")
-    assert fleet.store.unregister("dead", last_heartbeat_ms=stale) is None
-    stale = wait_until(lambda: fleet.find_stale("worker", 20).get("dead"))
-    assert fleet.store.unregister("dead", last_heartbeat_ms=stale) == (4, 0)
-    assert fleet.store.unregister("dead", last_heartbeat_ms=stale) is None
+    assert fleet.store.unregister("dead", only_if_stale=True) is None
+    fleet.heartbeat("dead", stale_after=0.02)
+    wait_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
+    assert fleet.store.unregister("dead", only_if_stale=True) == (4, 0)
+    assert fleet.store.unregister("dead", only_if_stale=True) is None
     assert fleet.drain() == "a1 a2 a3 a4 a5 a6 a7 a8"
 
 
@@ -45,13 +46,11 @@ def test_a_worker_with_many_slots_is_unregistered_in_batches_that_keep_the_order
     assert fleet.drain().split() == names
 
 
-def test_a_disconnected_worker_counts_as_dead_sooner(fleet: Fleet) -> None:
-    fleet.heartbeat("gone")
-    fleet.heartbeat("listening")
-    with fleet.client.pubsub() as listener:
-        listener.subscribe(fleet.store.keys.presence_channel("listening"))
-        stale = wait_until(lambda: fleet.find_stale("worker", 60_000))
-    assert list(stale) == ["gone"]
+def test_a_worker_is_stale_only_after_its_own_lease(fleet: Fleet) -> None:
+    fleet.heartbeat("long lease", stale_after=60)
+    fleet.heartbeat("short lease", stale_after=2)
+    stale = wait_until(lambda: fleet.heartbeat("worker", stale_after=1).stale_workers)
+    assert list(stale) == ["short lease"]
 
 
 @pytest.mark.parametrize(
@@ -94,12 +93,13 @@ def test_a_message_acknowledged_early_comes_back_only_if_it_had_not_started(
 ) -> None:
     fleet.publish("a*1")
     fleet.heartbeat("w")
-    held = fleet.store.fetch("w", 1, [QueueSpec("jobs")], ack_on_fetch=True)
-    assert held
+    held = fleet.store.fetch("w", 1, [QueueSpec("jobs")])
+    assert fleet.store.ack_early(held.tag)
     fleet.store.unregister(
         "w", max_deliveries=5, progress={held.tag: JobProgress.STARTED} if started else {}
     )
     assert fleet.drain() == left
+    assert fleet.client.xlen("strategies:{jobs}:dead") == started
 
 
 def test_a_dead_workers_limits_are_released(fleet: Fleet) -> None:

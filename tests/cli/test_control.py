@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 import pytest
 
@@ -55,7 +56,7 @@ def test_purge_deletes_queued_jobs_after_confirmation(command, send, store, fake
     send("a b c d")
     web1 = fake_worker()
     running, scheduled = web1.fetch(0), web1.fetch(1)
-    store.schedule(scheduled.tag, 60_000)
+    store.schedule(scheduled.tag, time.time() + 60)
     assert "Delete 3 jobs in jobs? This cannot be undone." in command("purge jobs", exit_code=1)
     assert command("purge jobs -f") == "3 jobs deleted\n"
     assert web1.fetch(0).tag == running.tag  # The slot still holds its job.
@@ -67,7 +68,7 @@ def test_purging_a_tenant_keeps_the_jobs_of_other_tenants(command, send, store, 
     send("a b c", tenant="acme")
     web1 = fake_worker()
     web1.acquire(web1.fetch(0), TaskLimit("crm", LimitRule(0)))
-    store.schedule(web1.fetch(0).tag, 60_000)
+    store.schedule(web1.fetch(0).tag, time.time() + 60)
     send("d", tenant="acme")
     send("e", tenant="zed")
     assert command("purge jobs acme -f") == "4 jobs deleted\n"
@@ -87,7 +88,7 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
     assert web1.fetch()
     output = command("rollback jobs", exit_code=1)
     assert output.startswith("Error: jobs still has consumers: stop web1 first")
-    web1.presence.close()  # Simulate a crash.
+    web1.expire_lease()
     wait_until(lambda: "dead" in command("status").splitlines()[-1], "the lease expires")
     command("rollback jobs")
     assert sorted(get_queued_names(redis)) == ["a", "b", "c"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 import pytest
 
@@ -22,7 +23,7 @@ def test_each_job_is_counted_in_its_state(status, send, store, fake_worker):
     web1 = fake_worker()
     limited, scheduled, dead, _ = (web1.fetch(slot) for slot in range(4))
     assert not web1.acquire(limited, TaskLimit("crm", LimitRule(0)))
-    store.schedule(scheduled.tag, 60_000)
+    store.schedule(scheduled.tag, time.time() + 60)
     store.dead_letter(dead.tag, "unknown task")
     send("g", tenant="acme")  # Not yet classified.
 

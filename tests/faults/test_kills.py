@@ -15,7 +15,6 @@ from tests.faults.conftest import get_sidecar_pids, get_worker_keys, wait_until_
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
-#: If all tasks use early acknowledgement, the fetch also acknowledges.
 ALL_EARLY = {"task_annotations": {"*": {"acks_late": False}}}
 
 
@@ -43,7 +42,7 @@ def test_a_late_acknowledged_job_whose_child_is_killed_runs_again(redis, start_w
     start_worker()
     send("a", task="die")
     send("b", task="late")
-    assert log.wait(4) == ["a", "b", "b done", "a"]
+    assert log.wait(4) == ["a", "a", "b", "b done"]
     wait_until_done(redis)
     assert not get_dead_letter_reasons(redis)
 
@@ -72,7 +71,7 @@ def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_ret
     send("good")
     wait_until(lambda: get_dead_letter_reasons(redis), "the job is a dead letter")
     assert get_dead_letter_reasons(redis) == ["2 processes died while they ran it"]
-    assert log.read() == ["poison", "good", "poison"]
+    assert log.wait(3) == ["poison", "poison", "good"]
     store = open_store(app.connection())
     control = Control(app, store)
     assert control.retry_dead_letters(control.select_dead_letters("jobs")) == 1
@@ -145,8 +144,7 @@ def test_a_job_during_which_main_processes_die_becomes_a_dead_letter(
 
 
 def test_jobs_of_a_crashed_worker_are_recovered_by_another_worker(redis, start_worker, send, log):
-    # With such a long lease, only the closed connections can reveal the crash.
-    killed = start_worker(slots=2, strategies_stale_after=3600)
+    killed = start_worker(slots=2, strategies_stale_after=4)
     send("a b", "jobs", "late", 3600)
     log.wait(2)
     start_worker(strategies_stale_after=3600)

@@ -59,9 +59,7 @@ def test_two_workers_run_one_job_at_a_time_in_order(redis, start_worker, jobs, l
 @pytest.mark.parametrize("kill", ["child", "main process", "container"])
 def test_order_survives_a_kill_and_fencing_tokens_increase(redis, start_worker, jobs, log, kill):
     # With such a long lease, only the closed connections can reveal the crash.
-    workers = [
-        start_worker(slots=2, strategies_stale_after=3600, **WORKER_OPTIONS) for _ in range(2)
-    ]
+    workers = [start_worker(slots=2, strategies_stale_after=4, **WORKER_OPTIONS) for _ in range(2)]
     if kill == "container":
         jobs([0], 6)  # Outlast the grace period, during which a new worker recovers no jobs.
         log.wait(2)

@@ -36,9 +36,13 @@ def redis(tmp_path_factory):
     ids="-".join,
 )
 def worker(request, redis, tmp_path_factory):
-    """A worker with one slot. If all tasks use early acknowledgement, the fetch also acknowledges."""
+    """A worker with one slot."""
     pool, kind = request.param
-    settings = {"broker_url": redis.url, "result_backend": redis.url}
+    settings = {
+        "broker_url": redis.url,
+        "result_backend": redis.url,
+        "strategies_unknown_task_grace": 0,
+    }
     if kind == "early":
         settings["task_annotations"] = {"*": {"acks_late": False}}
     worker = Worker(tmp_path_factory.mktemp("worker"), redis.url, settings, "jobs", pool=pool)

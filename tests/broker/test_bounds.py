@@ -1,0 +1,42 @@
+"""G8: script calls are bounded in bytes, and a worker pays only for its own queues."""
+
+from __future__ import annotations
+
+import json
+
+from celery_strategies.broker.models import QueueSpec, TaskLimit
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR, KEYS, Fleet, build_message
+
+
+def test_each_bulk_script_handles_about_a_megabyte(fleet: Fleet):
+    store, client = fleet.store, fleet.client
+    store.set_queue_options("jobs", FAIR)
+    large = json.dumps(json.loads(build_message("large", "a")) | {"body": "x" * 500_000})
+    client.lpush("jobs", *[large] * 20)
+    assert store.classify("worker", QueueSpec("jobs")) == 2
+    slots = [fleet.slot() for _ in range(10)]
+    slots[0].fetch()
+    assert client.llen("jobs") == 16
+    for slot in slots[1:]:
+        slot.fetch()
+    for slot in slots[:5]:
+        slot.schedule(-1)
+    assert store.promote_scheduled(["jobs"]) == 0
+    assert client.zcard(KEYS.scheduled("jobs")) == 3
+    assert store.run_script("unregister", "worker", 0, None, None) == [1, 0]
+    assert store.unregister("worker") == (4, 0)
+    assert list(iter(lambda: store.rollback("jobs"), 0)) == [2] * 10
+
+
+def test_the_timers_of_one_queue_do_not_concern_the_workers_of_another(fleet: Fleet):
+    fleet.publish("a*2")
+    slot, rate = fleet.slot(), TaskLimit("api", LimitRule(interval_ms=60_000))
+    assert [slot.start(rate), slot.start(rate)] == ["a1", None]
+    assert fleet.store.promote_scheduled(["jobs"]) > 0
+    assert fleet.store.promote_scheduled(["elsewhere"]) is None
+
+
+def test_the_number_of_stored_revokes_is_capped(fleet: Fleet):
+    fleet.store.add_revoked([f"{n:03}" for n in range(300)], ttl=60, max_records=250)
+    assert len(fleet.store.get_revoked(60, 1000)) == 250

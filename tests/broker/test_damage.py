@@ -1,0 +1,65 @@
+"""A damaged or foreign key affects one queue at most, loses no job, and is reported by name."""
+
+from __future__ import annotations
+
+import pytest
+
+from celery_strategies.broker.models import RequeueReason, TaskLimit, WorkerInfo
+from celery_strategies.settings import STRATEGIES, LimitRule
+from tests.broker.fleet import FAIR, Fleet
+
+QUEUE_KEYS = (
+    "state subqueues:0 jobs:0:a due:0:a unblocked:0:a wait_list:task:crm scheduled dead unreported "
+    "consumers declarations timers wakeup"
+)
+GLOBAL_KEYS = "workers queues running limit:task:crm blocked_queues:task:crm problems worker:worker"
+
+
+def heartbeat(fleet: Fleet) -> str:
+    """Declare fair share, and return the reported problems."""
+    info = WorkerInfo("worker", queues=("jobs",))
+    return "\n".join(fleet.store.heartbeat("worker", info, options=[FAIR]).problems)
+
+
+@pytest.mark.parametrize(
+    "name", [*(f"{{jobs}}:{name}" for name in QUEUE_KEYS.split()), *GLOBAL_KEYS.split()]
+)
+def test_a_foreign_value_under_our_prefix_is_moved_aside(fleet: Fleet, name):
+    fleet.client.set(f"strategies:{name}", "foreign")
+    heartbeat(fleet)
+    fleet.publish("a*4")
+    crm, first, second = TaskLimit("crm", LimitRule(1)), fleet.slot(), fleet.slot()
+    assert [first.start(crm), second.start(crm)] == ["a1", None]
+    first.schedule(-1)
+    assert first.start(crm) == "a2"
+    fleet.store.dead_letter(first.pop_tag(), "a reason")
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.drain() == "a1 a3 a4"
+    assert f"strategies:{name} had the wrong type" in heartbeat(fleet)
+    assert fleet.client.get(f"strategies:displaced:{name}") == "foreign"
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("fair", [False, True], ids=["plain", "fair"])
+def test_a_foreign_key_in_the_place_of_a_queue_stops_no_other(fleet: Fleet, strategy, fair):
+    if fair:
+        heartbeat(fleet)
+    fleet.publish("a*1")
+    assert fleet.fetch() == "a1"
+    fleet.client.set("jobs", "foreign")
+    fleet.slots["a1"].requeue(RequeueReason.REJECTED)
+    fleet.publish("b*1", "other")
+    assert sorted(fleet.drain("jobs other", strategy).split()) == ["a1", "b1"]
+    assert "the key jobs is a string" in heartbeat(fleet)
+    fleet.store.purge("jobs")
+    assert fleet.client.get("jobs") == "foreign"
+
+
+def test_invalid_values_stop_only_their_queue_until_the_next_heartbeat(fleet: Fleet):
+    fleet.client.hset("strategies:queues", "jobs", "{broken")
+    fleet.client.hset("strategies:{jobs}:state", mapping={"size": "x", "time:0": "x"})
+    fleet.publish("a*2 b*1")
+    fleet.publish("c*1", "other")
+    assert fleet.drain("jobs other") == "c1"
+    assert "strategies:queues has an invalid field" in heartbeat(fleet)
+    assert fleet.drain() == "a1 b1 a2"

@@ -1,0 +1,48 @@
+"""Tasks for ``test_guarantees.py``."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import redis
+
+from tests.support.project import app, write
+from tests.support.waiting import wait_until
+
+
+@app.task(name="hang", ignore_result=False)
+def hang(seconds=100):
+    write(str(os.getpid()))
+    time.sleep(seconds)
+
+
+@app.task(name="errback")
+def errback(request, error, traceback):
+    write(f"errback {type(error).__name__}")
+
+
+@app.task(name="hourly", rate_limit="1/h")
+def hourly(name):
+    write(name)
+
+
+@app.task(name="retry_when_full", bind=True)
+def retry_when_full(self):
+    redis.Redis.from_url(app.conf.broker_url).config_set("maxmemory", 1)
+    raise self.retry(countdown=0)
+
+
+@app.task(name="suspect", bind=True, acks_late=True)
+def suspect(self, name, barrier):
+    """All three jobs are running when the poison first kills the worker. After that, the others finish."""
+    write(name)
+    with Path(barrier).open("a") as file:
+        file.write(".")
+    wait_until(lambda: Path(barrier).stat().st_size >= 3)
+    if name == "poison":
+        os.kill(os.getpid(), signal.SIGKILL)
+    time.sleep(0.5 if self.request.delivery_info["redelivered"] else 100)
+    write(f"{name} done")

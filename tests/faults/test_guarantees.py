@@ -1,0 +1,279 @@
+"""The guarantees of ``docs/guarantees.md`` that need real workers."""
+
+from __future__ import annotations
+
+import os
+import signal
+from functools import partial
+
+import pytest
+from celery import chord
+from celery.exceptions import NotRegistered, WorkerLostError
+
+from tests.faults.test_kills import get_dead_letter_reasons
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def start(start_worker):
+    return partial(start_worker, project="tests.faults.guarantees_project")
+
+
+def wait_for_line(worker, text):
+    wait_until(lambda: text in worker.log(), f"the worker logs {text!r}", timeout=40)
+
+
+# G1
+
+
+def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, start, send):
+    send("later", countdown=3600)
+    redis.client.lpush("jobs", *[redis.client.lindex("jobs", 0)] * 19_999)
+    start("other")
+    for _ in range(2):
+        before = redis.client.llen("jobs")
+        worker = start(
+            slots=4, strategies_stale_after=2, task_annotations={"*": {"acks_late": False}}
+        )
+        wait_until(lambda before=before: redis.client.llen("jobs") < before - 300)
+        worker.crash()
+    wait_until(lambda: redis.client.zcard("strategies:workers") == 1, "both are recovered")
+    assert redis.client.llen("jobs") + redis.client.zcard("strategies:{jobs}:scheduled") == 20_000
+
+
+@pytest.mark.parametrize(
+    ("pool", "signum"),
+    [
+        ("prefork", None),
+        ("threads", signal.SIGKILL),
+        ("prefork", signal.SIGQUIT),
+        ("gevent", signal.SIGQUIT),
+    ],
+)
+def test_a_started_acked_job_of_a_dead_worker_fails_as_a_dead_letter(
+    redis, app, start, log, pool, signum
+):
+    worker = start(pool=pool, strategies_stale_after=3)
+    result = app.send_task("hang", link_error=app.signature("errback"))
+    log.wait(1)
+    if signum:
+        worker.end(signum)
+    else:
+        worker.crash()
+    start(pool=pool)
+    assert log.wait(2)[1:] == ["errback WorkerLostError"]
+    assert isinstance(result.result, WorkerLostError)
+    assert [reason[:11] for reason in get_dead_letter_reasons(redis)] == ["worker lost"]
+
+
+def test_a_poison_job_fails_its_chord_and_runs_the_errback(app, start, log):
+    app.conf.task_annotations = {"die": {"ignore_result": False}}
+    start(slots=2, strategies_max_deliveries=2)
+    header = [
+        app.signature("add", (1, 2)),
+        app.signature("die", ("poison", 99)).set(ignore_result=False),
+    ]
+    result = chord(
+        header, app.signature("add", (1,)).on_error(app.signature("errback")), app=app
+    ).delay()
+    assert log.wait(3)[:2] == ["poison", "poison"]
+    assert log.read()[2].startswith("errback")
+    wait_until(lambda: result.state == "FAILURE", "the chord fails")
+    assert isinstance(result.parent.results[1].result, WorkerLostError)
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_a_job_whose_retry_a_full_redis_refuses_is_kept(app, broker, start, acks_late):
+    start(task_acks_late=acks_late, task_publish_retry=False)
+    app.send_task("retry_when_full")
+    [reason] = wait_until(lambda: get_dead_letter_reasons(broker), "the job is a dead letter")
+    assert "maxmemory" in reason
+
+
+def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start_redis, start):
+    backend = start_redis()
+    backend.client.config_set("maxmemory", 1)
+    worker = start(result_backend=backend.url, strategies_stale_after=2)
+    job = app.send_task("add", (1, 2))
+    wait_for_line(worker, "Cannot report the failure of dead letter")
+    backend.client.config_set("maxmemory", 0)
+    assert "FAILURE" in wait_until(lambda: backend.client.get(f"celery-task-meta-{job.id}"))
+    assert "cannot record the outcome" in get_dead_letter_reasons(redis)[0]
+
+
+# G2
+
+
+def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
+    broker, proxy, start, start_redis, send, log
+):
+    start(broker_url=proxy.url, strategies_stale_after=3600)
+    send("pay", "jobs", "late", 100)
+    log.wait(1)
+    short_lease = start("other", strategies_stale_after=4)
+    observer = start(strategies_stale_after=2)
+    proxy.server_port = start_redis().port
+    broker.client.client_kill_filter(_type="normal", skipme=True)
+    broker.client.client_kill_filter(_type="pubsub")
+    short_lease.crash()
+    wait_for_line(observer, f"Worker {short_lease.name} has died")
+    send("next")
+    assert log.wait(2) == ["pay", "next"]
+
+
+def test_a_suspended_worker_loses_its_lease_and_names_its_jobs_when_resumed(app, start, log):
+    app.conf.update(strategies_single_active_consumer=["jobs"], strategies_stale_after=3)
+    frozen = start()
+    job = app.send_task("late", ("a", 100))
+    log.wait(1)
+    start()
+    os.killpg(frozen.process.pid, signal.SIGSTOP)  # The sidecar is in another process group.
+    assert log.wait(2) == ["a", "a"]
+    os.killpg(frozen.process.pid, signal.SIGCONT)
+    wait_for_line(frozen, f"may run twice, or be reported as lost: late[{job.id}]")
+
+
+def test_a_lock_passes_on_when_its_holders_only_slot_is_suspended(app, start, send, log, redis):
+    app.conf.strategies_single_active_consumer = ["jobs"]
+    start()
+    app.send_task("hang", (0,))
+    pid = int(log.wait(1)[0])
+    start()
+    os.kill(pid, signal.SIGSTOP)
+    send("next")
+    assert log.wait(2)[1] == "next"
+
+
+# G3
+
+
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_hard_time_limit_fires_without_redis(app, broker, start, log, signum):
+    worker = start()
+    result = app.send_task("hang", time_limit=3)
+    pid = int(log.wait(1)[0])
+    broker.process.send_signal(signum)
+    wait_until(lambda: pid not in worker.processes(), "the child is killed")
+    wait_until(lambda: result.state == "FAILURE", "the failure is stored")
+
+
+def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, start, log):
+    worker = start()
+    job = app.send_task("hang")
+    pid = int(log.wait(1)[0])
+    redis.client.delete("unacked", *redis.client.keys("strategies:*"))
+    [active] = app.control.inspect([worker.name], timeout=10).active()[worker.name]
+    assert active["id"] == job.id
+    job.revoke(terminate=True)
+    wait_until(lambda: pid not in worker.processes(), "the child is terminated")
+
+
+def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(broker, start, send, log):
+    worker = start()
+    send("first")
+    log.wait(1)
+    # The slot, the sidecar and the supervisor keep their connections. The consumer cannot open a new one in time.
+    broker.client.execute_command("ACL", "SETUSER", "default", "resetpass", ">secret")
+    broker.client.client_kill_filter(_type="pubsub")
+    wait_for_line(worker, "Trying again in")
+    before = set(worker.processes())
+    send("a", task="die")
+    wait_until(lambda: set(worker.processes()) - before, "a new child starts")
+    assert broker.client.llen("jobs") == 1
+
+
+def test_remote_control_does_not_sit_out_its_backoff(app, broker, start):
+    worker = start()
+    broker.stop()
+    wait_for_line(worker, "Trying again in 8.")
+    broker.start()
+    wait_until(
+        lambda: worker.log().count("Connected to redis") == 2, "the consumer reconnects", timeout=7
+    )
+
+
+# G4 and G5
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"strategies_group_mode": "fifo"}, {"strategies_single_active_consumer": ["jobs"]}],
+    ids=["group", "single"],
+)
+def test_a_sequence_waits_for_retries_and_rates_and_the_commands_show_why(
+    app, start, log, command, settings
+):
+    jobs = [("again", "1", 2), ("hourly", "2"), ("work", "3"), ("hourly", "4"), ("work", "5")]
+    last = [
+        app.send_task(task, arguments, headers={"group_key": "g"}) for task, *arguments in jobs
+    ][-1]
+    start(slots=2, **settings)
+    log.wait(5)
+    wait_until(lambda: "rate of hourly allows the next start" in command(f"explain {last.id}"))
+    assert "an earlier one waits for a limit" in command(f"explain {last.id}")
+    assert '"throttled": 2' in command("status --json")
+    assert log.read() == ["1", "1", "1", "2", "3"]
+
+
+def test_expired_and_revoked_jobs_use_up_no_rate(app, start, log):
+    worker = start()
+    app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)
+    app.send_task("hourly", ("revoked",), task_id="revoked")
+    app.send_task("hourly", ("expired",), expires=-1)
+    app.send_task("hourly", ("fresh",))
+    assert log.wait(1) == ["fresh"]
+
+
+# G7
+
+
+def test_only_the_job_that_dies_as_the_sole_suspect_is_poison(redis, app, start, log, tmp_path):
+    app.conf.strategies_max_deliveries = 1
+    jobs = {
+        name: app.send_task("suspect", (name, str(tmp_path / "barrier")))
+        for name in ("a", "poison", "b")
+    }
+    for _ in range(2):
+        assert not get_dead_letter_reasons(redis)
+        start(pool="threads", slots=3, wait=False).wait()
+    start(pool="threads", slots=3)
+    wait_until(lambda: {"a done", "b done"} <= set(log.read()), "the innocent jobs finish")
+    [(_, letter)] = redis.client.xrange("strategies:{jobs}:dead")
+    assert jobs["poison"].id in letter["message"]
+
+
+def test_an_unknown_task_waits_for_a_worker_that_knows_it(redis, app, start_worker, start, log):
+    old = start_worker(strategies_unknown_task_grace=300)
+    app.send_task("hang", (0,))
+    wait_for_line(old, "is not registered on this worker")
+    old.end()
+    start()
+    log.wait(1)
+    assert not get_dead_letter_reasons(redis)
+
+
+def test_an_unknown_task_fails_after_the_grace_period_unless_a_busy_worker_knows_it(
+    redis, app, start_worker, start, log
+):
+    start()
+    app.send_task("hang")
+    log.wait(1)
+    start_worker(strategies_unknown_task_grace=1)
+    known = app.send_task("hourly", ("a",))
+    unknown = app.send_task("typo", countdown=3)
+    with pytest.raises(NotRegistered):
+        unknown.get(timeout=20)
+    assert get_dead_letter_reasons(redis) == ["unknown task 'typo'"]
+    assert known.state == "PENDING"
+
+
+# Warnings
+
+
+@pytest.mark.parametrize("is_safe", [False, True])
+def test_settings_that_endanger_jobs_are_logged_at_startup(start_redis, start, is_safe):
+    server = start_redis(
+        "--maxmemory-policy", "noeviction" if is_safe else "allkeys-lru", keep=is_safe
+    )
+    log = start(broker_url=server.url).log()
+    assert ["maxmemory-policy allkeys-lru" in log, "appendonly no" in log] == [not is_safe] * 2
