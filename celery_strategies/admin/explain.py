@@ -130,7 +130,8 @@ class _Explainer:
                 format_tenant(other.tenant)
                 for other in self.eligible
                 if other.priority == own.priority
-                and other.virtual_finish_time < own.virtual_finish_time
+                and (other.virtual_finish_time, other.tenant or "")
+                < (own.virtual_finish_time, own.tenant or "")
             ]
             if ahead:
                 yield f"{format_tenant(own.tenant)} is served after {_format_names(list(dict.fromkeys(ahead)))}"
@@ -155,12 +156,16 @@ class _Explainer:
         if not own.is_subqueue and not self.queue.has_tenants:
             # Due jobs, and throttled jobs whose limit has capacity again go before new jobs.
             ahead += sum(other.length for other in self.eligible if other.priority == own.priority)
-        elif not own.is_due:
-            subqueue = (own.priority, own.tenant, own.throttled_by)
+        elif own.is_subqueue:
             ahead += sum(
                 other.length
                 for other in self.queue.subqueues
-                if other.is_due and (other.priority, other.tenant, other.throttled_by) == subqueue
+                if (other.priority, other.tenant) == (own.priority, own.tenant)
+                and (other.order_in_tenant, other.key) < (own.order_in_tenant, own.key)
+                and (
+                    other.throttled_by == own.throttled_by
+                    or (other in self.eligible and not own.is_blocked)
+                )
             )
         if ahead:
             yield f"behind {format_count(ahead)}" + (f" of {own.tenant}" if own.tenant else "")

@@ -206,7 +206,13 @@ class Queue:
         """The list that holds each tenant's next job, in the order in which the tenants are served."""
         lists: dict[str | None, JobList] = {}
         for job_list in sorted(
-            self.job_lists, key=lambda item: (item.priority, item.virtual_finish_time, item.key)
+            self.job_lists,
+            key=lambda item: (
+                item.priority,
+                item.virtual_finish_time,
+                item.order_in_tenant,
+                item.key,
+            ),
         ):
             if job_list.length:
                 lists.setdefault(job_list.tenant, job_list)

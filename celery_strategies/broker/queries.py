@@ -53,8 +53,15 @@ class JobList(NamedTuple):
     virtual_finish_time: float = 0
     #: Whether this is the subqueue's list of due and requeued jobs, which precede its other jobs.
     is_due: bool = False
+    #: When a limit unblocked this throttled subqueue. Infinite for all other lists.
+    unblocked_at: float = math.inf
     #: The limit for which an earlier job of the same ordered sequence waits.
     blocked_by: LimitId | None = None
+
+    @property
+    def order_in_tenant(self) -> tuple[float, bool]:
+        """A sort key for the lists of one tenant and priority, as ``select_subqueue`` in ``dequeue.lua`` has them."""
+        return 0 if self.is_due and not self.throttled_by else self.unblocked_at, not self.is_due
 
     @property
     def is_blocked(self) -> bool:
@@ -194,14 +201,23 @@ def get_subqueues(store: Store, queue: str) -> list[JobList]:
             for priority, subqueue in throttled
         ],
     )
+    unblocked_at = dict.fromkeys(finish_times, math.inf)
     for (priority, subqueue), score in zip(throttled, unblocked, strict=True):
         if score is not None:  # An unblocked subqueue is served in its tenant's turn.
+            unblocked_at[priority, subqueue] = score
             finish_times[priority, subqueue] = finish_times.get(
                 (priority, SubqueueId(subqueue.tenant)), math.inf
             )
     lists = [
         JobList(
-            build_key(queue, priority, subqueue), priority, 0, True, *subqueue, finish_time, is_due
+            build_key(queue, priority, subqueue),
+            priority,
+            0,
+            True,
+            *subqueue,
+            finish_time,
+            is_due,
+            unblocked_at[priority, subqueue],
         )
         for (priority, subqueue), finish_time in finish_times.items()
         for build_key, is_due in ((store.keys.due, True), (store.keys.jobs, False))

@@ -117,7 +117,7 @@ def test_an_eviction_policy_that_drops_queues_is_an_error(doctor, redis):
 
 
 def test_missing_acl_permissions_are_reported(doctor, redis, app):
-    permissions = {"keys": ["*"], "channels": ["*"], "commands": ["+@all", "-lmove"]}
+    permissions = {"keys": ["*"], "channels": ["*"], "commands": ["+@all", "-ltrim"]}
     redis.client.acl_setuser("weak", enabled=True, passwords=["+pw"], **permissions)
     app.conf.broker_url = redis.url.replace("//", "//weak:pw@")
     assert doctor()["permissions"].startswith("Redis refused a command that workers need")

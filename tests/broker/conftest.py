@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import hashlib
+from collections.abc import Callable, Iterator
 
 import pytest
 
+from celery_strategies.broker import scripts, store
 from tests.broker.fleet import Fleet
 from tests.support.redis_server import RedisServer
 
@@ -15,3 +17,18 @@ def fleet(redis: RedisServer) -> Iterator[Fleet]:
     fleet = Fleet(redis)
     yield fleet
     fleet.close()
+
+
+@pytest.fixture
+def set_clock(redis: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Callable[[int], object]:
+    """Return a function that shifts the time which all scripts read by a number of minutes."""
+    line = "local time = redis.call('TIME')"
+    shifted = f"{line}\ntime[1] = string.format('%d', time[1] + 60 * (redis.call('GET', 'clock shift') or 0))"
+    assert line in scripts.read_source("lib/clock")
+
+    def load_shifted(name: str) -> scripts.Script:
+        source = scripts.load_script(name).source.replace(line, shifted)
+        return scripts.Script(source, hashlib.sha1(source.encode()).hexdigest())
+
+    monkeypatch.setattr(store, "load_script", load_shifted)
+    return lambda minutes: redis.client.set("clock shift", minutes)

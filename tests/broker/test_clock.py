@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 
 import pytest
 
-from celery_strategies.broker import scripts, store
 from celery_strategies.broker.models import (
     QueueOptions,
     TaskLimit,
@@ -18,23 +16,6 @@ from tests.support.waiting import wait_until
 
 SetClock = Callable[[int], None]
 either_way = pytest.mark.parametrize("minutes", [-10, 10], ids=["back", "forward"])
-
-
-@pytest.fixture
-def set_clock(monkeypatch: pytest.MonkeyPatch) -> SetClock:
-    """Return a function that shifts the time which all scripts read."""
-
-    def set_clock(minutes: int) -> None:
-        def load_shifted(name: str) -> scripts.Script:
-            line = "local time = redis.call('TIME')"
-            assert line in scripts.read_source("lib/clock")
-            shifted = f"{line}\ntime[1] = string.format('%d', time[1] + {60 * minutes})"
-            source = scripts.load_script(name).source.replace(line, shifted)
-            return scripts.Script(source, hashlib.sha1(source.encode()).hexdigest())
-
-        monkeypatch.setattr(store, "load_script", load_shifted)
-
-    return set_clock
 
 
 @either_way

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import time
 from collections import Counter
 from dataclasses import replace
 
@@ -182,22 +181,16 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
 
 
 @pytest.mark.medium
-def test_tenants_share_the_time_of_the_slots_not_the_jobs(fleet: Fleet) -> None:
+def test_tenants_share_the_time_of_the_slots_not_the_jobs(fleet: Fleet, set_clock) -> None:
     fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=True))
-    fleet.publish("long*1000 short*5000")
+    fleet.publish("long*100 short*500")
     fleet.classify()
-    lengths = {"l": 0.04, "s": 0.004}
-    # Two slots that run jobs of these lengths, in seconds: the one that ends next fetches next.
-    used, running, begun = Counter[str](), [(0.0, fleet.slot()) for _ in range(2)], {}
-    start = time.monotonic()
-    while (now := time.monotonic()) < start + 3:
-        running.sort(key=lambda one: one[0])
-        end, slot = running.pop(0)
-        time.sleep(max(0, end - now))
-        if slot in begun:
-            name, at = begun[slot]
-            used[name] += time.monotonic() - at
-        name = (slot.fetch() or "?")[0]
-        begun[slot] = name, time.monotonic()
-        running.append((begun[slot][1] + lengths[name], slot))
-    assert used["l"] / used["s"] == pytest.approx(1, abs=0.25)
+    minutes, used = {"l": 10, "s": 1}, Counter[str]()
+    free_at = {fleet.slot(): 0, fleet.slot(): 0}
+    while min(free_at.values()) < 300:
+        slot = min(free_at, key=free_at.get)
+        set_clock(free_at[slot])
+        tenant = slot.fetch()[0]
+        used[tenant] += minutes[tenant]
+        free_at[slot] += minutes[tenant]
+    assert used["l"] / used["s"] == pytest.approx(1, abs=0.1)

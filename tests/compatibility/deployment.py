@@ -131,7 +131,12 @@ class Deployment:
         base = self.server.url.removesuffix("/0")
         self.log_url = f"{base}/2"
         self.db = redis.Redis.from_url(self.log_url, decode_responses=True)
-        self.settings = {**SETTINGS, "broker_url": self.server.url, "result_backend": f"{base}/1"}
+        self.settings = {
+            **SETTINGS,
+            "strategies_unknown_task_grace": 0,
+            "broker_url": self.server.url,
+            "result_backend": f"{base}/1",
+        }
         if not stock:
             self.settings["strategies_pool"] = pool
         backend = f"{PollingBackend.__module__}:{PollingBackend.__name__}+{base}/1"

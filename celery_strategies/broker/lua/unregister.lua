@@ -81,6 +81,9 @@ if settled == #held then
   workers.set_queues(worker_id, {})
   call('DEL', worker_key)
   call('ZREM', keys.workers, worker_id)
+  if call('EXISTS', keys.workers) == 0 then
+    call('DEL', keys.clock)
+  end
   for _, queue in ipairs(info.queues or {}) do
     queues.request_timer_review(queue)
   end

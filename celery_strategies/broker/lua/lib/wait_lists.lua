@@ -45,7 +45,9 @@ end
 function wait_lists.join(queue, priority, subqueue)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
   local virtual_time = tonumber(call('HGET', keys.limit(limit_id), time_field(queue, priority))) or 0
-  local tie_breaker = math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
+  -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
+  local previous = tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
+  local tie_breaker = previous and previous % 1 or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
   local position = virtual_time + to_step(fair_share.get_cost(queue, priority, tenant)) + tie_breaker
   call('HSET', keys.state(queue), position_field(priority, subqueue), position)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
@@ -69,7 +71,7 @@ end
 function wait_lists.refund(queue, priority, subqueue, cost)
   local _, limit_id = ids.parse_subqueue(subqueue)
   if call('ZSCORE', keys.wait_list(queue, limit_id), ids.waiter(priority, subqueue)) then
-    local position = math.floor(wait_lists.get_position(queue, priority, subqueue)) - to_step(cost)
+    local position = wait_lists.get_position(queue, priority, subqueue) - to_step(cost)
     call('HSET', keys.state(queue), position_field(priority, subqueue), position)
     wait_lists.add(limit_id, queue, priority, subqueue, position)
   end
