@@ -118,7 +118,7 @@ class _Explainer:
 
     def check_priority(self) -> Iterator[str]:
         """Report fetchable jobs of a higher priority in the same queue."""
-        lists = self.queue.kombu_lists + self.eligible
+        lists = [other for other in self.queue.kombu_lists if not other.blocked_by] + self.eligible
         if count := sum(other.length for other in lists if other.priority < self.job_list.priority):
             yield f"{self.queue.name} has {format_count(count, 'higher-priority job')}"
 
@@ -182,14 +182,16 @@ class _Explainer:
         return [
             subqueue
             for subqueue in queue.subqueues
-            if not subqueue.is_blocked and self.snapshot.get_capacity(queue, subqueue)
+            if not (subqueue.is_blocked or subqueue.blocked_by)
+            and self.snapshot.get_capacity(queue, subqueue)
         ]
 
     def _has_fetchable_job(self, queue: Queue) -> bool:
         """Return whether a fetch from this queue would return a job now."""
         if queue.options.single_active and queue.running_jobs:
             return False
-        has_jobs = queue.kombu_lists or self._get_eligible_subqueues(queue)
+        has_new = any(not job_list.blocked_by for job_list in queue.kombu_lists)
+        has_jobs = has_new or self._get_eligible_subqueues(queue)
         return bool(has_jobs and queue.limit.get_capacity(self.snapshot.now_ms))
 
     def _describe_jobs(self, jobs: Sequence[RunningJob]) -> str:
