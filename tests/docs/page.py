@@ -182,11 +182,10 @@ class PageRunner:
                 and matches_output(expected or "...", text)
             )
 
+        timeout = 20 if is_server or READ_ONLY_COMMAND.search(command) else 0
         try:
-            wait_until(
-                has_expected_output,
-                timeout=20 if is_server or READ_ONLY_COMMAND.search(command) else 0,
-            )
+            # Matching a long log is expensive, so frequent polls would take CPU from the worker.
+            wait_until(has_expected_output, timeout=timeout, interval=0.25)
         except AssertionError:
             raise AssertionError(
                 f"{location}\nActual:\n{log.read_text()[-3000:]}\nExpected:\n{expected}"
