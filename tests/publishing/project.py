@@ -28,35 +28,36 @@ def fair_share(publication: Publication) -> Any:
     return publication.argument("tenant")
 
 
-@app.task(bind=True)
+# The tests reload this module, so shared tasks would be registered twice in every later app.
+@app.task(bind=True, shared=False)
 def record(self: Task, *_: Any, label: str, tenant: str | None = None) -> None:
     client = redis.Redis.from_url(URL)
     client.hset("recorded", label, (self.request.headers or {}).get("fair_key") or "no tenant")
     client.close()
 
 
-@app.task
+@app.task(shared=False)
 def invalid_tenant(*_: Any, label: str) -> None:
     record.delay(label=label)
 
 
-@app.task(bind=True, max_retries=1)
+@app.task(bind=True, max_retries=1, shared=False)
 def retry(self: Task, label: str, tenant: str) -> None:
     if not self.request.retries:
         raise self.retry(countdown=0)
     record.delay(label=label)
 
 
-@app.task(bind=True)
+@app.task(bind=True, shared=False)
 def replace(self: Task, label: str, tenant: str) -> None:
     raise self.replace(record.si(label=label))
 
 
-@app.task
+@app.task(shared=False)
 def fail(*_: Any, tenant: str) -> None:
     raise ValueError("intentional failure")
 
 
-@app.task(time_limit=1)
+@app.task(time_limit=1, shared=False)
 def hang(tenant: str) -> None:
     time.sleep(60)
