@@ -96,5 +96,6 @@ nav:
       - Python API: reference/python.md
   - Internals:
       - How it works: how-it-works.md
+      - Guarantees: guarantees.md
       - Architecture: architecture.md
       - Decisions: decisions.md

@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import logging
 import statistics
 import sys
 import tempfile
@@ -28,6 +29,7 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     QueueSpec,
+    RequeueReason,
     TaskLimit,
     WorkerInfo,
 )
@@ -209,6 +211,55 @@ def run_bulk_operations(store: Store, many: int) -> None:
     store.purge(queue.name)
 
 
+def measure_large_messages(server: RedisServer, store: Store) -> dict[str, int]:
+    """Take 100 messages of 500 kB through every script that moves them. Return each script's longest call in µs."""
+    server.client.flushall()
+    server.client.config_set("slowlog-log-slower-than", 100)
+    server.client.config_set("slowlog-max-len", 100_000)
+    server.client.slowlog_reset()
+    queue, blocked = QueueSpec("large"), TaskLimit("blocked", LimitRule(0))
+    store.set_queue_options(queue.name, QueueOptions(tenant_header="tenant"))
+    for number in range(100):
+        server.client.lpush(
+            queue.name,
+            json.dumps(json.loads(message(number, number % 5)) | {"body": "x" * 500_000}),
+        )
+    settlements = (
+        lambda tag: store.schedule(tag, 0),
+        lambda tag: store.requeue(tag, RequeueReason.CRASHED),
+        lambda tag: store.admit_suspect(tag, 5),  # Left for unregister().
+        lambda tag: (
+            store.acquire_limits(tag, [blocked])
+            if tag.slot % 2
+            else store.dead_letter(tag, "benchmark")
+        ),
+    )
+    for settle in settlements:
+        store.heartbeat("worker", WorkerInfo("worker"))
+        store.classify("worker", queue)
+        for reservation in [store.fetch("worker", slot, [queue]) for slot in range(100)]:
+            settle(reservation.tag)
+        store.unregister("worker", max_deliveries=5)
+        while store.promote_scheduled([queue.name]) is not None:
+            pass
+    while failure := store.claim_failure([queue.name], 60_000):
+        store.retry_dead_letter(queue.name, failure.entry_id)
+    while store.rollback(queue.name):
+        pass
+    store.purge(queue.name)
+    return get_longest_calls(store)
+
+
+def get_longest_calls(store: Store) -> dict[str, int]:
+    """Return the longest call of each script in the slow log, in microseconds."""
+    names = {load_script(name).sha1.encode(): name for name in SCRIPT_NAMES}
+    longest = Counter[str]()
+    for _, _, duration, command, *_ in store.connection.execute("SLOWLOG", "GET", 100_000):
+        if command[0] == b"EVALSHA":
+            longest[names[command[1]]] = max(longest[names[command[1]]], duration)
+    return dict(longest.most_common())
+
+
 def main() -> None:
     """Measure, and print a table."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
@@ -216,6 +267,7 @@ def main() -> None:
         "--quick", action="store_true", help="with 50,000 messages instead of 1,000,000"
     )
     options = parser.parse_args()
+    logging.disable()  # Each dead letter would be logged.
     with tempfile.TemporaryDirectory() as folder:
         server = RedisServer(
             Path(folder), "--slowlog-log-slower-than", "0", "--slowlog-max-len", "1000"
@@ -233,13 +285,8 @@ def main() -> None:
             server.client.config_set("slowlog-log-slower-than", SLOW_CALL_US)
             server.client.slowlog_reset()
             run_bulk_operations(store, 50_000 if options.quick else 1_000_000)
-            names = {load_script(name).sha1: name for name in SCRIPT_NAMES}
-            slow = Counter[str]()
-            for entry in server.client.slowlog_get(1000):
-                words = str(entry["command"]).replace("b'", "").split()
-                if "EVALSHA" in words[0]:
-                    name = names.get(words[1], "baseline")
-                    slow[name] = max(slow[name], entry["duration"])
+            slow = get_longest_calls(store)
+            large = measure_large_messages(server, store)
         finally:
             server.close()
     least = statistics.median(found[0].costs)
@@ -248,8 +295,9 @@ def main() -> None:
         median = statistics.median(case.costs)
         print(f"{case.name:44} {median:9.1f} {min(case.costs):6.1f} {median / least:6.1f}")
     print(
-        f"Scripts that took longer than {SLOW_CALL_US // 1000} ms, and how many µs at most: {dict(slow)}"
+        f"Scripts that took longer than {SLOW_CALL_US // 1000} ms, and how many µs at most: {slow}"
     )
+    print(f"Longest calls with messages of 500 kB, in µs: {large}")
 
 
 if __name__ == "__main__":
