@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from typing import Any
 
 import redis
-from celery import Celery, Task
+from celery import Celery, Task, chain, chord, group
 
 from celery_strategies import Publication
 
@@ -28,36 +29,66 @@ def fair_share(publication: Publication) -> Any:
     return publication.argument("tenant")
 
 
-# The tests reload this module, so shared tasks would be registered twice in every later app.
-@app.task(bind=True, shared=False)
+@app.task(bind=True)
 def record(self: Task, *_: Any, label: str, tenant: str | None = None) -> None:
     client = redis.Redis.from_url(URL)
     client.hset("recorded", label, (self.request.headers or {}).get("fair_key") or "no tenant")
     client.close()
 
 
-@app.task(shared=False)
+@app.task
 def invalid_tenant(*_: Any, label: str) -> None:
     record.delay(label=label)
 
 
-@app.task(bind=True, max_retries=1, shared=False)
+@app.task(bind=True, max_retries=1)
 def retry(self: Task, label: str, tenant: str) -> None:
     if not self.request.retries:
         raise self.retry(countdown=0)
     record.delay(label=label)
 
 
-@app.task(bind=True, shared=False)
+@app.task(bind=True)
 def replace(self: Task, label: str, tenant: str) -> None:
     raise self.replace(record.si(label=label))
 
 
-@app.task(shared=False)
+@app.task
 def fail(*_: Any, tenant: str) -> None:
     raise ValueError("intentional failure")
 
 
-@app.task(time_limit=1, shared=False)
+@app.task(time_limit=1)
 def hang(tenant: str) -> None:
     time.sleep(60)
+
+
+def publish_workflows() -> None:
+    """Publish every kind of workflow, and print the expected tenant of each label as JSON."""
+    expected = {}
+
+    def job(label: str) -> Any:
+        expected[label] = "acme"
+        return record.s(label=label)
+
+    first = record.s(label="first", tenant="acme")
+    retry.delay("after a retry", "acme")
+    replace.delay("in place of another", "acme")
+    expected |= dict.fromkeys(("after a retry", "in place of another"), "acme")
+    first.clone().apply_async(link=job("linked"))
+    chain(first.clone(), job("second"), group(job("third"), job("fourth")), job("last")).delay()
+    chord([first.clone(), first.clone()], job("body")).delay()
+    # An invalid tenant must not cause the chord body to be lost.
+    chord([first.clone(), first.clone()], invalid_tenant.s(label="from a body")).delay()
+    expected["from a body"] = "acme"
+
+    failing, hanging = fail.s(tenant="acme"), hang.s(tenant="acme")
+    failing.clone().on_error(job("failed")).delay()
+    chord([failing, first.clone()], record.s(label="never").on_error(job("chord failed"))).delay()
+    # The main process publishes these errbacks, so there is no parent job to inherit from.
+    hanging.clone().on_error(job("killed")).delay()
+    chord([hanging], record.s(label="never").on_error(job("chord killed"))).delay()
+
+    record.delay(label="unrelated")
+    expected |= {"first": "acme", "unrelated": "no tenant"}
+    print(json.dumps(expected))
