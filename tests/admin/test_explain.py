@@ -161,7 +161,9 @@ def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_w
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 24))]
+)
 @pytest.mark.medium
 def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
     app, publish, store, fake_worker, seed, strategy
@@ -191,6 +193,7 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
     web1 = fake_worker("web1", "a b c", strategy=strategy, slots=20)
     jobs, running = set(), {}
     for slot in range(20):
+        store.heartbeat("web1", web1.info)  # On a busy machine, this loop outlasts the lease.
         if slot < 14:
             where = {"queue": rng.choice("abc"), "priority": rng.choice([0, 3])}
             jobs.add(publish("a", rng.choice("xyz"), **where))

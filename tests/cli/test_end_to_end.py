@@ -73,7 +73,7 @@ def test_stock_workers_take_over_after_a_rollback(fair_share, run_cli, send, sta
     wait_until(
         lambda: re.search("^acme +2", run_cli("tenants"), re.MULTILINE), "the jobs are classified"
     )
-    worker.close()  # killed
+    worker.crash()
     wait_until(lambda: ": dead" in run_cli("status"), "the lease expires")
     assert run_cli("rollback jobs").endswith("Stock workers can now see all jobs of jobs\n")
     start_worker("jobs", stock=True, slots=2)

@@ -39,8 +39,10 @@ def worker(request, redis, tmp_path_factory):
     """A worker with one slot. If all tasks use early acknowledgement, the fetch also acknowledges."""
     pool, kind = request.param
     settings = {"broker_url": redis.url, "result_backend": redis.url}
+    # Far below what a worker on a busy machine can do, so that the limit is the bottleneck.
+    settings["task_annotations"] = {"rated": {"rate_limit": "5/s"}}
     if kind == "early":
-        settings["task_annotations"] = {"*": {"acks_late": False}}
+        settings["task_annotations"]["*"] = {"acks_late": False}
     worker = Worker(tmp_path_factory.mktemp("worker"), redis.url, settings, "jobs", pool=pool)
     yield worker
     worker.end()  # A killed worker would briefly still count towards per-worker rate limits.
@@ -74,13 +76,13 @@ def test_scheduled_job_runs_when_due_without_blocking_others(send, log):
 
 def test_rate_limit_is_enforced_without_blocking_other_tasks(redis, send, log):
     rated = [f"r{n}" for n in range(20)]
-    send(" ".join(rated), "staging", "rated")  # 20/s, with a burst of 2
+    send(" ".join(rated), "staging", "rated")
     send("other", "staging")
     # Queue all jobs at once, so that the order does not depend on the producer's speed.
     start_time = time.time()
     redis.client.rename("staging", "jobs")
     names = log.wait(21)
-    assert time.time() - start_time > 0.84
+    assert time.time() - start_time > 3.69  # 19 intervals of 0.2 s, less a burst of 0.1 s
     assert names.index("other") < 10
     assert sorted(names) == sorted([*rated, "other"])
 
