@@ -1,186 +1,285 @@
-"""What should be in Redis: an executable model of the queues, for :mod:`tests.broker.test_model`.
+"""An executable model of ``docs/guarantees.md``: which jobs may run, and which of them a fetch may return.
 
-It knows everything about a job but which of several tenants is next, and when a limit calls one that waits for it. So
-it says which jobs a fetch may return, not which one it must.
+The model has no wait lists, timers or indexes, and computes every answer from the jobs themselves. A job that the
+scripts fail to unblock therefore shows up as a difference. The model does not choose between tenants.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from enum import Enum, auto
+from typing import Literal, NamedTuple
+
+from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
+from celery_strategies.settings import LimitRule, Strategy
+
+RATE_TOLERANCE_MS = 100
+LOCK_TTL_MS = 2000
+
+Section = Literal["requeued", "due", "backlog"]
 
 
-class Job(NamedTuple):
+class State(Enum):
+    """Where a job's message is. ``QUEUED`` includes throttled and paused jobs."""
+
+    QUEUED = auto()
+    SCHEDULED = auto()
+    RESERVED = auto()
+    ACKED_EARLY = auto()
+    DEAD = auto()
+
+
+class Position(NamedTuple):
+    """A job's position among the jobs of its tenant and priority."""
+
+    section: Section
+    number: int
+
+    def precedes(self, other: Position) -> bool:
+        """Return whether this position must be served first. Requeued and due jobs have no mutual order."""
+        if self.section == other.section:
+            return self.number < other.number
+        return other.section == "backlog"
+
+
+@dataclass(eq=False)
+class Job:
+    """A message, and what has happened to it. Times are Unix milliseconds."""
+
     name: str
     queue: str
-    priority: int
-    tenant: str
-    #: The limits of its task.
-    limits: tuple[str, ...]
+    priority: int = 0
+    tenant_header: str | None = None
+    weight: float | None = None
+    limits: tuple[TaskLimit, ...] = ()
+    acks_late: bool = True
+    eta: int = 0
+    is_retry: bool = False
+    #: Whether the job has expired or is revoked.
+    is_discarded: bool = False
 
+    state: State = State.QUEUED
+    tenant: str | None = None
+    throttled_by: LimitId | None = None
+    #: None if no order is promised.
+    position: Position | None = None
+    #: Set by a change of options or a rollback, after which the job may keep its old tenant and has no order.
+    is_migrated: bool = False
+    due_at: int = 0
+    crashes: int = 0
+    #: The limits that count the job as running.
+    acquired: set[LimitId] = field(default_factory=set)
 
-class Subqueue(NamedTuple):
-    """Where jobs wait, one behind the other."""
-
-    queue: str
-    priority: int
-    tenant: str
-    #: The limit that they wait for, if any.
-    limit: str = ""
+    def __repr__(self) -> str:
+        limit = self.throttled_by and self.throttled_by.name
+        return f"{self.name}({self.queue} {self.priority} tenant={self.tenant} limit={limit})"
 
 
 @dataclass
-class Held:
-    """What a slot holds. It was fetched as the *number*th of all."""
+class Limit:
+    """The state of a limit, apart from its running jobs and the rules in queue options."""
 
-    job: Job
-    number: int
-    #: The limits of its task that count it, and the caps that do: the queue's, and its tenant's in it.
-    acquired: list[str]
-    caps: set[tuple[str, str]] = field(default_factory=set)
-    is_acknowledged: bool = False
+    default: LimitRule | None = None
+    override: LimitRule | None = None
+    paused_until: int = 0
+    next_start: float = 0
 
 
 @dataclass
+class Lock:
+    """The lock of a queue with a single active consumer."""
+
+    owner: str | None = None
+    renewed_at: int = 0
+    fencing_token: int = 0
+    active_job: Job | None = None
+
+
 class Model:
-    """All queues. Each has tenants, or a single active consumer, or is plain.
+    """All queues and limits. A job that has succeeded or was deleted leaves ``jobs``."""
 
-    *concurrency* is how many jobs of a limit may run.
-    """
+    def __init__(self, options: dict[str, QueueOptions], now: int) -> None:
+        self.options = options
+        self.now = now
+        self.jobs: dict[str, Job] = {}
+        self.limits = defaultdict[LimitId, Limit](Limit)
+        self.locks = defaultdict[str, Lock](Lock)
+        self._numbers = itertools.count(1)
 
-    with_tenants: frozenset[str]
-    single: frozenset[str]
-    concurrency: dict[str, int]
-    subqueues: defaultdict[Subqueue, list[Job]] = field(default_factory=lambda: defaultdict(list))
-    scheduled: list[Job] = field(default_factory=list)
-    dead: list[Job] = field(default_factory=list)
-    #: By worker and slot.
-    held: dict[tuple[str, int], Held] = field(default_factory=dict)
-    #: How many jobs of a queue, or of a tenant in it, may run; with "" for the whole queue. So for pauses.
-    caps: dict[tuple[str, str], int] = field(default_factory=dict)
-    paused: set[tuple[str, str]] = field(default_factory=set)
-    #: Who fetched last from a queue with a single active consumer.
-    leader: dict[str, str] = field(default_factory=dict)
-    fetched: int = 0
+    def select(self, state: State, queue: str | None = None) -> list[Job]:
+        """Return the jobs in a state, of one queue or of all."""
+        return [
+            job for job in self.jobs.values() if job.state is state and queue in (None, job.queue)
+        ]
 
-    def home(self, job: Job) -> Subqueue:
-        """Return where a job waits that has not been fetched."""
-        return Subqueue(
-            job.queue, job.priority, job.tenant if job.queue in self.with_tenants else ""
-        )
+    # Order
+
+    def get_tenant(self, job: Job) -> str | None:
+        """Return the tenant that the current options assign to a job."""
+        return job.tenant_header if self.options[job.queue].tenant_header else None
+
+    def is_grouped(self, job: Job) -> bool:
+        return self.options[job.queue].ordered and job.tenant is not None
+
+    def is_ordered(self, job: Job) -> bool:
+        return self.options[job.queue].single_active or self.is_grouped(job)
+
+    def move(self, job: Job, section: Section) -> None:
+        """Put a job first among the requeued jobs, or last in another section."""
+        number = next(self._numbers) * (-1 if section == "requeued" else 1)
+        job.position = None if job.is_migrated else Position(section, number)
 
     def publish(self, job: Job) -> None:
-        self.subqueues[self.home(job)].append(job)
+        """Add a job to the back of its queue."""
+        self.jobs[job.name] = job
+        job.state, job.tenant, job.throttled_by = State.QUEUED, self.get_tenant(job), None
+        self.move(job, "backlog")
 
-    def requeue_front(self, held: Held) -> None:
-        """A job did not run, or its worker died: it is the next one of where it was."""
-        subqueue = self.home(held.job)
-        if held.acquired:
-            subqueue = subqueue._replace(limit=held.acquired[0])
-        self.subqueues[subqueue].insert(0, held.job)
+    def requeue_front(self, job: Job) -> None:
+        job.state = State.QUEUED
+        if not self.is_ordered(job):
+            self.move(job, "requeued")
 
-    def end_worker(self, worker: str) -> None:
-        """Return what its slots hold, what was fetched last first."""
-        mine = [at for at in self.held if at[0] == worker]
-        for at in sorted(mine, key=lambda at: self.held[at].number, reverse=True):
-            held = self.held.pop(at)
-            if not held.is_acknowledged:
-                self.requeue_front(held)
+    def throttle(self, job: Job, limit: LimitId) -> None:
+        """Put a job behind the others that wait for a limit. An ordered job keeps its position."""
+        if job.position and not self.is_ordered(job):
+            if job.position.section == "requeued" or job.throttled_by == limit:
+                job.position = None
+            else:
+                self.move(job, job.position.section)
+        job.state, job.throttled_by = State.QUEUED, limit
+
+    def schedule(self, job: Job, due_at: int) -> None:
+        job.state, job.due_at = State.SCHEDULED, due_at
+        self.jobs[job.name] = self.jobs.pop(job.name)  # Equal ETAs keep the order of scheduling.
 
     def promote_scheduled(self) -> None:
-        """Publish again what waited for its time."""
-        for job in self.scheduled:
-            self.publish(job)
-        self.scheduled.clear()
+        for job in sorted(self.select(State.SCHEDULED), key=lambda job: job.due_at):
+            if job.due_at <= self.now:
+                self.publish(job)
+                if not self.is_ordered(job):
+                    self.move(job, "due")
 
-    def purge(self, queue: str, tenant: str | None = None) -> int:
-        """Delete what waits in a queue, or there of a tenant; return how many jobs that were."""
-        before = self.length(queue) + len(self.scheduled)
-        for subqueue in list(self.subqueues):
-            if subqueue.queue == queue and tenant in (None, subqueue.tenant):
-                del self.subqueues[subqueue]
-        if tenant is None:
-            self.scheduled = [job for job in self.scheduled if job.queue != queue]
-        return before - self.length(queue) - len(self.scheduled)
+    def migrate(self, queue: str) -> None:
+        """Give up the order of the jobs that a queue has now."""
+        for job in self.jobs.values():
+            if job.queue == queue:
+                job.is_migrated, job.position = True, None
 
-    def set_cap(self, queue: str, tenant: str, cap: int | None) -> None:
-        """Cap how many run; what runs already counts, too. None = any number."""
-        if cap is None:
-            self.caps.pop((queue, tenant), None)
-            return
-        self.caps[queue, tenant] = cap
-        for held in self.held.values():
-            held.caps |= self.caps_of(held.job)
+    def is_behind(self, job: Job, other: Job) -> bool:
+        """Return whether a queued job must wait for another one of the same queue and tenant."""
+        same_priority, is_ordered = job.priority == other.priority, self.is_ordered(job)
+        if is_ordered and other.throttled_by and not job.throttled_by:
+            return same_priority or self.is_grouped(job)
+        if same_priority and (is_ordered or job.throttled_by == other.throttled_by):
+            return bool(job.position and other.position and other.position.precedes(job.position))
+        return False
 
-    def caps_of(self, job: Job) -> set[tuple[str, str]]:
-        """Return which caps count a job."""
-        return {(job.queue, ""), (job.queue, self.home(job).tenant)} & self.caps.keys()
+    # Limits
 
-    def length(self, queue: str) -> int:
-        return sum(
-            len(jobs) for subqueue, jobs in self.subqueues.items() if subqueue.queue == queue
+    def get_rule(self, limit: LimitId) -> LimitRule | None:
+        """Return the rule in force. No override lets a group run two jobs."""
+        state = self.limits[limit]
+        if limit.queue is None or limit.scope == "retry":
+            return state.override or state.default
+        options = self.options[limit.queue]
+        if limit.name is None:
+            return state.override or options.queue_limit
+        rule = (
+            state.override
+            or options.tenant_limits.get(limit.name)
+            or self.limits[LimitId("tenants", limit.queue)].override
+            or options.tenant_default_limit
         )
+        if rule and options.ordered and rule.concurrency != 0:
+            return rule._replace(concurrency=1)
+        return rule
 
-    def running(self, limit: str) -> int:
-        return sum(limit in held.acquired for held in self.held.values())
+    def _get_next_start(self, limit: LimitId, rule: LimitRule) -> float:
+        """Return the theoretical arrival time of a rate. The debt from a slower, earlier rule is dropped."""
+        next_start = self.limits[limit].next_start
+        return self.now if next_start > self.now + rule.interval_ms * rule.burst else next_start
 
-    def has_capacity(self, limit: str) -> bool:
-        return self.running(limit) < self.concurrency[limit]
+    def has_capacity(self, limit: LimitId) -> bool:
+        if self.limits[limit].paused_until > self.now:
+            return False
+        if not (rule := self.get_rule(limit)):
+            return True
+        if self._get_next_start(limit, rule) - rule.interval_ms * (rule.burst - 1) > self.now:
+            return False
+        running = sum(limit in job.acquired for job in self.jobs.values())
+        return rule.concurrency is None or running < rule.concurrency
 
-    def may_run(self, queue: str, tenant: str) -> bool:
-        """Whether pause and cap of a queue (tenant "") or of its tenant let a job run now."""
-        at = queue, tenant
-        running = sum(at in held.caps for held in self.held.values())
-        return at not in self.paused and running < self.caps.get(at, 99)
+    def acquire(self, job: Job, limit: LimitId) -> None:
+        if rule := self.get_rule(limit):
+            job.acquired.add(limit)
+            if rule.interval_ms:
+                start = max(self.now - RATE_TOLERANCE_MS, self._get_next_start(limit, rule))
+                self.limits[limit].next_start = start + rule.interval_ms
 
-    def order(self, strategy: str, queues: Sequence[str], turn: int) -> Iterator[str]:
-        """Yield the queues as a strategy tries them. *turn* is how many subqueues the last one that had a job is at."""
-        if strategy == "priority":
-            yield from queues
-        elif strategy == "round_robin":
-            yield from (*queues[turn:], *queues[:turn])
-        else:
+    def release(self, job: Job, *, started: bool) -> None:
+        """Release a job's limits and lock. A job that has not started uses up no rate."""
+        for limit in job.acquired:
+            if not started and (rule := self.get_rule(limit)) and rule.interval_ms:
+                self.limits[limit].next_start = self._get_next_start(limit, rule) - rule.interval_ms
+        job.acquired = set()
+        if self.locks[job.queue].active_job is job:
+            self.locks[job.queue].active_job = None
+
+    def get_fetch_limits(self, job: Job) -> list[LimitId]:
+        """Return the limits that must have capacity for a job to be fetched."""
+        tenant_limit = LimitId.for_tenant(job.queue, job.tenant) if job.tenant else None
+        return list(filter(None, [LimitId.for_queue(job.queue), tenant_limit, job.throttled_by]))
+
+    # Fetching
+
+    def get_runnable(self, queue: str) -> list[Job]:
+        """Return the jobs of a queue that may run now, of the highest priority that has any."""
+        if self.options[queue].single_active and self.locks[queue].active_job:
+            return []
+        queued = self.select(State.QUEUED, queue)
+        runnable = [
+            job
+            for job in queued
+            if not any(other.tenant == job.tenant and self.is_behind(job, other) for other in queued)
+            and all(map(self.has_capacity, self.get_fetch_limits(job)))
+        ]
+        highest = min((job.priority for job in runnable), default=0)
+        return [job for job in runnable if job.priority == highest]
+
+    def order_queues(self, strategy: Strategy, last_queue: str | None) -> list[str]:
+        """Return the queues in the order of a strategy, for a worker whose last job came from *last_queue*."""
+        queues = list(self.options)
+        if strategy in ("max_len", "min_len"):
             sign = -1 if strategy == "max_len" else 1
-            yield from sorted(
-                filter(self.length, queues), key=lambda queue: sign * self.length(queue)
-            )
+            return sorted(queues, key=lambda queue: sign * len(self.select(State.QUEUED, queue)))
+        first = queues.index(last_queue) + 1 if strategy == "round_robin" and last_queue else 0
+        return queues[first:] + queues[:first]
 
-    def next_jobs(self, worker: str, order: Iterator[str]) -> set[Job | None]:
-        """Return what a fetch may return. None is among them if it need not find anything."""
-        possible: set[Job | None] = set()
-        for queue in order:
-            if queue in self.single and any(held.job.queue == queue for held in self.held.values()):
+    def get_candidates(self, worker_id: str, queues: list[str], *, is_standby: bool) -> list[Job]:
+        """Return the jobs of which a worker's fetch must return one."""
+        for queue in queues:
+            lock = self.locks[queue]
+            is_locked = lock.owner not in (None, worker_id)
+            is_locked &= self.now - lock.renewed_at < LOCK_TTL_MS
+            if self.options[queue].single_active and (is_standby or is_locked):
                 continue
-            if not self.may_run(queue, ""):
-                continue
-            # Another worker gets the lock once the last one has not come for a while.
-            is_sure = self.leader.get(queue, worker) == worker
-            for priority in range(10):
-                subqueues = [
-                    subqueue
-                    for subqueue, jobs in self.subqueues.items()
-                    if jobs
-                    and subqueue[:2] == (queue, priority)
-                    and self.may_run(queue, subqueue.tenant)
-                ]
-                possible |= {
-                    self.subqueues[subqueue][0]
-                    for subqueue in subqueues
-                    if not subqueue.limit or self.has_capacity(subqueue.limit)
-                }
-                if is_sure and any(not subqueue.limit for subqueue in subqueues):
-                    return possible
-        return possible | {None}
+            if runnable := self.get_runnable(queue):
+                return runnable
+        return []
 
-    def fetch(self, worker: str, slot: int, job: Job) -> None:
-        """Have a slot hold a job that it may."""
-        [subqueue] = [subqueue for subqueue, jobs in self.subqueues.items() if job in jobs]
-        self.subqueues[subqueue].remove(job)
-        self.fetched += 1
-        self.held[worker, slot] = Held(
-            job, self.fetched, [subqueue.limit] if subqueue.limit else [], self.caps_of(job)
-        )
-        if job.queue in self.single:
-            self.leader[job.queue] = worker
+    def reserve(self, job: Job, worker_id: str, fencing_token: int | None) -> None:
+        """Record a fetch, and check its fencing token."""
+        job.state = State.RESERVED
+        for limit in self.get_fetch_limits(job):
+            self.acquire(job, limit)
+        assert bool(fencing_token) == self.options[job.queue].single_active
+        if fencing_token:
+            lock = self.locks[job.queue]
+            if lock.owner == worker_id:
+                assert fencing_token == lock.fencing_token, "the owner's fencing token changed"
+            else:
+                assert fencing_token > lock.fencing_token, "a new owner got an old fencing token"
+            self.locks[job.queue] = Lock(worker_id, self.now, fencing_token, job)

@@ -1,402 +1,401 @@
-"""Whatever happens, a message is in exactly one place or acknowledged, and is fetched only when it may run.
+"""Compare the scripts with :mod:`tests.broker.model`, for random configurations, workloads and faults.
 
-Hypothesis makes up what happens: calls that are lost, come late or twice, workers that leave and die. The model says
-what is right then. To try for longer: MODEL_EXAMPLES=5000 pytest tests/broker/test_model.py
+A seed determines a whole run, including the clock. ``MODEL_SEEDS=0:5000 pytest tests/broker/test_model.py`` runs a
+range of seeds, and ``MODEL_SEEDS=17`` repeats one.
 """
 
 from __future__ import annotations
 
-import itertools
-import json
 import os
-from collections import Counter, defaultdict
-from functools import partial
-from typing import Any
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from random import Random
+from typing import TypeVar
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
-from hypothesis import strategies as st
-from hypothesis.stateful import (
-    RuleBasedStateMachine,
-    invariant,
-    precondition,
-    rule,
-    run_state_machine_as_test,
+
+from celery_strategies.broker import store as store_module
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.models import LimitId, QueueOptions, RequeueReason, SubqueueId, TaskLimit
+from celery_strategies.settings import ALL_TENANTS, STRATEGIES, LimitRule
+from tests.broker.fleet import FAIR, Fleet, get_name
+from tests.broker.model import Job, State
+from tests.broker.simulated_store import SimulatedStore, load_script_with_clock
+from tests.broker.simulation import PRIORITIES, Simulation, Worker
+from tests.broker.test_groups import GROUPS
+
+T = TypeVar("T")
+
+FIRST_SEED, _, END_SEED = os.environ.get("MODEL_SEEDS", "0:60").partition(":")
+SEEDS = range(int(FIRST_SEED), int(END_SEED or int(FIRST_SEED) + 1))
+STEPS, MAX_JOBS, SLOTS, HISTORY_LINES = 250, 20, 3, 40
+HOUR_MS = 3_600_000
+
+TENANTS = (None, "a", "b", "c")
+DELAYS_MS = (10, 300, 1000, 5000)
+RULES = (LimitRule(1), LimitRule(2), LimitRule(None, 400), LimitRule(2, 3000, burst=3))
+ONE, TWO, RATE, BURST = map(TaskLimit, ("one", "two", "rate", "burst"), RULES)
+TIMED = TaskLimit("timed", LimitRule(1), duration_ms=200)
+TASKS = ((), (), (ONE,), (TWO,), (RATE,), (BURST,), (TIMED,), (ONE, TWO), (TWO, ONE), (RATE, ONE))
+
+#: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
+PERMANENT_KEYS = r"queues|\{\w+\}:(state|wakeup|dead)"
+PERMANENT_FIELDS = (
+    r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
 )
-from redis.exceptions import ResponseError
 
-from celery_strategies.broker.models import (
-    DeliveryTag,
-    LimitId,
-    QueueOptions,
-    QueueSpec,
-    Reservation,
-    SubqueueId,
-    TaskLimit,
-)
-from celery_strategies.settings import STRATEGIES, LimitRule
-from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, build_message, get_name
-from tests.broker.model import Job, Model
-from tests.support.waiting import wait_until
-
-EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "0"))
-QUEUES = ("plain", "fair", "single")
-TENANTS = ("", "a", "b", "c")
-WORKERS, SLOTS = ("w1", "w2"), (0, 1, 2)
-LIMITS = {
-    "one": TaskLimit("one", LimitRule(1)),
-    "two": TaskLimit("two", LimitRule(2)),
-    "rate": TaskLimit("rate", LimitRule(interval_ms=1)),
-}
-TASKS = ((), (), ("one",), ("two",), ("two", "one"), ("one", "two"), ("rate",))
-#: Queues, and tenants in one, that may have a limit or a pause.
-CAPPED = (*((queue, "") for queue in QUEUES), *(("fair", tenant) for tenant in TENANTS[1:]))
-#: Keys that stay when there is nothing to do and no worker, each for itself: queue options, and a
-#: small hash and a number for each. All others end by themselves.
-STAYING = {
-    "strategies:queues",
-    *(f"strategies:{{{queue}}}:{what}" for queue in QUEUES for what in ("state", "wakeup")),
-}
-STAYING_FIELDS = {"size", *(f"time:{priority}" for priority in range(10))}
+pytestmark = [pytest.mark.medium, pytest.mark.timeout(120 + 2 * len(SEEDS))]
 
 
-class Machine(RuleBasedStateMachine):
-    fleet: Fleet
+@pytest.fixture
+def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
+    store = SimulatedStore(fleet.store.connection)
+    monkeypatch.setattr(store_module, "load_script", load_script_with_clock)
+    monkeypatch.setattr(store_module, "time", store)
+    monkeypatch.setattr(store_module.logger, "disabled", True)
+    return store
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.store, self.client = self.fleet.store, self.fleet.client
-        self.client.flushall()
-        self.store.set_queue_options("fair", FAIR)
-        self.store.set_queue_options("single", QueueOptions(single_active=True))
-        self.model = Model(
-            with_tenants=frozenset({"fair"}),
-            single=frozenset({"single"}),
-            concurrency={"one": 1, "two": 2, "rate": 99},
-        )
-        self.numbers, self.calls = itertools.count(1), itertools.count(1)
-        self.jobs: dict[str, Job] = {}
-        #: The ids of the workers, which are new at every start, and where they are in their rounds.
-        self.ids = {worker: worker for worker in WORKERS}
-        self.turns = dict.fromkeys(WORKERS, 0)
-        #: What each slot knows of: the tag that its next fetch acknowledges.
-        self.tags: dict[tuple[str, int], DeliveryTag] = {}
-        #: The calls of living slots: arguments, the newest last.
-        self.sent: dict[tuple[str, int], list[partial[Reservation | None]]] = defaultdict(list)
-        for worker in WORKERS:
-            self.fleet.heartbeat(worker)
 
-    def call(self, at: tuple[str, int], strategy: str) -> Any:
-        worker, slot = at
-        queues = [QueueSpec(queue, (0, 3)) for queue in QUEUES]
-        options = {"ack": self.tags.get(at), "sequence": next(self.calls)}
-        self.sent[at].append(
-            partial(self.store.fetch, self.ids[worker], slot, queues, strategy, **options)
-        )
-        return self.sent[at][-1]()
+def draw_subset(random: Random, values: Sequence[T], max_size: int) -> list[T]:
+    return random.sample(values, random.randint(1, max_size))
 
-    def forget(self, at: tuple[str, int]) -> None:
-        self.tags.pop(at, None)
-        self.model.held.pop(at, None)
 
-    # What may happen
-
-    @rule(
-        queue=st.sampled_from(QUEUES),
-        tenant=st.sampled_from(TENANTS),
-        priority=st.sampled_from([0, 3]),
-        limits=st.sampled_from(TASKS),
-        count=st.integers(1, 4),
+def draw_options(random: Random) -> QueueOptions:
+    """Return any combination of queue options that the settings can produce."""
+    options = random.choice([QueueOptions(), FAIR, GROUPS])
+    if options is FAIR and random.random() < 0.6:
+        named, default = {"a": random.choice(RULES)}, random.choice([None, *RULES])
+        options = replace(options, tenant_limits=named, tenant_default_limit=default)
+    return replace(
+        options,
+        share_by_time=bool(options.tenant_header) and random.random() < 0.3,
+        single_active=random.random() < 0.3,
+        queue_limit=random.choice(RULES) if random.random() < 0.2 else None,
     )
-    def publish(
-        self, queue: str, tenant: str, priority: int, limits: tuple[str, ...], count: int
-    ) -> None:
-        for _ in range(count):
-            job = Job(f"j{next(self.numbers)}", queue, priority, tenant, limits)
-            self.jobs[job.name] = job
+
+
+class RandomRun(Simulation):
+    """Random actions of producers, workers and operators.
+
+    Each run uses only a few tenants, tasks and kinds of action, so that those interact often.
+    """
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        options = {f"q{n}": draw_options(random) for n in range(random.choice([1, 1, 2, 3]))}
+        first = Worker("first", random.choice(STRATEGIES))
+        second = Worker("second", random.choice(STRATEGIES), is_standby=random.random() < 0.2)
+        super().__init__(store, random, options, [first, second])
+        self.tenants = draw_subset(random, TENANTS, 4)
+        self.priorities = draw_subset(random, PRIORITIES, 3)
+        self.tasks = draw_subset(random, TASKS, 4)
+        self.late_acks = draw_subset(random, [True, True, False], 2)
+
+    def run(self) -> None:
+        optional: dict[Callable[[], None], float] = {
+            self.restart_worker: 3,
+            self.repeat_calls: 3,
+            self.override_limit: 3,
+            self.pause_or_resume: 3,
+            self.change_options: 2,
+            self.report_failure: 2,
+            self.retry_dead_letter: 1,
+            self.lose_running_counts: 2,
+            self.set_weight: 1,
+            self.classify: 1,
+            self.purge: 0.5,
+            self.purge_tenant: 1,
+            self.rollback: 0.5,
+        }
+        weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
+        weights |= {self.step_slot: 65, self.publish_jobs: 10, self.pass_time: 8}
+        for action in self.random.choices(list(weights), list(weights.values()), k=STEPS):
+            action()
+            self.check()
+        self.drain()
+        self.check_leftovers()
+
+    def chance(self, probability: float) -> bool:
+        return self.random.random() < probability
+
+    def draw_queue(self) -> str:
+        return self.random.choice(self.queues).name
+
+    def publish_jobs(self) -> None:
+        choice = self.random.choice
+        for _ in range(min(choice([1, 2, 5]), MAX_JOBS - len(self.model.select(State.QUEUED)))):
+            job = Job(f"j{next(self.numbers)}", self.draw_queue(), choice(self.priorities))
+            job.tenant_header, job.weight = choice(self.tenants), choice([None, None, 0.5, 3])
+            job.limits, job.acks_late = choice(self.tasks), choice(self.late_acks)
+            job.eta = self.model.now + choice(DELAYS_MS) if self.chance(0.15) else 0
+            self.publish(job)
+
+    def step_slot(self) -> None:
+        """Take the next step of one slot: fetch a job, start it, or end it."""
+        choice = self.random.choice
+        worker, slot = choice(self.workers), self.random.randrange(SLOTS)
+        delivery = worker.deliveries.get(slot)
+        if not delivery or (delivery.started_at and self.chance(0.5)):
+            self.fetch(worker, slot)
+        elif self.chance(0.04):
+            self.dead_letter(worker, slot)
+        elif not delivery.started_at and self.chance(0.08):
+            self.requeue(worker, slot, RequeueReason.NOT_STARTED)
+        elif not delivery.started_at:
+            delivery.job.is_discarded = self.chance(0.08)
+            self.start(worker, slot)
+        elif self.chance(0.4):
+            self.retry(worker, slot, choice([0, *DELAYS_MS]))
+        elif self.chance(0.6):
+            reasons = [RequeueReason.CRASHED, RequeueReason.REJECTED, RequeueReason.INTERRUPTED]
+            self.requeue(worker, slot, choice(reasons))
+        else:
+            self.ack(worker, slot)
+
+    def pass_time(self) -> None:
+        self.wait(self.random.choice(DELAYS_MS))
+        for queue in self.queues:
+            jobs = (self.model.select(state, queue.name) for state in (State.QUEUED, State.SCHEDULED))
+            assert self.store.get_backlog(queue) == sum(map(len, jobs)), "wrong backlog size"
+
+    def restart_worker(self) -> None:
+        worker, crashed = self.random.choice(self.workers), self.chance(0.8)
+        self.stop(worker, crashed=crashed, lease_expires=crashed and self.chance(0.4))
+        self.wait(1)
+
+    def repeat_calls(self) -> None:
+        """Deliver calls again that a broken connection has delayed."""
+        self.log("repeat calls")
+        for call in self.sent_calls[-8:]:
+            call()
+        for call in self.random.choice(self.workers).old_fetches[-3:]:
+            with pytest.raises(ResponseError, match="LATE"):
+                call()
+
+    def override_limit(self) -> None:
+        choice = self.random.choice
+        limit = LimitId.for_selection(self.draw_queue(), choice([None, ALL_TENANTS, *self.tenants]))
+        if (task := choice(self.tasks)) and self.chance(0.4):
+            limit = LimitId.for_task(choice(task).name)
+        is_cleared = self.model.limits[limit].override and self.chance(0.7)
+        self.set_override(limit, None if is_cleared else choice([LimitRule(0), *RULES]))
+
+    def set_override(self, limit: LimitId, rule: LimitRule | None) -> None:
+        self.log("override", limit, rule)
+        self.store.override_limit(limit, rule)
+        self.model.limits[limit].override = rule
+        self.reconcile()
+
+    def pause_or_resume(self) -> None:
+        queue, tenant = self.draw_queue(), self.random.choice([None, *self.tenants])
+        limit = self.model.limits[LimitId.for_selection(queue, tenant)]
+        if limit.paused_until > self.model.now and self.chance(0.7):
+            limit.paused_until = 0
+            self.store.resume(queue, tenant)
+        else:
+            limit.paused_until = self.model.now + self.random.choice(DELAYS_MS)
+            self.store.pause(queue, tenant, limit.paused_until)
+        self.log("pause", queue, tenant, "until", limit.paused_until)
+
+    def change_options(self) -> None:
+        queue, new = self.draw_queue(), draw_options(self.random)
+        old, self.model.options[queue] = self.model.options[queue], new
+        self.log("options", queue, old.encode(), "->", new.encode())
+        if len({(each.tenant_header, each.ordered, each.single_active) for each in (old, new)}) > 1:
+            self.model.migrate(queue)
+        # As in a deploy, the old declarations leave with their workers. The jobs keep running here.
+        self.store.connection.execute("DEL", f"{self.store.keys.root}{{{queue}}}:declarations")
+        self.send_heartbeats()
+        self.reconcile()
+
+    def report_failure(self) -> None:
+        """Claim a dead letter. Sometimes the slot dies before it has confirmed the report."""
+        claimable = [name for name, end in self.unreported.items() if end <= self.model.now]
+        failure = self.store.claim_failure(self.model.options, 1000)
+        assert bool(failure) == bool(claimable), f"claimed {failure} of {claimable}"
+        if failure:
+            name = get_name(failure.message)
+            assert name in claimable
+            self.unreported[name] = self.model.now + 1000 * 2 ** (failure.attempt - 1)
+            if failure.attempt > 2 or self.chance(0.7):
+                self.store.confirm_failure(failure)
+                del self.unreported[name]
+
+    def retry_dead_letter(self) -> None:
+        queue = self.draw_queue()
+        letters = self.store.connection.execute("XRANGE", self.store.keys.dead(queue), "-", "+")
+        for entry_id, fields in letters[:1]:
+            job = self.model.jobs[get_name(fields[-1])]
+            self.log("retry dead letter", job)
+            assert self.store.retry_dead_letter(queue, entry_id.decode())
+            assert not self.store.retry_dead_letter(queue, entry_id.decode())
+            # The scripts may put a Celery retry at the front of its sequence.
+            job.crashes, job.is_migrated = 0, job.is_retry
+            self.unreported.pop(job.name, None)
             self.model.publish(job)
-            self.client.lpush(
-                KEYS.kombu_list(queue, priority), build_message(job.name, tenant or None)
-            )
 
-    @rule(
-        worker=st.sampled_from(WORKERS),
-        slot=st.sampled_from(SLOTS),
-        strategy=st.sampled_from(STRATEGIES),
-        lost=st.sampled_from([0, 0, 0, 1, 2]),
-    )
-    def fetch(self, worker: str, slot: int, strategy: str, lost: int = 0) -> None:
-        """A slot has done its job and fetches the next one; the reply comes only after so many are lost."""
-        at = worker, slot
-        for _ in range(lost):
-            self.call(at, strategy)
-        found = self.call(at, strategy)
-        self.forget(at)
-        order = self.model.order(strategy, QUEUES, self.turns[worker])
-        expected = self.model.next_jobs(worker, order)
-        job = self.jobs[get_name(found.message)] if found else None
-        assert job in expected, f"{job} instead of one of {expected}"
-        if job:
-            self.model.fetch(worker, slot, job)
-            self.tags[at] = found.tag
-            self.turns[worker] = QUEUES.index(job.queue) + 1
-            assert ([found.throttled_by.name] if found.throttled_by else []) == self.model.held[
-                at
-            ].acquired, job
-            self.acquire(at)
+    def lose_running_counts(self) -> None:
+        self.log("lose running counts")
+        self.reconcile()
+        self.store.connection.execute("DEL", self.store.keys.running)
+        self.reconcile()
 
-    def acquire(self, at: tuple[str, int], is_repeated: bool = False) -> None:
-        """Acquire the limits of a job."""
-        held = self.model.held[at]
-        limits = [LIMITS[name] for name in held.job.limits]
-        if not limits:
-            return
-        new = [name for name in held.job.limits if name not in held.acquired]
-        has_capacity = all(self.model.has_capacity(name) for name in new)
-        if self.store.acquire_limits(self.tags[at], limits):
-            assert has_capacity
-            held.acquired += new
-            return
-        assert new, "it had acquired them all"
-        self.forget(at)
-        tenant = self.model.home(held.job).tenant
-        [limit] = [
-            name
-            for name in new
-            if held.job.name in self.names_in(SubqueueId(tenant, LimitId.for_task(name)), held.job)
-        ]
-        subqueue = self.model.home(held.job)._replace(limit=limit)
-        self.model.subqueues[subqueue].append(held.job)
+    def set_weight(self) -> None:
+        choice = self.random.choice
+        self.store.set_weight(self.draw_queue(), choice(self.tenants), choice([None, 0.5, 1, 3]))
 
-    def names_in(self, subqueue: SubqueueId, job: Job) -> list[str]:
-        key = self.store.keys.jobs(job.queue, job.priority, subqueue)
-        return [get_name(raw.encode()) for raw in self.client.lrange(key, 0, -1)]
+    def classify(self) -> None:
+        self.store.classify("sidecar", self.random.choice(self.queues), batch_size=2)
 
-    @precondition(lambda self: self.tags)
-    @rule(data=st.data())
-    def acquire_again(self, data: st.DataObject) -> None:
-        """The reply was lost, so the slot asks again."""
-        at = data.draw(st.sampled_from(sorted(self.tags)))
-        if not self.model.held[at].is_acknowledged:
-            self.acquire(at)
+    def purge(self) -> None:
+        queue = self.draw_queue()
+        jobs = self.model.select(State.QUEUED, queue) + self.model.select(State.SCHEDULED, queue)
+        self.record_purge(jobs, self.store.purge(queue, batch_size=self.random.randint(1, 3)))
 
-    @precondition(lambda self: any(len(calls) > 1 for calls in self.sent.values()))
-    @rule(data=st.data())
-    def call_late(self, data: st.DataObject) -> None:
-        """A connection that broke delivers a call after a newer one."""
-        late = [call for calls in self.sent.values() for call in calls[-4:-1]]
-        with pytest.raises(ResponseError, match="LATE"):
-            late[data.draw(st.integers(0, len(late) - 1))]()
+    def purge_tenant(self) -> None:
+        queue, tenant = self.random.choice(self.queues), self.random.choice(self.tenants)
+        if self.model.options[queue.name].tenant_header:
+            self.store.classify("sidecar", queue)
+            jobs = [job for job in self.model.select(State.QUEUED, queue.name) if job.tenant == tenant]
+            subqueues = [SubqueueId(tenant, job.throttled_by) for job in jobs]
+            self.record_purge(jobs, self.store.purge_subqueues(queue.name, subqueues))
 
-    @precondition(lambda self: self.tags)
-    @rule(data=st.data())
-    def ack_early(self, data: st.DataObject) -> None:
-        at = data.draw(st.sampled_from(sorted(self.tags)))
-        self.store.ack_early(self.tags[at])
-        self.store.connection.execute("PING")
-        self.model.held[at].is_acknowledged = True
+    def record_purge(self, jobs: list[Job], deleted: int) -> None:
+        self.log("purge", jobs)
+        assert deleted == len(jobs)
+        for job in jobs:
+            del self.model.jobs[job.name]
 
-    @precondition(lambda self: self.tags)
-    @rule(
-        data=st.data(),
-        where=st.sampled_from(list(SETTLEMENTS)),
-        is_repeated=st.booleans(),
-    )
-    def settle(
-        self,
-        data: st.DataObject,
-        where: str,
-        is_repeated: bool,
-    ) -> None:
-        at = data.draw(st.sampled_from(sorted(self.tags)))
-        assert SETTLEMENTS[where](self.store, self.tags[at])
-        assert not is_repeated or not SETTLEMENTS[where](self.store, self.tags[at])
-        held = self.model.held[at]
-        self.forget(at)
-        if held.is_acknowledged or where == "ack":
+    def rollback(self) -> None:
+        """Stop all workers, return a queue's jobs to Kombu's lists, and start new workers."""
+        queue = self.draw_queue()
+        self.log("rollback", queue)
+        assert self.store.rollback(queue) is None
+        for worker in self.workers:
+            self.stop(worker)
+        while self.store.rollback(queue, self.random.randint(1, 5)):
             pass
-        elif where == "not started" or (
-            where in ("rejected", "crashed") and held.job.queue == "single"
-        ):
-            self.model.requeue_front(held)  # Where there is one consumer, order goes first.
-        elif where == "schedule":
-            self.model.scheduled.append(held.job)
-        elif where == "dead letter":
-            self.model.dead.append(held.job)
-        else:
-            self.model.publish(held.job)
+        self.model.migrate(queue)
+        locations = dict(self.store.take_snapshot().messages)
+        for job in self.model.select(State.QUEUED, queue) + self.model.select(State.SCHEDULED, queue):
+            assert locations.get(job.name) == self.store.keys.kombu_list(queue, job.priority)
+            self.model.publish(job)
+        self.wait(1)
 
-    @rule(worker=st.sampled_from(WORKERS), slot=st.sampled_from(SLOTS), is_fetching=st.booleans())
-    def die(self, worker: str, slot: int, is_fetching: bool) -> None:
-        """A worker ends, perhaps before the reply to a fetch of its has come; it starts again."""
-        at = worker, slot
-        if is_fetching:
-            found = self.call(at, "priority")
-            self.forget(at)
-            if found:
-                self.model.fetch(worker, slot, self.jobs[get_name(found.message)])
-        returned, dead = self.store.unregister(self.ids[worker], max_deliveries=0)
-        assert returned == sum(
-            at[0] == worker and not held.is_acknowledged for at, held in self.model.held.items()
+    def drain(self) -> None:
+        """Clear the overrides, run all remaining jobs, and report all failures."""
+        for limit, state in list(self.model.limits.items()):
+            if state.override:
+                self.set_override(limit, None)
+        for worker in self.workers:
+            self.stop(worker)
+        del self.workers[1:]
+        for _ in range(STEPS):
+            self.wait(HOUR_MS)
+            self.check()
+            while self.fetch(self.workers[0], 0):
+                self.start(self.workers[0], 0)
+                self.check()
+            self.report_failure()
+            if not self.unreported and len(self.model.select(State.DEAD)) == len(self.model.jobs):
+                return
+        pytest.fail(f"some jobs never end: {list(self.model.jobs.values())}")
+
+    def check_leftovers(self) -> None:
+        """Check that nothing remains of jobs, tenants, limits and workers, except keys that expire."""
+        execute, keys = self.store.connection.execute, self.store.keys
+        self.wait(HOUR_MS)
+        self.stop(self.workers[0])
+        for queue in self.model.options:
+            for tenant in self.tenants:
+                self.store.set_weight(queue, tenant, None)
+            for name in execute("HKEYS", keys.state(queue)):
+                assert re.fullmatch(PERMANENT_FIELDS, name.decode()), f"leftover field {name}"
+        for key in execute("KEYS", "*"):
+            is_permanent = re.fullmatch(PERMANENT_KEYS, key.decode().removeprefix(keys.root))
+            assert is_permanent or execute("PTTL", key) != -1, f"leftover key {key}"
+
+
+class FairShareRun(Simulation):
+    """Tenants with a constant backlog, whose starts or run times must be proportional to their weights."""
+
+    #: The shares are measured after the warm-up, in which the scripts learn the run times.
+    WARM_UP_STARTS, MEASURED_STARTS = 20, 80
+
+    def __init__(self, store: SimulatedStore, random: Random) -> None:
+        self.by_time = random.random() < 0.3
+        options = replace(
+            FAIR,
+            share_by_time=self.by_time,
+            single_active=random.random() < 0.3,
+            queue_limit=random.choice([None, None, None, *RULES[:3]]),
         )
-        assert dead == 0
-        assert self.store.unregister(self.ids[worker], max_deliveries=0) is None
-        self.model.end_worker(worker)
-        for other in [at for at in self.tags if at[0] == worker]:
-            del self.tags[other]
-        for other in [at for at in self.sent if at[0] == worker]:
-            del self.sent[other]
-        self.model.leader = {
-            queue: leader for queue, leader in self.model.leader.items() if leader != worker
+        super().__init__(store, random, {"q": options}, [Worker("first")])
+        self.weights = {tenant: random.choice([1, 1, 2, 4]) for tenant in "abc"}
+        self.run_times = {tenant: random.choice([1000, 2000]) for tenant in "abc"}
+        self.limits = random.choice([(), (ONE,), (TWO,), (BURST,), (TaskLimit("slow", LimitRule(None, 3000)),)])
+        self.slots = random.choice([1, 2, 4])
+        #: Tenant "a" has many expired jobs, which cost nothing, or rejects its jobs, which costs a turn each.
+        self.misbehaviour = random.choice([None, "expires", "rejects"])
+
+    def run(self) -> None:
+        worker, starts = self.workers[0], list[str]()
+        while len(starts) < self.WARM_UP_STARTS + self.MEASURED_STARTS:
+            for slot in range(self.slots):
+                if self.end_if_finished(worker, slot):
+                    self.refill()
+                    while (job := self.fetch(worker, slot)) and not self.start(worker, slot):
+                        self.refill()
+                    starts += [str(job.tenant)] if job else []
+            self.wait(1000)
+        counts = Counter(starts[self.WARM_UP_STARTS :])
+        shares = {
+            tenant: weight / (self.run_times[tenant] if self.by_time else 1)
+            for tenant, weight in self.weights.items()
         }
-        self.turns[worker] = 0
-        self.ids[worker] = f"{worker}-{next(self.numbers)}"
-        self.fleet.heartbeat(self.ids[worker], queues=QUEUES)
+        self.log(self.weights, self.run_times, self.limits, self.slots, self.misbehaviour)
+        for tenant, share in shares.items():
+            expected = counts.total() * share / sum(shares.values())
+            assert abs(counts[tenant] - expected) <= 3, f"unfair: {counts}, not {expected:.0f} of {tenant}"
 
-    @rule(at=st.sampled_from(CAPPED), cap=st.sampled_from([0, 1, 2, None]))
-    def cap(self, at: tuple[str, str], cap: int | None) -> None:
-        queue, tenant = at
-        self.store.override_limit(
-            LimitId.for_selection(queue, tenant or None), None if cap is None else LimitRule(cap)
-        )
-        self.model.set_cap(queue, tenant, cap)
+    def end_if_finished(self, worker: Worker, slot: int) -> bool:
+        """Return whether a slot is ready to fetch."""
+        if not (delivery := worker.deliveries.get(slot)):
+            return True
+        tenant = str(delivery.job.tenant)
+        if self.model.now < (delivery.started_at or 0) + self.run_times[tenant]:
+            return False
+        if tenant == "a" and self.misbehaviour == "rejects":
+            self.requeue(worker, slot, RequeueReason.REJECTED)
+        return True
 
-    @rule(at=st.sampled_from(CAPPED), is_paused=st.booleans())
-    def pause(self, at: tuple[str, str], is_paused: bool) -> None:
-        if is_paused:
-            self.store.pause(at[0], at[1] or None, 9_999_999_999_999)
-        else:
-            self.store.resume(at[0], at[1] or None)
-        (self.model.paused.add if is_paused else self.model.paused.discard)(at)
-
-    @rule(limit=st.sampled_from(["one", "two"]), concurrency=st.sampled_from([0, 1, 3, None]))
-    def change_limit(self, limit: str, concurrency: int | None) -> None:
-        """An operator overrides a task limit, or clears the override."""
-        override = None if concurrency is None else LimitRule(concurrency)
-        self.store.override_limit(LimitId.for_task(limit), override)
-        self.store.set_default_limit(LimitId.for_task(limit), LIMITS[limit].rule)
-        self.model.concurrency[limit] = (override or LIMITS[limit].rule).concurrency
-
-    @rule(queue=st.sampled_from(QUEUES))
-    def purge(self, queue: str) -> None:
-        assert self.store.purge(queue, batch_size=3) == self.model.purge(queue)
-
-    @rule(tenant=st.sampled_from(TENANTS))
-    def purge_tenant(self, tenant: str) -> None:
-        self.classify(200)
-        subqueues = [SubqueueId(tenant, limit) for limit in (None, *map(LimitId.for_task, LIMITS))]
-        assert self.store.purge_subqueues("fair", subqueues) == self.model.purge("fair", tenant)
-
-    @rule()
-    def promote_scheduled(self) -> None:
-        """The time of all scheduled messages has come."""
-        for queue in QUEUES:
-            key = self.store.keys.scheduled(queue)
-            for number, member in enumerate(self.client.zrange(key, 0, -1)):
-                self.client.zadd(key, {member: number})
-        self.store.promote_scheduled(QUEUES)
-        self.model.promote_scheduled()
-
-    @rule(tenant=st.sampled_from(TENANTS), weight=st.sampled_from([1, 3, 0.5, None]))
-    def weigh(self, tenant: str, weight: float | None) -> None:
-        self.store.set_weight("fair", tenant, weight)
-
-    @rule()
-    def classify(self, batch_size: int = 2) -> None:
-        self.store.classify("w1", QueueSpec("fair", (0, 3)), batch_size)
-
-    @rule()
-    def lose_the_counts(self) -> None:
-        """The running counts are deleted from outside, and then reconciled."""
-        self.client.delete("strategies:running")
-        wait_until(lambda: not self.client.exists("strategies:reconciled"))
-        self.store.reconcile_running(1)
-
-    # What always holds
-
-    @invariant()
-    def each_message_is_in_one_place(self) -> None:
-        found: Counter[str] = Counter()
-        for key in self.client.scan_iter(count=1000, _type="list"):
-            found.update(get_name(raw.encode()) for raw in self.client.lrange(key, 0, -1))
-        for queue in QUEUES:
-            found.update(task["headers"]["id"] for task in self.store.get_scheduled(queue))
-            letters = self.client.xrange(self.store.keys.dead(queue))
-            found.update(get_name(fields["message"].encode()) for _, fields in letters)
-        held = {
-            tag: json.loads(record)[0]["headers"]["id"]
-            for tag, record in self.client.hgetall("unacked").items()
-        }
-        found.update(held[tag] for tag in self.client.zrange("unacked_index", 0, -1))
-        assert held.keys() == {tag.encode() for tag in self.tags.values()}
-
-        model = self.model
-        expected = [job for jobs in model.subqueues.values() for job in jobs]
-        expected += [*model.scheduled, *model.dead]
-        expected += [one.job for one in model.held.values() if not one.is_acknowledged]
-        assert found == Counter(job.name for job in expected)
-        for queue in QUEUES:
-            scheduled = sum(job.queue == queue for job in model.scheduled)
-            assert (
-                self.store.get_backlog(QueueSpec(queue, (0, 3))) == model.length(queue) + scheduled
-            )
-
-    @invariant()
-    def counts_are_right(self) -> None:
-        counts: Counter[str] = Counter()
-        for held in self.model.held.values():
-            counts.update(LimitId.for_task(name).encode() for name in held.acquired)
-            counts.update(
-                LimitId.for_selection(queue, tenant or None).encode() for queue, tenant in held.caps
-            )
-        found = {
-            field: int(count) for field, count in self.client.hgetall("strategies:running").items()
-        }
-        assert found == dict(counts)
-
-    def teardown(self) -> None:
-        """In the end everything runs that is alive, and nothing stays behind."""
-        for at in CAPPED:
-            self.cap(at, None)
-            self.pause(at, False)
-        for limit in ("one", "two"):
-            self.change_limit(limit, None)
-        for tenant in TENANTS:
-            self.weigh(tenant, None)
-        self.promote_scheduled()
-
-        def run_all() -> bool:
-            self.store.promote_scheduled(QUEUES)
-            for worker, slot in itertools.product(WORKERS, SLOTS):
-                self.fetch(worker, slot, "priority")
-            return not any(self.model.subqueues.values()) and not self.model.held
-
-        wait_until(run_all, f"all jobs have run; there are {self.model}", timeout=5, interval=0)
-        self.store.unregister("worker")
-        for name in self.ids.values():
-            self.store.unregister(name)
-        self.store.promote_scheduled(QUEUES)
-        ours = self.client.keys("*")
-        left = {key for key in ours if self.client.ttl(key) < 0 and not key.endswith(":dead")}
-        assert left <= STAYING, left
-        for queue in QUEUES:
-            fields = self.client.hkeys(self.store.keys.state(queue))
-            assert queue == "single" or set(fields) <= STAYING_FIELDS, fields
+    def refill(self) -> None:
+        backlog = Counter(job.tenant for job in self.model.select(State.QUEUED))
+        for tenant, weight in self.weights.items():
+            for _ in range(6 - backlog[tenant]):
+                job = Job(f"j{next(self.numbers)}", "q", 0, tenant, weight, self.limits)
+                expires = tenant == "a" and self.misbehaviour == "expires"
+                job.is_discarded = expires and self.random.random() < 0.4
+                self.publish(job)
 
 
-@pytest.mark.medium
-@pytest.mark.timeout(0 if EXAMPLES else 120)
-def test_queues_do_what_their_model_says(fleet: Fleet) -> None:
-    Machine.fleet = fleet
-    run_state_machine_as_test(
-        Machine,
-        settings=settings(
-            max_examples=EXAMPLES or 80,
-            stateful_step_count=40,
-            deadline=None,
-            database=None,
-            suppress_health_check=list(HealthCheck),
-            # To find the shortest way to a failure takes minutes.
-            phases=[Phase.generate, Phase.shrink] if EXAMPLES else [Phase.generate],
-        ),
-    )
+def run_seed(kind: type[RandomRun | FairShareRun], store: SimulatedStore, seed: int) -> None:
+    """Run one simulation. On a failure, print how to repeat it, and the end of its history."""
+    simulation = kind(store, Random(seed))
+    try:
+        simulation.run()
+    except BaseException:
+        options = [f"{queue}: {each.encode()}" for queue, each in simulation.model.options.items()]
+        print(f"MODEL_SEEDS={seed}", *options, *simulation.history[-HISTORY_LINES:], sep="\n")
+        raise
+
+
+def test_the_scripts_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS:
+        run_seed(RandomRun, store, seed)
+
+
+def test_tenants_get_their_share(store: SimulatedStore):
+    for seed in SEEDS[::4]:
+        run_seed(FairShareRun, store, seed)

@@ -1,0 +1,86 @@
+"""A store whose clock and lost replies a test controls, and a snapshot of all messages in Redis."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from functools import cache
+from typing import NamedTuple
+
+from celery_strategies.broker.connection import Argument, RedisConnection, Reply
+from celery_strategies.broker.scripts import Script, load_script
+from celery_strategies.broker.store import Store
+
+# One script, because a round trip for each key after each step would take most of the test's time.
+SNAPSHOT_SCRIPT = """
+local messages, running, rules, wakeups = {}, {}, {}, {}
+local function add(key, message) table.insert(messages, {message:match('"id": "(.-)"'), key}) end
+for _, key in ipairs(redis.call('KEYS', '*')) do
+  assert(key:sub(1, #ARGV[1]) == ARGV[1], key .. ' lacks the prefix')
+  local kind = redis.call('TYPE', key).ok
+  if kind == 'list' or key:sub(-10) == ':scheduled' then
+    for _, message in ipairs(redis.call(kind == 'list' and 'LRANGE' or 'ZRANGE', key, 0, -1)) do add(key, message) end
+  elseif kind == 'stream' then
+    for _, entry in ipairs(redis.call('XRANGE', key, '-', '+')) do add(key, table.concat(entry[2])) end
+  elseif key:sub(-7) == 'unacked' then
+    for _, tag in ipairs(redis.call('HKEYS', key)) do
+      add(redis.call('ZSCORE', key .. '_index', tag) and key .. '_index' or key, redis.call('HGET', key, tag))
+    end
+  elseif key:sub(-8) == ':running' then
+    for _, id in ipairs(redis.call('HKEYS', key)) do running[id] = tonumber(redis.call('HGET', key, id)) end
+  elseif key:sub(-7) == ':wakeup' then
+    wakeups[key] = tonumber(redis.call('GET', key))
+  elseif key:find(':limit:', 1, true) then
+    rules[key] = redis.call('HEXISTS', key, 'concurrency') + redis.call('HEXISTS', key, 'interval_ms') > 0
+  end
+end
+return cjson.encode({messages, running, rules, wakeups})
+"""
+
+
+class Snapshot(NamedTuple):
+    """The contents of Redis between two script calls."""
+
+    #: Pairs of job name and key. A reserved job has the key ``unacked_index``, or ``unacked`` once it is acked.
+    messages: list[tuple[str, str]]
+    #: By limit id.
+    running: dict[str, int]
+    #: By key.
+    has_rule: dict[str, bool]
+    #: By key.
+    wakeups: dict[str, int]
+
+
+@cache
+def load_script_with_clock(name: str) -> Script:
+    """Return a script that takes the time, in microseconds, from an additional last argument."""
+    source = "local now_us = table.remove(ARGV)\n" + load_script(name).source.replace(
+        "redis.call('TIME')", "{ now_us:sub(1, -7), now_us:sub(-6) }"
+    )
+    return Script(source, hashlib.sha1(source.encode()).hexdigest())
+
+
+class SimulatedStore(Store):
+    """A store for the scripts of :func:`load_script_with_clock`. Each call takes one microsecond."""
+
+    def __init__(self, connection: RedisConnection) -> None:
+        super().__init__(connection)
+        self.now_us = 0
+        #: Whether to run the next script twice, as a client does after a lost reply.
+        self.loses_next_reply = False
+
+    def time(self) -> float:
+        """Replace ``time.time()``, with a resolution of one millisecond."""
+        return self.now_us // 1000 / 1000
+
+    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
+        if self.loses_next_reply:
+            self.loses_next_reply = False
+            self.run_script(name, *arguments, keys=keys)
+        self.now_us += 1
+        return super().run_script(name, *arguments, self.now_us, keys=keys)
+
+    def take_snapshot(self) -> Snapshot:
+        reply = self.connection.execute("EVAL", SNAPSHOT_SCRIPT, 0, self.keys.prefix)
+        return Snapshot(*json.loads(reply))

@@ -1,0 +1,389 @@
+"""Simulated workers, which make each call to both the scripts and the model, and compare the results."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from random import Random
+
+from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    JobProgress,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    RequeueReason,
+    Reservation,
+    WorkerInfo,
+)
+from celery_strategies.settings import Strategy
+from tests.broker.fleet import build_message, get_name
+from tests.broker.model import Job, Model, State
+from tests.broker.simulated_store import SimulatedStore, Snapshot
+
+START_MS = 1_800_000_000_000
+LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
+MAX_CRASHES_AT_FRONT = 5
+PRIORITIES = (0, 3, 9)
+
+
+@dataclass
+class Delivery:
+    """A job in a slot."""
+
+    job: Job
+    reservation: Reservation
+    #: Unix milliseconds; None until the job starts.
+    started_at: int | None = None
+    is_suspect: bool = False
+    is_isolated: bool = False
+
+
+@dataclass
+class Worker:
+    """One start of a worker."""
+
+    id: str
+    strategy: Strategy = "priority"
+    is_standby: bool = False
+    #: By slot.
+    deliveries: dict[int, Delivery] = field(default_factory=dict)
+    last_fetches: dict[int, Callable[[], object]] = field(default_factory=dict)
+    #: The calls that a newer fetch of the same slot has followed.
+    old_fetches: list[Callable[[], object]] = field(default_factory=list)
+    last_queue: str | None = None
+    last_fetch_at: int = 0
+    last_job_at: int = 0
+
+
+class Simulation:
+    """Workers that consume all queues in *options*, on an empty Redis. Some replies are lost at random."""
+
+    def __init__(
+        self, store: SimulatedStore, random: Random, options: dict[str, QueueOptions], workers: list[Worker]
+    ) -> None:
+        store.connection.execute("FLUSHALL")
+        store.keys, store.now_us = Keys(random.choice(["", "app:"])), START_MS * 1000
+        self.store, self.random, self.workers = store, random, workers
+        self.model = Model(options, START_MS)
+        self.queues = [QueueSpec(name, PRIORITIES) for name in options]
+        self.max_deliveries = random.choice([0, 1, 2, 3])
+        self.numbers = itertools.count(1)
+        self.history: list[str] = []
+        #: Calls that must change nothing if they arrive again.
+        self.sent_calls: list[Callable[[], object]] = []
+        #: The dead letters that have not taken the failure path, each with the end of its claim.
+        self.unreported: dict[str, int] = {}
+        #: The snapshot after the last empty fetch, for each queue whose workers have not been woken since.
+        self._asleep: dict[str, Snapshot] = {}
+        self.send_heartbeats()
+
+    def log(self, *words: object) -> None:
+        self.history.append(" ".join(map(str, (self.model.now - START_MS, *words))))
+
+    def send(self, call: Callable[[], bool]) -> bool:
+        """Make a call about a reservation, and keep it to be repeated later."""
+        self.sent_calls.append(call)
+        return call()
+
+    def publish(self, job: Job) -> None:
+        message = json.loads(build_message(job.name, job.tenant_header, job.weight))
+        message["headers"]["retries"] = int(job.is_retry)
+        key = self.store.keys.kombu_list(job.queue, job.priority)
+        self.store.connection.execute("LPUSH", key, json.dumps(message))
+        self.model.publish(job)
+        self.log("publish", job, *(limit.name for limit in job.limits))
+
+    # Slots
+
+    def fetch(self, worker: Worker, slot: int) -> Job | None:
+        """Ack a slot's running job, if any, and check that the fetch returns a job exactly if one may run."""
+        model, ack = self.model, None
+        if previous := worker.deliveries.pop(slot, None):
+            model.release(model.jobs.pop(previous.job.name), started=True)
+            ack = previous.reservation.tag
+        for _ in range(self.random.choice([1] * 8 + [2, 3])):  # Only the last reply arrives.
+            arguments = (worker.id, slot, self.queues, worker.strategy)
+            call = partial(self.store.fetch, *arguments, ack=ack, sequence=next(self.numbers))
+            if slot in worker.last_fetches:
+                worker.old_fetches.append(worker.last_fetches[slot])
+            worker.last_fetches[slot], reservation = call, call()
+        job = model.jobs[get_name(reservation.message)] if reservation else None
+        self.log("fetch", worker.id, slot, "acks", previous and previous.job.name, "gets", job)
+
+        queues = model.order_queues(worker.strategy, worker.last_queue)
+        candidates = model.get_candidates(worker.id, queues, is_standby=worker.is_standby)
+        backoff_ms = STANDBY_BACKOFF_MS if worker.is_standby else 0
+        may_back_off = model.now < worker.last_fetch_at + backoff_ms
+        worker.last_fetch_at = model.now
+        if not job or not reservation:
+            assert may_back_off or not candidates, f"no job was fetched, but {candidates} may run"
+            if not worker.is_standby:
+                self._fall_asleep(worker)
+            return None
+        assert job in candidates, f"{job} was fetched instead of one of {candidates}"
+        assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
+        assert reservation.throttled_by == job.throttled_by
+        assert reservation.ordered == model.is_ordered(job)
+        model.reserve(job, worker.id, reservation.fencing_token)
+        worker.deliveries[slot] = Delivery(job, reservation)
+        worker.last_queue, worker.last_job_at = job.queue, model.now
+        return job
+
+    def start(self, worker: Worker, slot: int) -> bool:
+        """Handle a fetched job as a slot does, and return whether the job has started."""
+        delivery, now = worker.deliveries[slot], self.model.now
+        job = delivery.job
+        if not self._admit_suspect(worker, delivery):
+            self.schedule(worker, slot, now + SUSPECT_DELAY_MS, keep_position=True)
+        elif job.is_discarded:
+            self.ack(worker, slot)
+        elif job.eta > now:
+            self.schedule(worker, slot, job.eta, keep_position=job.is_retry)
+        elif self._acquire_limits(worker, slot):
+            self.log("start", job)
+            delivery.started_at = now
+            if not job.acks_late:
+                for _ in range(self.random.randint(1, 2)):
+                    assert self.send(partial(self.store.ack_early, delivery.reservation.tag))
+                job.state = State.ACKED_EARLY
+        return delivery.started_at is not None
+
+    def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:
+        if not self.max_deliveries or not delivery.job.crashes:
+            return True
+        suspects = [other for other in worker.deliveries.values() if other.is_suspect]
+        delivery.is_suspect = True
+        delivery.is_isolated = delivery.job.crashes >= self.max_deliveries
+        expected = not any(delivery.is_isolated or other.is_isolated for other in suspects)
+        call = partial(self.store.admit_suspect, delivery.reservation.tag, self.max_deliveries)
+        assert self.send(call) == expected, f"wrong admission of the suspect {delivery.job}"
+        return expected
+
+    def _acquire_limits(self, worker: Worker, slot: int) -> bool:
+        model, delivery = self.model, worker.deliveries[slot]
+        job = delivery.job
+        if not job.limits and not job.throttled_by:
+            return True
+        rules = {LimitId.for_task(limit.name): limit.rule for limit in job.limits}
+        needed = [limit for limit in rules if limit not in job.acquired]
+        self.store.loses_next_reply = self.random.random() < 0.1
+        if self.send(partial(self.store.acquire_limits, delivery.reservation.tag, job.limits)):
+            for limit, rule in rules.items():
+                model.limits[limit].default = rule
+            for limit in needed:
+                assert model.has_capacity(limit), f"{job} exceeds {limit}"
+                model.acquire(job, limit)
+            job.throttled_by = job.throttled_by or needed[0]
+            return True
+        snapshot = self.store.take_snapshot()
+        self._read_default_rules(snapshot)
+        location = self.store.keys.parse_jobs(dict(snapshot.messages).get(job.name, ""))
+        exhausted = location[2].limit if location else None
+        assert exhausted in needed, f"{job} was throttled, but waits for none of {needed}"
+        has_waiters = any(other.throttled_by == exhausted for other in model.select(State.QUEUED))
+        assert has_waiters or not model.has_capacity(exhausted), f"{job} was throttled needlessly"
+        del worker.deliveries[slot]
+        model.release(job, started=False)
+        model.throttle(job, exhausted)
+        self.log("throttle", job)
+        return False
+
+    def _settle(self, worker: Worker, slot: int, call: partial[bool]) -> Job:
+        """End a reservation with a method of the store, and return its job."""
+        delivery = worker.deliveries.pop(slot)
+        self.log(call.func.__name__, delivery.job, call.keywords)
+        assert self.send(partial(call, delivery.reservation.tag))
+        assert self.random.random() < 0.8 or not call(delivery.reservation.tag)
+        self.model.release(delivery.job, started=delivery.started_at is not None)
+        return delivery.job
+
+    def ack(self, worker: Worker, slot: int) -> None:
+        call = partial(self.store.ack, started=worker.deliveries[slot].started_at is not None)
+        del self.model.jobs[self._settle(worker, slot, call).name]
+
+    def schedule(self, worker: Worker, slot: int, due_at: int, *, keep_position: bool) -> None:
+        is_ordered = worker.deliveries[slot].reservation.ordered
+        call = partial(self.store.schedule, due_at=due_at / 1000, keep_position=keep_position)
+        job = self._settle(worker, slot, call)
+        if is_ordered and keep_position:
+            limit = LimitId("retry", job.queue, f"{job.priority}:{job.tenant or ''}")
+            self.model.limits[limit].paused_until = due_at + 1  # The script rounds up.
+            self.model.throttle(job, limit)
+        else:
+            self.model.schedule(job, due_at)
+
+    def retry(self, worker: Worker, slot: int, delay_ms: int) -> None:
+        """Publish the retry of a running job, and ack the job."""
+        delivery, eta = worker.deliveries[slot], self.model.now + delay_ms
+        job = delivery.job
+        retry = replace(job, name=f"{job.name}r", eta=eta, is_retry=True, crashes=0, acquired=set())
+        self.publish(retry)
+        if delivery.reservation.ordered:
+            self.store.classify_retry(delivery.reservation.tag)
+            retry.position = job.position
+        self.ack(worker, slot)
+
+    def dead_letter(self, worker: Worker, slot: int) -> None:
+        started = worker.deliveries[slot].started_at is not None
+        call = partial(self.store.dead_letter, reason="invalid", started=started)
+        self._fail(self._settle(worker, slot, call))
+
+    def _fail(self, job: Job) -> None:
+        job.state, self.unreported[job.name] = State.DEAD, 0
+
+    def requeue(self, worker: Worker, slot: int, reason: RequeueReason) -> None:
+        is_ordered = worker.deliveries[slot].reservation.ordered
+        call = partial(self.store.requeue, reason=reason, max_deliveries=self.max_deliveries)
+        job, crashed = self._settle(worker, slot, call), reason is RequeueReason.CRASHED
+        job.crashes += crashed
+        keeps_crashing = crashed and job.crashes > MAX_CRASHES_AT_FRONT
+        if job.state is State.ACKED_EARLY or (crashed and 0 < self.max_deliveries <= job.crashes):
+            self._fail(job)
+        elif not is_ordered and (reason is RequeueReason.REJECTED or keeps_crashing):
+            self.model.publish(job)
+        else:
+            self.model.requeue_front(job)
+
+    # Sidecars
+
+    def send_heartbeats(self) -> None:
+        options = self.model.options
+        for worker in self.workers:
+            info = WorkerInfo(worker.id, queues=tuple(options), consumer_priority=-worker.is_standby)
+            renew = self.random.random() < 0.3
+            self.store.loses_next_reply = self.random.random() < 0.2
+            reply = self.store.heartbeat(worker.id, info, options=options.values(), renew_locks=renew)
+            held = {}
+            for queue, lock in self.model.locks.items():
+                if lock.owner == worker.id and options[queue].single_active:
+                    held[queue] = lock.fencing_token
+                    lock.renewed_at = self.model.now if renew else lock.renewed_at
+                elif lock.owner == worker.id:
+                    lock.owner = None
+            assert reply.locks.held == held
+            assert reply.has_unreported_failures == bool(self.unreported)
+            assert not reply.problems
+
+    def advance_clock(self, duration_ms: int) -> None:
+        self.model.now += duration_ms
+        self.store.now_us = self.model.now * 1000
+
+    def wait(self, duration_ms: int) -> None:
+        """Let time pass, and do the sidecars' periodic work."""
+        self.advance_clock(duration_ms)
+        self.send_heartbeats()
+        delay_ms = self.store.promote_scheduled(self.model.options)
+        self.model.promote_scheduled()
+        for job in self.model.select(State.SCHEDULED):
+            assert delay_ms is not None, f"{job} will not be promoted"
+            assert self.model.now + delay_ms <= job.due_at + 1, f"{job} will be promoted late"
+
+    def reconcile(self) -> None:
+        """Count running jobs toward new rules, and stop counting those that have exceeded a limit's duration."""
+        self.store.reconcile_running(0)
+        for delivery in (each for worker in self.workers for each in worker.deliveries.values()):
+            job, run_time = delivery.job, self.model.now - (delivery.started_at or self.model.now)
+            for limit in self.model.get_fetch_limits(job):
+                if limit.queue and self.model.get_rule(limit):
+                    job.acquired.add(limit)
+            expired = [limit for limit in job.limits if 0 < limit.duration_ms <= run_time]
+            job.acquired -= {LimitId.for_task(limit.name) for limit in expired}
+
+    def stop(self, worker: Worker, *, crashed: bool = False, lease_expires: bool = False) -> None:
+        """Unregister a worker. If its lease expires, no sidecar knows which of its jobs had started."""
+        self.log("stop", worker.id, f"{crashed=} {lease_expires=}")
+        assert not self.store.unregister(worker.id, only_if_stale=True), "a valid lease was ended"
+        deliveries = list(worker.deliveries.values())
+        started: dict[DeliveryTag, JobProgress] = {
+            each.reservation.tag: JobProgress.STARTED
+            for each in deliveries
+            if each.started_at or lease_expires
+        }
+        if lease_expires:
+            self.advance_clock(LEASE_MS)
+        recovered = self.store.unregister(
+            worker.id,
+            only_if_stale=lease_expires,
+            max_deliveries=self.max_deliveries if crashed else None,
+            progress=None if lease_expires else started,
+        )
+        assert self.store.unregister(worker.id) is None
+        for delivery in reversed(deliveries):
+            job, has_started = delivery.job, delivery.reservation.tag in started
+            self.model.release(job, started=has_started)
+            job.crashes += crashed and has_started
+            is_blamed = crashed and has_started and (len(started) == 1 or delivery.is_isolated)
+            if job.state is State.ACKED_EARLY or (is_blamed and 0 < self.max_deliveries <= job.crashes):
+                self._fail(job)
+            else:
+                self.model.requeue_front(job)
+        states = Counter(delivery.job.state for delivery in deliveries)
+        assert recovered == (states[State.QUEUED], states[State.DEAD]), "wrong recovery of jobs"
+        for lock in self.model.locks.values():
+            lock.owner = None if lock.owner == worker.id else lock.owner
+        # The replacement registers with the next heartbeats.
+        replacement = Worker(f"w{next(self.numbers)}", worker.strategy, worker.is_standby)
+        self.workers[self.workers.index(worker)] = replacement
+
+    # Invariants
+
+    def check(self) -> None:
+        """Check that each message is in exactly one place, the right one, and that counts and wakeups are right."""
+        snapshot, jobs = self.store.take_snapshot(), self.model.jobs
+        found, expected = Counter(name for name, _ in snapshot.messages), Counter(jobs.keys())
+        assert found == expected, f"lost {list(expected - found)}, surplus {list(found - expected)}"
+        for name, key in snapshot.messages:
+            self._check_location(jobs[name], key)
+        running = Counter(limit.encode() for job in jobs.values() for limit in job.acquired)
+        assert snapshot.running == dict(running), f"running {snapshot.running}, not {running}"
+        self._read_default_rules(snapshot)
+        for queue, before in list(self._asleep.items()):
+            if self._get_tracked(queue, snapshot) != self._get_tracked(queue, before):
+                del self._asleep[queue]
+            else:
+                assert not self.model.get_runnable(queue), f"the workers of {queue} were not woken"
+
+    def _check_location(self, job: Job, key: str) -> None:
+        keys = self.store.keys
+        if job.state is not State.QUEUED:
+            expected = {
+                State.SCHEDULED: keys.scheduled(job.queue),
+                State.RESERVED: keys.unacked_index,
+                State.ACKED_EARLY: keys.unacked,
+                State.DEAD: keys.dead(job.queue),
+            }
+            assert key == expected[job.state], f"{job} is in {key!r}, but {job.state}"
+            return
+        subqueue: tuple[str | None, LimitId | None] = (self.model.get_tenant(job), None)
+        if key != keys.kombu_list(job.queue, job.priority):
+            queue, priority, subqueue = keys.parse_jobs(key) or (None, None, subqueue)
+            assert (queue, priority) == (job.queue, job.priority), f"{job} is in {key!r}"
+        if job.is_migrated:
+            job.tenant = subqueue[0]
+        assert subqueue == (job.tenant, job.throttled_by), f"{job} is in {key!r}"
+
+    def _read_default_rules(self, snapshot: Snapshot) -> None:
+        """Note which task limits Redis knows. Without the rule, a throttled job may be fetched, but not started."""
+        for task_limit in {limit for job in self.model.jobs.values() for limit in job.limits}:
+            limit = LimitId.for_task(task_limit.name)
+            is_stored = snapshot.has_rule.get(self.store.keys.limit(limit))
+            self.model.limits[limit].default = task_limit.rule if is_stored else None
+
+    def _fall_asleep(self, worker: Worker) -> None:
+        """Require a wakeup before a queue has another job that may run. A lock of another worker is polled."""
+        snapshot = self.store.take_snapshot()
+        for queue in self.model.options:
+            if self.model.locks[queue].owner in (None, worker.id):
+                self._asleep[queue] = snapshot
+
+    def _get_tracked(self, queue: str, snapshot: Snapshot) -> tuple[int | None, set[str]]:
+        """Return the contents of the keys whose change wakes the idle workers of a queue."""
+        lists = self.store.keys.kombu_lists([QueueSpec(queue, PRIORITIES)])
+        names = {name for name, key in snapshot.messages if key in lists}
+        return snapshot.wakeups.get(self.store.keys.wakeup(queue)), names
