@@ -65,9 +65,6 @@ def show_failover() -> None:
     """Kill the active consumer of an ordered queue, so that the standby worker takes over."""
     print("\nOrdered queue: 6 ledger entries, and two workers with 2 slots each.")
     with run_worker("ledger", "--consumer-priority", "10", name="primary", slots=2) as primary:
-        # A lock is acquired with a job. A standby still polls occasionally and could take a free lock.
-        tasks.post_entry.delay(0)
-        read_journal(1)
         with run_worker("ledger", name="standby", slots=2):
             for number in range(1, 7):
                 tasks.post_entry.delay(number)
