@@ -1,0 +1,280 @@
+"""Whether and how often each job runs, and how it ends: G1, G2, G3 and G7."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
+from tests.checker.events import Job
+from tests.checker.history import HEARTBEAT, WORKER_FREEZES, History, Loss, Run, Violation, get_span
+from tests.checker.spans import Span, advance, measure
+
+#: Seconds for which a job may outlive its time limit or a terminate command.
+KILL_DELAY = 1.5
+
+
+def check_no_loss(history: History) -> Iterator[Violation]:
+    """Every job, including the body of a chord, ends with a final result."""
+    for job in history.jobs.values():
+        state, runs = history.results[job.id].split()[0], history.runs_by_job[job.id]
+        if state in ("SUCCESS", "FAILURE", "REVOKED"):
+            continue
+        if history.is_stock(job) and (history.find_faults("redis") or job.members):
+            continue
+        # Celery stores RETRY after publishing the retry, which may have failed by then.
+        if state == "RETRY" and history.select("errback", job.id):
+            continue
+        if job.members and not runs:
+            if not _may_miscount_chord(history, job):
+                yield Violation(
+                    "G1 chord", f"the chord of {job.id} never ended", (job.id, *job.members)
+                )
+        else:
+            rule = "G1 lost after its start" if runs else "G1 lost before its start"
+            yield Violation(rule, f"{job.id} is still {state}", (job.id,))
+
+
+def _may_miscount_chord(history: History, body: Job) -> bool:
+    """Return whether a member was lost between its last line and its ack, when Celery counts it."""
+    runs = (run for member in body.members for run in history.runs_by_job[member])
+    return any(run.is_complete and run.losses for run in runs)
+
+
+def check_results(history: History) -> Iterator[Violation]:
+    """Each result has a cause in the history, and each failure calls its errback."""
+    for job in (job for job in history.jobs.values() if not history.is_stock(job)):
+        result, runs = history.results[job.id], history.runs_by_job[job.id]
+        if not _is_result_justified(history, job):
+            yield Violation(
+                "G1 result", f"{job.id} has no cause for {result}", (job.id, *job.members)
+            )
+        # Celery stores a failure before it calls the errbacks, and a process can die in between.
+        was_interrupted = any(run.losses and job.behavior in ("fail", "overrun") for run in runs)
+        if result.startswith("FAILURE") and not (
+            was_interrupted or history.select("errback", job.id)
+        ):
+            yield Violation(
+                "G1 errback", f"{job.id} failed without its errback", (job.id, *job.members)
+            )
+
+
+def _is_result_justified(history: History, job: Job) -> bool:
+    runs = history.runs_by_job[job.id]
+    is_complete = any(run.is_complete and run.attempt == job.retries for run in runs)
+    match history.results[job.id].split():
+        case ["SUCCESS"] | ["FAILURE", "PlannedError"] if not job.members or runs:
+            return is_complete
+        case ["REVOKED", *_]:
+            return job.expires is not None or job.behavior in ("revoke", "terminate")
+        case ["FAILURE", _] if history.select("dead_letter", job.id) or _may_fail_chord(
+            history, job
+        ):
+            return True
+        case ["FAILURE", "TimeLimitExceeded"]:
+            return job.behavior == "overrun"
+        case ["FAILURE", "WorkerLostError"]:
+            losses = _find_possible_losses(history, job, history.span.end)
+            return job.acks != "late_reject" and any(loss.part == "child" for loss in losses)
+        case ["FAILURE" | "SUCCESS", *_]:
+            return False
+    return True
+
+
+def _may_fail_chord(history: History, body: Job) -> bool:
+    return any(
+        history.results[member] != "SUCCESS"
+        or history.select("errback", member)
+        or any(
+            run.losses or history.ended_during(run, "redis_full", "redis_failover")
+            for run in history.runs_by_job[member]
+        )
+        for member in body.members
+    )
+
+
+def _find_possible_losses(history: History, job: Job, before: float) -> set[Loss]:
+    """Return the losses that hit a run of a job, or a slot that may have held the job just before its first line."""
+    runs = history.runs_by_job[job.id]
+    losses = {loss for run in runs for loss in run.losses}
+    final = [run for run in runs if run.attempt == job.retries and not run.losses]
+    if final and not history.may_be_duplicate(final[0]):
+        before = min(before, final[0].start)
+    for loss in history.losses:
+        busy = sum(
+            loss in run.losses and run.start <= loss.span.start and not run.is_complete
+            for run in history.runs
+        )
+        slots = 1 if loss.part == "child" else history.workers[loss.worker].slots
+        may_be_fetching = busy < slots or loss.part == "lease"
+        if may_be_fetching and loss.span.overlaps(Span(history.published[job.id].start, before)):
+            losses.add(loss)
+    return losses
+
+
+def check_dead_letters(history: History) -> Iterator[Violation]:
+    """A dead letter needs evidence for its reason, and a poison job kills only a bounded number of processes."""
+    for letter in history.select("dead_letter"):
+        if not _is_letter_justified(
+            history, history.jobs[letter.job], letter.text, get_span(letter).start
+        ):
+            yield Violation(
+                "G7 blame", f"{letter.job} is a dead letter without cause", (letter.job,)
+            )
+    for job in (job for job in history.jobs.values() if job.behavior == "poison"):
+        # A death during a shutdown counts against no job.
+        runs = [
+            run for run in history.runs_by_job[job.id] if not history.select("stop", run.worker)
+        ]
+        if sum(not run.lost_lease for run in runs) > MAX_DELIVERIES + 1:
+            yield Violation("G7 poison", f"{job.id} killed {len(runs)} processes", (job.id,))
+
+
+def _is_letter_justified(history: History, job: Job, reason: str, time: float) -> bool:
+    losses, published_at = (
+        _find_possible_losses(history, job, time),
+        history.published[job.id].start,
+    )
+    if reason.startswith("worker lost"):
+        return job.acks == "early" and any(
+            loss.part != "child"
+            and f" {loss.worker}@" in reason
+            and loss.span.end >= published_at + job.countdown
+            for loss in losses
+        )
+    if reason.startswith("unknown task"):
+        lost_new_worker = any(
+            history.workers[loss.worker].release == "new"
+            and loss.part != "child"
+            and loss.span.start < time
+            for loss in history.losses
+        )
+        is_unknown = job.task == "missing" or (job.task == "new" and lost_new_worker)
+        return is_unknown and time > published_at + UNKNOWN_TASK_GRACE - 0.01
+    if "processes died" in reason:
+        # One long outage can cost a worker its lease several times.
+        deaths = sum(1 + _count_leases(history, loss) for loss in losses)
+        if deaths != MAX_DELIVERIES:
+            return deaths > MAX_DELIVERIES
+        last = max(losses, key=lambda loss: loss.span.end)
+        company = (run for run in history.runs if run.job != job and run.losses == [last])
+        return last.part == "lease" or not any(run.end == last.span.start for run in company)
+    return reason.startswith("rejected") and any(
+        run.attempt < job.retries and history.ended_during(run, "redis_full", "redis_failover")
+        for run in history.runs_by_job[job.id]
+    )
+
+
+def _count_leases(history: History, loss: Loss) -> int:
+    return int((loss.span.end - loss.span.start) / history.workers[loss.worker].lease)
+
+
+def check_no_double_run(history: History) -> Iterator[Violation]:
+    """Each additional run of a message needs a run that was lost in a way that requeues it."""
+    for job in history.jobs.values():
+        for attempt in range(job.retries + 1):
+            runs = [run for run in history.runs_by_job[job.id] if run.attempt == attempt]
+            # The last run can be the lost one only if its worker was late to start it.
+            allowed = 1 + sum(
+                _is_requeued(run) for run in runs if run is not runs[-1] or run.lost_lease
+            )
+            if len(runs) > allowed and not history.may_be_duplicate(runs[0]):
+                yield Violation(
+                    "G2 double run", f"{job.id} ran {len(runs)} times", (job.id, runs[0].worker)
+                )
+
+
+def _is_requeued(run: Run) -> bool:
+    return run.job.acks != "early" and any(
+        loss.part != "child" or run.job.acks == "late_reject" for loss in run.losses
+    )
+
+
+def check_leases(history: History) -> Iterator[Violation]:
+    """A worker is declared dead only if it has died, or could send no heartbeat for a whole lease."""
+    for worker in history.workers:
+        causes = [
+            loss.span for loss in history.losses if loss.worker == worker and loss.part == "lease"
+        ]
+        causes += history.find_faults("redis_flush")
+        for event in history.find_lease_logs(worker):
+            delays = history.stalls + history.outages[event.worker]
+            recently = Span(advance(event.time, -3 * HEARTBEAT, delays), event.time)
+            has_ended = any(
+                each.text != "child" and each.time < event.time
+                for each in history.select("died", worker)
+            )
+            has_ended |= any(each.time < event.time for each in history.select("exit", worker))
+            if not has_ended and not any(map(recently.overlaps, causes)):
+                yield Violation(
+                    "G2 lease", f"{worker} was declared dead too early", (worker, event.worker)
+                )
+
+
+def check_supervision(history: History) -> Iterator[Violation]:
+    """A time limit, or a terminate command that the worker has received, ends a job even without Redis."""
+    for run in history.runs:
+        deadlines = [run.start + TIME_LIMIT] if run.job.behavior == "overrun" else []
+        if run.job.behavior == "terminate":
+            revokes = history.select("revoke", run.job.id)
+            deadlines = [
+                each.time for each in revokes if each.worker == run.worker and each.time > run.start
+            ]
+        if deadlines:
+            frozen = history.find_faults(*WORKER_FREEZES, "freeze_child", worker=run.worker)
+            if (late := measure(deadlines[0], run.end, history.stalls + frozen)) > KILL_DELAY:
+                yield Violation(
+                    "G3 supervision",
+                    f"{run.job.id} ran {late:.1f} s too long",
+                    (run.job.id, run.worker),
+                )
+
+
+def check_start_conditions(history: History) -> Iterator[Violation]:
+    """A job starts neither before its ETA or its chord's members, nor after it has expired or was revoked."""
+    for run in history.runs:
+        job, published = run.job, history.published[run.job.id]
+        earliest = [published.start + job.countdown]
+        if run.attempt:
+            ends = [
+                each.time
+                for each in history.select("end", job.id)
+                if each.attempt == run.attempt - 1
+            ]
+            earliest.append(min(ends) + RETRY_DELAY)
+        for member in job.members:
+            earliest.append(
+                min((each.time for each in history.select("end", member)), default=history.span.end)
+            )
+        if run.start < max(earliest) - 0.01:
+            yield Violation(
+                "early start", f"{job.id} started before it was due", (job.id, *job.members)
+            )
+        latest = [
+            each.time for each in history.select("revoke", job.id) if each.worker == run.worker
+        ]
+        latest += [] if job.expires is None else [published.end + job.expires]
+        if latest and run.start > history.add_handover(run.worker, min(latest)):
+            yield Violation(
+                "late start", f"{job.id} started although expired or revoked", (job.id,)
+            )
+
+
+def check_workers(history: History) -> Iterator[Violation]:
+    """A worker exits only if it is killed or asked to, and logs no internal error."""
+    for worker in history.workers:
+        was_killed = any(each.text != "child" for each in history.select("died", worker))
+        for event in history.select("exit", worker):
+            if not was_killed and not (history.select("stop", worker) and event.text == "0"):
+                yield Violation("worker exit", f"{worker} exited with {event.text}", (worker,))
+        for event in history.select("log", worker):
+            if "Unexpected error" in event.text or (
+                "user_script" in event.text and "read only" not in event.text
+            ):
+                yield Violation("internal error", event.text, (worker,))
+
+
+def check_no_leftover_keys(history: History) -> Iterator[Violation]:
+    """When all jobs are done and all workers have stopped, only the keys of queues remain."""
+    for event in history.select("leftover"):
+        if not (history.config.stock_worker and "unacked" in event.text):
+            yield Violation("G8 leftover key", repr(event.text))

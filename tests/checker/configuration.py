@@ -1,0 +1,222 @@
+"""What a seed stands for: settings, workload features and faults."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Literal, NamedTuple, TypeAlias, get_args
+
+Acks: TypeAlias = Literal["early", "late", "late_reject"]
+#: A short fault lasts less than the outage that a worker must survive, and a long one more than the lease.
+FaultKind: TypeAlias = Literal[
+    "kill_child", "kill_main", "kill_sidecar", "kill_container", "poison",
+    "freeze_child", "freeze_sidecar", "freeze_main:short", "freeze_main:long",
+    "freeze_container:short", "freeze_container:long",
+    "cut:short", "cut:long", "silent:short", "silent:long", "slow:short", "slow:long",
+    "drop_replies:short", "drop_replies:long",
+    "redis_restart:short", "redis_restart:long", "redis_failover", "redis_full", "redis_flush",
+    "deploy", "old_worker",
+]  # fmt: skip
+#: A field of :class:`Configuration` and one of its values.
+Choice: TypeAlias = tuple[str, object]
+
+FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
+FAULTS_PER_SEED = 5
+#: Every allowed pair of choices occurs in each block of this many seeds.
+BLOCK_SIZE = 200
+
+#: Only ``LEDGER`` can have a single active consumer. Only ``JOBS`` can have a queue limit or a stock worker.
+QUEUES = LEDGER, JOBS = "ledger", "jobs"
+WEIGHTS = {"whale": 1, "minnow": 1, "premium": 3}
+SLOTS = 2
+MAX_DELIVERIES = 2
+#: In seconds.
+TIME_LIMIT, RETRY_DELAY, UNKNOWN_TASK_GRACE = 0.7, 0.2, 2
+#: The pools that can end a running job.
+TIME_LIMIT_POOLS = ("prefork", "gevent", "asyncio")
+TERMINATE_POOLS = (*TIME_LIMIT_POOLS, "eventlet")
+
+
+class Limit(NamedTuple):
+    """A concurrency, or a rate per second. ``key`` is a task limit per tenant; ``worker`` is ``rate_limit``."""
+
+    scope: Literal["task", "key", "worker", "tenant", "queue"]
+    to: int | None = None
+    rate: int | None = None
+    burst: int = 1
+
+    @property
+    def is_on_task(self) -> bool:
+        """Whether the task declares the limit. The others are settings."""
+        return self.scope not in ("tenant", "queue")
+
+    def get_rule(self, *, deployed: bool = False) -> dict[str, Any]:
+        """Return the limit in the syntax of the settings. A deploy lowers a concurrency that is a setting."""
+        if self.to:
+            return {"to": self.to - (deployed and not self.is_on_task)}
+        return {"rate": f"{self.rate}/s", "burst": self.burst}
+
+
+@dataclass(frozen=True)
+class Configuration:
+    """The choices of one seed."""
+
+    seed: int = 0
+    pool: str = "prefork"
+    acks: Acks | Literal["mixed"] = "late_reject"
+    strategy: str = "priority"
+    sharing: Literal["jobs", "time", "groups"] | None = None
+    limit: Limit | None = None
+    lease: float = 3
+    priorities: bool = False
+    single_active: bool = False
+    standby: bool = False
+    key_prefix: bool = False
+    stock_worker: bool = False
+    eta: bool = False
+    expiry: bool = False
+    retry: bool = False
+    revoke: bool = False
+    chords: bool = False
+    time_limits: bool = False
+    pauses: bool = False
+    #: Kill a process in the middle of one outage.
+    overlap: bool = False
+    faults: tuple[FaultKind, ...] = ()
+    #: Run one job at a time, so that a killed job finds an idle slot.
+    measure_recovery: bool = False
+
+    def __str__(self) -> str:
+        return " ".join(
+            name if value is True else f"{name}={value}"
+            for name, value in vars(self).items()
+            if value
+        )
+
+    def get_pairs(self) -> set[frozenset[Choice]]:
+        """Return every pair of this configuration's choices."""
+        choices = [(name, getattr(self, name)) for name in DIMENSIONS]
+        choices += [("faults", kind) for kind in self.faults]
+        return set(map(frozenset, itertools.combinations(choices, 2)))
+
+
+DIMENSIONS: dict[str, tuple[Any, ...]] = {
+    "pool": ("prefork", "threads", "solo", "asyncio", "gevent", "eventlet"),
+    "acks": (*get_args(Acks), "mixed"),
+    "strategy": ("priority", "round_robin", "max_len", "min_len"),
+    "sharing": (None, "jobs", "time", "groups"),
+    "limit": (
+        None,
+        Limit("task", to=2),
+        Limit("task", rate=15),
+        Limit("key", to=2),
+        Limit("worker", rate=8),
+        Limit("tenant", to=2),
+        Limit("tenant", rate=10, burst=2),
+        Limit("queue", to=3),
+        Limit("queue", rate=20, burst=3),
+    ),
+    "lease": (3, 5),
+    **{
+        name: (False, True)
+        for name, default in vars(Configuration()).items()
+        if default is False and name != "measure_recovery"
+    },
+}
+
+
+def is_allowed(choices: dict[str, Any]) -> bool:
+    """Return whether some choices can be combined: a tenant limit requires fair share."""
+    limit, has_tenants = choices.get("limit"), choices.get("sharing", "jobs") in ("jobs", "time")
+    return has_tenants or not limit or limit.scope != "tenant"
+
+
+def draw_configuration(seed: int) -> Configuration:
+    """Return the configuration of a seed."""
+    return _draw_block(seed // BLOCK_SIZE)[seed % BLOCK_SIZE]
+
+
+def draw_recovery_configuration(seed: int) -> Configuration:
+    """Return a configuration that measures how soon a killed job runs again."""
+    drawn = draw_configuration(seed)
+    return Configuration(
+        seed,
+        drawn.pool,
+        sharing=drawn.sharing,
+        lease=drawn.lease,
+        single_active=drawn.single_active,
+        faults=("kill_child", "kill_main", "kill_child", "kill_container"),
+        measure_recovery=True,
+    )
+
+
+@cache
+def _draw_block(block: int) -> list[Configuration]:
+    """Draw a few candidates for each seed of a block, and keep the one with the most new pairs."""
+    covered: set[frozenset[Choice]] = set()
+    chosen = []
+    for seed in range(block * BLOCK_SIZE, (block + 1) * BLOCK_SIZE):
+        rng = random.Random(seed)
+        candidates = [_draw_candidate(seed, rng) for _ in range(8)]
+        chosen.append(max(candidates, key=lambda each: len(each.get_pairs() - covered)))
+        covered |= chosen[-1].get_pairs()
+    return chosen
+
+
+def _draw_candidate(seed: int, rng: random.Random) -> Configuration:
+    while True:
+        choices = {name: rng.choice(values) for name, values in DIMENSIONS.items()}
+        # Less often than the rest, because the guarantees exclude the jobs that a stock worker takes.
+        choices["stock_worker"] = rng.random() < 0.2
+        if is_allowed(choices):
+            faults = tuple(rng.sample(FAULT_KINDS, FAULTS_PER_SEED))
+            return Configuration(seed, faults=faults, **choices)
+
+
+class WorkerSpec(NamedTuple):
+    """How a worker differs from the other workers of its seed."""
+
+    pool: str = "prefork"
+    lease: float = 3
+    standby: bool = False
+    #: ``old`` has no queue options. ``new`` has changed settings and another task.
+    release: Literal["old", "current", "new", "stock"] = "current"
+
+    @property
+    def slots(self) -> int:
+        """The number of jobs that the worker can run at once."""
+        return 1 if self.pool == "solo" else SLOTS
+
+
+def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
+    """Return the Celery settings of a worker, except for its URLs."""
+    deployed = worker.release == "new"
+    strategies = DIMENSIONS["strategy"]
+    settings: dict[str, Any] = {
+        "broker_transport_options": {"global_keyprefix": "app:"} if config.key_prefix else {},
+        "task_default_queue": JOBS,
+        "worker_prefetch_multiplier": 1,
+        "strategies_pool": worker.pool,
+        "strategies_strategy": strategies[strategies.index(config.strategy) - deployed],
+        "strategies_stale_after": worker.lease,
+        "strategies_consumer_priority": -1 if worker.standby else 0,
+        "strategies_priority_levels": 3 if config.priorities else None,
+        "strategies_max_deliveries": MAX_DELIVERIES,
+        "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
+    }
+    if worker.release == "old":
+        return settings
+    if config.single_active:
+        settings["strategies_single_active_consumer"] = [LEDGER]
+    if config.sharing == "groups":
+        settings["strategies_group_mode"] = "fifo"
+    elif config.sharing:
+        settings.update(strategies_fair_share=True, strategies_fair_share_by=config.sharing)
+    if config.limit and not config.limit.is_on_task:
+        rule = config.limit.get_rule(deployed=deployed)
+        settings["strategies_limits"] = (
+            {"queues": {JOBS: rule}} if config.limit.scope == "queue" else {"tenants": {"*": rule}}
+        )
+    return settings

@@ -1,0 +1,98 @@
+"""The events of a history, and the file to which all processes of a seed append them."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from tests.checker.configuration import JOBS, Acks
+
+EventKind: TypeAlias = Literal[
+    # Recorded in workers. A long job records "alive" periodically. "revoke" is a worker's receipt of the command.
+    "start", "alive", "end", "errback", "ready", "revoke", "log",
+    # Recorded by the runner. "stock" is a delivery to the stock worker, and "died" the effect of a SIGKILL.
+    "publish", "stock", "pause", "fault", "stall", "launch", "stop", "died", "exit",
+    # Read from Redis at the end.
+    "result", "dead_letter", "leftover",
+]  # fmt: skip
+#: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, and ``poison`` kills its process.
+Behavior: TypeAlias = Literal["succeed", "fail", "revoke", "overrun", "terminate", "poison"]
+
+
+class Job(NamedTuple):
+    """What is published. Times are in seconds."""
+
+    id: str
+    #: Only deployed workers know the task ``new``, and none knows ``missing``.
+    task: Literal["plain", "limited", "new", "missing"] = "plain"
+    acks: Acks = "late_reject"
+    queue: str = JOBS
+    #: The tenant or the group.
+    tenant: str | None = None
+    priority: int = 0
+    duration: float = 0
+    behavior: Behavior = "succeed"
+    retries: int = 0
+    countdown: float = 0
+    expires: float | None = None
+    #: For the body of a chord, the ids of the jobs in its header.
+    members: tuple[str, ...] = ()
+
+
+class Event(NamedTuple):
+    """One line of a history."""
+
+    time: float
+    kind: EventKind
+    job: str = ""
+    worker: str = ""
+    pid: int = 0
+    #: The number of retries before this run.
+    attempt: int = 0
+    text: str = ""
+    #: For an event that took time, the seconds for which it had lasted at ``time``.
+    duration: float = 0
+    #: The fields of the ``Job`` in "publish", and of the ``WorkerSpec`` in "launch".
+    fields: dict[str, Any] | None = None
+
+    def format(self, origin: float) -> str:
+        """Return the event as one line, with times in seconds since *origin*."""
+        parts = [
+            f"{self.time - self.duration - origin:7.3f} {self.kind:11}",
+            self.job,
+            self.attempt and f"retry {self.attempt}",
+            self.worker,
+            self.pid and f"pid {self.pid}",
+            self.text,
+            self.duration > 0.1 and f"until {self.time - origin:.3f}",
+            *(f"{key}={value}" for key, value in (self.fields or {}).items() if value),
+        ]
+        return " ".join(str(part) for part in parts if part)
+
+
+class Journal:
+    """A history file. Each event is one appending write, so that a killed process leaves no partial line."""
+
+    def __init__(self, folder: Path) -> None:
+        self._fd = os.open(folder / "history.jsonl", os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
+        self._offset = 0
+
+    def record(self, kind: EventKind, since: float | None = None, **fields: Any) -> None:
+        """Append an event that happens now, or that began at the time *since* and ends now."""
+        now = time.time()
+        event = Event(now, kind, duration=now - (since or now), **fields)
+        os.write(self._fd, json.dumps(event).encode() + b"\n")
+
+    def read(self) -> list[Event]:
+        """Return the events that were appended since the last call."""
+        data = os.pread(self._fd, os.fstat(self._fd).st_size - self._offset, self._offset)
+        data = data[: data.rfind(b"\n") + 1]
+        self._offset += len(data)
+        return [Event(*json.loads(line)) for line in data.splitlines()]
+
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._fd)

@@ -1,0 +1,198 @@
+"""Inject faults into a cluster, and record each with its victim and duration."""
+
+from __future__ import annotations
+
+import random
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, cast
+
+from tests.checker.cluster import Worker
+from tests.checker.configuration import JOBS, UNKNOWN_TASK_GRACE, FaultKind, WorkerSpec
+from tests.checker.network import Mode
+from tests.checker.processes import send_signal
+from tests.checker.workload import Workload
+
+
+class Injector:
+    """Inject one fault after another. A fault may begin before the jobs of the previous one are recovered."""
+
+    def __init__(self, workload: Workload) -> None:
+        self.workload, self.cluster, self.config = workload, workload.cluster, workload.config
+        self.rng = random.Random(f"faults {self.config.seed}")
+        self._overlap_pending = self.config.overlap
+
+    def inject(self, kind: FaultKind) -> None:
+        """Give the workers something to lose, then inject a fault and return when it is over."""
+        self.workload.require(self.cluster.is_ready, "all workers are ready")
+        victim = self._choose_victim(needs_child="child" in kind)
+        name, _, length = kind.partition(":")
+        lease = victim.spec.lease
+        seconds = lease + 1 if length == "long" else 0.95 * (lease * 2 / 3 - 1)
+        match name.split("_"):
+            case ["kill", part]:
+                self.kill(victim, part)
+            case ["freeze", part]:
+                self.freeze(kind, victim, part, seconds if length else lease + 0.5)
+            case ["redis", "restart"]:
+                self.restart_redis(kind, seconds)
+            case ["redis", "failover"]:
+                self.fail_over()
+            case ["redis", "full"]:
+                self.fill_redis()
+            case ["poison"]:
+                self.publish_poison()
+            case ["deploy"]:
+                self.deploy()
+            case ["old", "worker"]:
+                self.run_old_worker()
+            case _:
+                self.disrupt_network(kind, victim, cast("Mode", name), seconds)
+
+    def kill(self, victim: Worker, part: str) -> None:
+        """Kill a part of a worker. Its processes are suspended first, so that none sees another die."""
+        if not (pids := self._find_pids(victim, part)):
+            return
+        with self._record(f"kill_{part}", victim):
+            since = time.time()
+            send_signal(pids, signal.SIGSTOP)
+            send_signal(pids, signal.SIGKILL)
+            if part != "sidecar":
+                self.cluster.journal.record(
+                    "died", since, worker=victim.name, pid=pids[0], text=part
+                )
+        if victim.pid in pids:
+            self.workload.require(lambda: victim not in self.cluster.workers, "the worker is gone")
+
+    def freeze(self, kind: FaultKind, victim: Worker, part: str, seconds: float) -> None:
+        """Suspend a part of a worker."""
+        pids = self._find_pids(victim, part)
+        with self._record(kind, victim):
+            send_signal(pids, signal.SIGSTOP)
+            self.workload.run(seconds)
+            send_signal(pids, signal.SIGCONT)
+
+    def disrupt_network(self, kind: FaultKind, victim: Worker, mode: Mode, seconds: float) -> None:
+        """Disrupt all connections between one worker and the broker."""
+        with self._record(kind, victim):
+            victim.proxy.set_mode(mode)
+            self.workload.run(seconds / 2)
+            self._kill_during_outage(victim)
+            self.workload.run(seconds / 2)
+            victim.proxy.set_mode("healthy")
+
+    def restart_redis(self, kind: FaultKind, seconds: float) -> None:
+        """Kill the broker, and start it again from its append-only file."""
+        with self._record(kind):
+            self.cluster.broker.stop(signal.SIGKILL)
+            self._kill_during_outage(self.cluster.get_own_workers()[0])
+            self.workload.sleep(seconds)
+            self.cluster.broker.start()
+
+    def fail_over(self) -> None:
+        """Promote a replica without losing writes. The old primary answers READONLY for a moment, and then dies."""
+        old: Any = self.cluster.broker
+        new: Any = self.cluster.start_redis()
+        new.client.replicaof("127.0.0.1", old.port)
+
+        def is_synchronized() -> bool:
+            info = new.client.info()
+            is_saving = info["aof_rewrite_in_progress"] or info["aof_rewrite_scheduled"]
+            return info["master_link_status"] == "up" and not is_saving
+
+        self.workload.require(is_synchronized, "the replica is synchronized")
+        self.workload.publish_mixed(4)
+        with self._record("redis_failover"):
+            old.client.execute_command("FAILOVER")
+            self.workload.require(
+                lambda: new.client.role()[0] == "master", "the replica is promoted"
+            )
+            self.cluster.broker = new
+            self.workload.sleep(0.5)
+            old.stop(signal.SIGKILL)
+
+    def fill_redis(self) -> None:
+        """Make the broker refuse every command that needs memory."""
+        with self._record("redis_full"):
+            self.cluster.broker.client.config_set("maxmemory", 1)
+            self.workload.sleep(2.5)
+            self.cluster.broker.client.config_set("maxmemory", 0)
+
+    def flush_redis(self) -> None:
+        """Delete all keys. The runner does this before the first job, so only the workers' state is lost."""
+        with self._record("redis_flush"):
+            self.cluster.broker.client.flushall()
+
+    def publish_poison(self) -> None:
+        """Publish a job that kills every process that runs it."""
+        with self._record("poison"):
+            self.workload.publish(self.workload.draw_job(behavior="poison", acks="late_reject"))
+        self.workload.run(1)
+
+    def deploy(self) -> None:
+        """Replace each worker by one with another strategy, lease and limit, and with a new task."""
+        cluster, workload = self.cluster, self.workload
+        with self._record("deploy"):
+            workload.publish(workload.draw_job(task="missing", queue=JOBS, tenant=None))
+            while outdated := [each for each in cluster.workers if each.spec.release == "current"]:
+                spec = outdated[0].spec
+                cluster.launch(spec._replace(release="new", lease=4))
+                workload.require(cluster.is_ready, "the new worker is ready")
+                for _ in range(4):
+                    workload.publish(workload.draw_job(task="new"))
+                workload.run(UNKNOWN_TASK_GRACE / 4)
+                # A poison job may have caused the worker to be replaced in the meantime.
+                workload.require(cluster.is_ready, "all workers are ready")
+                self._retire(next(each for each in cluster.workers if each.spec == spec))
+
+    def run_old_worker(self) -> None:
+        """Let a worker without any queue options join for a moment."""
+        with self._record("old_worker"):
+            worker = self.cluster.launch(WorkerSpec("threads", self.config.lease, release="old"))
+            self.workload.require(self.cluster.is_ready, "the old worker is ready")
+            self.workload.publish_mixed(8)
+            self.workload.run(1)
+            self._retire(worker)
+        self.workload.publish_mixed(8)
+
+    def _retire(self, worker: Worker) -> None:
+        self.cluster.stop(worker)
+        self.workload.require(
+            lambda: worker not in self.cluster.workers, f"{worker.name} has stopped"
+        )
+
+    def _choose_victim(self, *, needs_child: bool) -> Worker:
+        """Publish a long job and a burst of short ones. Return the worker of the long job, or else a random one."""
+        workers = self.cluster.get_own_workers()
+        workers = [each for each in workers if each.spec.pool == "prefork" or not needs_child]
+        self.rng.shuffle(workers)
+        target = self.workload.publish_targets()
+        self.workload.wait(lambda: any(target.id in each.running for each in workers), 0.5)
+        if not self.config.measure_recovery:
+            self.workload.publish_mixed(6)
+        return max(workers, key=lambda each: target.id in each.running)
+
+    def _find_pids(self, victim: Worker, part: str) -> list[int]:
+        """Return the processes of a part, after waiting for the replacement of one that has just died."""
+        self.workload.wait(lambda: self.cluster.find_pids(victim, part), 2)
+        return self.cluster.find_pids(victim, part)
+
+    def _kill_during_outage(self, victim: Worker) -> None:
+        if self._overlap_pending:
+            self._overlap_pending = False
+            children = ["child"] * 3 if victim.spec.pool == "prefork" else []
+            self.kill(victim, self.rng.choice(["main", "sidecar", "container", *children]))
+
+    @contextmanager
+    def _record(self, kind: str, victim: Worker | None = None) -> Iterator[None]:
+        since, was_writable = time.time(), self.workload.is_broker_writable
+        self.workload.is_broker_writable &= not kind.startswith("redis")
+        try:
+            yield
+        finally:
+            self.workload.is_broker_writable = was_writable
+            self.cluster.journal.record(
+                "fault", since, text=kind, worker=victim.name if victim else ""
+            )

@@ -1,0 +1,243 @@
+"""Derive from the events what the checks reason about: runs, outages, deaths and lost leases.
+
+Everything that excuses a job from a guarantee is defined here. Allowances in seconds never count stalls, so they grow
+with the load of the machine.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tests.checker.configuration import LEDGER, Configuration, WorkerSpec
+from tests.checker.events import Event, EventKind, Job
+from tests.checker.spans import Span, advance, find_overlaps, measure
+
+#: Seconds from a fetch to the task's first line, and from its last line to the ack.
+HANDOVER = 0.5
+#: Seconds after an outage until the slots are connected again.
+RECONNECT = 0.5
+#: A worker that can reach Redis for this many seconds sends a heartbeat.
+HEARTBEAT = 1.1
+
+NETWORK_FAULTS = ("cut", "silent", "slow", "drop_replies", "redis_restart", "redis_failover")
+WORKER_FREEZES = ("freeze_main", "freeze_container")
+
+
+class Loss(NamedTuple):
+    """A death or a lost lease, which takes away the jobs that a child or a worker holds during ``span``."""
+
+    #: ``child``, ``main``, ``container`` or ``lease``.
+    part: str
+    worker: str
+    pid: int
+    span: Span
+
+
+@dataclass(eq=False)
+class Run:
+    """One execution of a job."""
+
+    job: Job
+    attempt: int
+    worker: str
+    pid: int
+    start: float
+    #: The last time at which the job was certainly running.
+    end: float
+    is_complete: bool = False
+    #: The losses that may have happened between this run's fetch and its ack.
+    losses: list[Loss] = field(default_factory=list)
+
+    @property
+    def lost_lease(self) -> bool:
+        """Whether limits and order may have stopped counting this run."""
+        return any(loss.part == "lease" for loss in self.losses)
+
+
+class History:
+    """The events of one seed, indexed."""
+
+    def __init__(self, config: Configuration, events: Iterable[Event]) -> None:
+        self.config = config
+        self.events = sorted(events, key=lambda event: event.time)
+        self.span = Span(self.events[0].time, self.events[-1].time)
+        self._index: dict[tuple[EventKind, str | None], list[Event]] = defaultdict(list)
+        for event in self.events:
+            for subject in {None, event.job, event.worker}:
+                self._index[event.kind, subject].append(event)
+        #: In the order of publishing.
+        self.jobs = {each.job: Job(**each.fields or {}) for each in self.select("publish")}
+        self.published = {each.job: get_span(each) for each in self.select("publish")}
+        self.results = {each.job: each.text for each in self.select("result")}
+        self.stalls = [get_span(each) for each in self.select("stall")]
+        specs = {each.worker: WorkerSpec(**each.fields or {}) for each in self.select("launch")}
+        self.workers = {name: spec for name, spec in specs.items() if spec.release != "stock"}
+        #: When a fault kept each worker's slots from working normally.
+        self.outages = {name: self._find_outages(name) for name in self.workers}
+        self.losses = [
+            Loss(each.text, each.worker, each.pid, get_span(each)) for each in self.select("died")
+        ]
+        self.losses += [loss for name in self.workers for loss in self._find_lost_leases(name)]
+        #: In the order of starting, without those of the stock worker.
+        self.runs = self._build_runs()
+        self.runs_by_job: dict[str, list[Run]] = defaultdict(list)
+        for run in self.runs:
+            self.runs_by_job[run.job.id].append(run)
+            self._assign_losses(run)
+
+    def select(self, kind: EventKind, subject: str | None = None) -> list[Event]:
+        """Return the events of a kind, optionally only those of one job or worker."""
+        return self._index[kind, subject]
+
+    def find_faults(self, *kinds: str, worker: str | None = None) -> list[Span]:
+        """Return when faults of some kinds were active, optionally only those that affect one worker."""
+        return [
+            get_span(event)
+            for event in self.select("fault")
+            if event.text.startswith(kinds) and (not worker or event.worker in ("", worker))
+        ]
+
+    def extend(self, spans: Iterable[Span], seconds: float) -> list[Span]:
+        """Return the spans with later ends."""
+        return [Span(start, advance(end, seconds, self.stalls)) for start, end in spans]
+
+    def get_service(self, worker: str) -> Span:
+        """Return the time from a worker's readiness until it was killed or asked to stop."""
+        ends = [each for each in self.select("died", worker) if each.text != "child"]
+        ends += self.select("stop", worker) + self.select("exit", worker)
+        end = min((get_span(each).start for each in ends), default=self.span.end)
+        return Span(min([end, *(each.time for each in self.select("ready", worker))]), end)
+
+    def count_slots(self, time: float) -> int:
+        """Return the number of slots at a time, which bounds the jobs that were fetched but had not started."""
+        return sum(
+            spec.slots
+            for name, spec in self.workers.items()
+            if self.select("launch", name)[0].time <= time
+            and all(time <= each.time for each in self.select("exit", name))
+        )
+
+    def add_handover(self, worker: str, time: float) -> float:
+        """Return the time by which a slot has completed a step that it began at *time*."""
+        return advance(time, HANDOVER, self.stalls + self.outages[worker])
+
+    def is_stock(self, job: Job) -> bool:
+        """Return whether the stock worker received a job, or a member of its chord."""
+        return any(self.select("stock", job_id) for job_id in (job.id, *job.members))
+
+    def ended_during(self, run: Run, *kinds: str) -> bool:
+        """Return whether a fault may have hit what follows a task's last line, such as publishing its retry."""
+        ending = Span(run.end, self.add_handover(run.worker, run.end))
+        return run.is_complete and any(
+            map(ending.overlaps, self.find_faults(*kinds, worker=run.worker))
+        )
+
+    def may_be_duplicate(self, run: Run) -> bool:
+        """Return whether a run's message, a retry or the body of a chord, may have been published twice."""
+        publishers = [each for each in self.runs_by_job[run.job.id] if each.attempt < run.attempt]
+        publishers += [each for member in run.job.members for each in self.runs_by_job[member]]
+        return self.is_stock(run.job) or any(
+            (each.is_complete and each.losses) or self.ended_during(each, *NETWORK_FAULTS, "freeze")
+            for each in publishers
+        )
+
+    def get_exclusion_key(self, job: Job) -> tuple[str | None, ...] | None:
+        """Return the single-active queue or the group in which a job must run alone, if any."""
+        if self.config.single_active and job.queue == LEDGER:
+            return (job.queue,)
+        return (job.queue, job.tenant) if self.config.sharing == "groups" and job.tenant else None
+
+    def find_lease_logs(self, worker: str) -> list[Event]:
+        """Return the log lines, of any worker, that report the end of a worker's lease."""
+        return [
+            event
+            for event in self.select("log")
+            if f"Worker {worker}@checker has died" in event.text
+            or (event.worker == worker and "lost its lease" in event.text)
+        ]
+
+    def _find_outages(self, worker: str) -> list[Span]:
+        return [
+            *self.extend(
+                self.find_faults(*NETWORK_FAULTS, "redis_flush", worker=worker), RECONNECT
+            ),
+            *self.find_faults(*WORKER_FREEZES, "freeze_child", worker=worker),
+        ]
+
+    def _find_lost_leases(self, worker: str) -> Iterator[Loss]:
+        """Yield the times at which a worker had no chance of a heartbeat for a whole lease, if a log confirms it."""
+        lease = self.workers[worker].lease
+        silenced = self.stalls + self.find_faults(*NETWORK_FAULTS, *WORKER_FREEZES, worker=worker)
+        steps = range(math.ceil((self.span.end - self.span.start) * 10))
+        windows = (
+            Span(start, start + lease) for start in (self.span.start + step / 10 for step in steps)
+        )
+        suspected = find_overlaps(
+            (each for each in windows if measure(*each, silenced) < HEARTBEAT), 1
+        )
+        # A worker that ends cannot log the loss any more.
+        evidence = self.find_lease_logs(worker) + self.select("exit", worker)
+        for span in suspected:
+            deadline = advance(span.end, HEARTBEAT, silenced)
+            if any(span.start < event.time < deadline for event in evidence):
+                yield Loss("lease", worker, 0, Span(span.start + lease - 0.1, span.end))
+
+    def _build_runs(self) -> list[Run]:
+        runs: dict[tuple[str, int, str], Run] = {}
+        for event in (each for each in self.events if each.worker in self.workers):
+            key = event.job, event.pid, event.text
+            if event.kind == "start":
+                runs[key] = Run(
+                    self.jobs[event.job],
+                    event.attempt,
+                    event.worker,
+                    event.pid,
+                    event.time,
+                    event.time,
+                )
+            elif event.kind in ("alive", "end"):
+                runs[key].end, runs[key].is_complete = event.time, event.kind == "end"
+        return list(runs.values())
+
+    def _assign_losses(self, run: Run) -> None:
+        losses = [
+            loss
+            for loss in self.losses
+            if loss.worker == run.worker
+            and (loss.part != "child" or loss.pid == run.pid)
+            and (loss.part != "lease" or run.start <= loss.span.end)
+        ]
+        if not losses:
+            return
+        deaths = [loss.span.start for loss in losses if loss.part != "lease"]
+        if deaths and not run.is_complete and run.job.behavior not in ("overrun", "terminate"):
+            run.end = max(run.start, min(deaths))
+        acked_by = self.add_handover(run.worker, run.end)
+        if not run.is_complete:  # The main process must first notice the end.
+            acked_by = advance(acked_by, 1, self.stalls + self.outages[run.worker])
+        if self.workers[run.worker].pool in (
+            "prefork",
+            "solo",
+        ):  # A slot's next fetch acks its job.
+            later = (
+                each.start for each in self.runs if each.pid == run.pid and each.start > run.start
+            )
+            acked_by = min(acked_by, next(later, math.inf))
+        run.losses = [loss for loss in losses if loss.span.start <= acked_by]
+
+
+def get_span(event: Event) -> Span:
+    """Return the time that an event took."""
+    return Span(event.time - event.duration, event.time)
+
+
+class Violation(NamedTuple):
+    """A broken guarantee, with the jobs and workers whose events show it."""
+
+    rule: str
+    message: str
+    subjects: tuple[str, ...] = ()

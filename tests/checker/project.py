@@ -1,0 +1,126 @@
+"""The Celery app of the checker's workers. Its tasks do what their ``Job`` says, and record that in the history."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import re
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, get_args
+
+from celery import Celery, Task, signals
+
+from celery_strategies import limit
+from tests.checker.configuration import (
+    RETRY_DELAY,
+    TERMINATE_POOLS,
+    TIME_LIMIT_POOLS,
+    Acks,
+    Limit,
+    WorkerSpec,
+)
+from tests.checker.events import EventKind, Job, Journal
+
+#: Seconds between two "alive" events of a job that should be ended from outside.
+ALIVE_INTERVAL = 0.2
+
+options = json.loads(os.environ["CHECKER_WORKER"])
+spec = WorkerSpec(*options["spec"])
+journal = Journal(Path.cwd())
+app = Celery("checker")
+app.conf.update(options["settings"])
+
+
+class PlannedError(Exception):
+    """Raised by a job that is meant to fail."""
+
+
+def record(kind: EventKind, **fields: Any) -> None:
+    journal.record(kind, worker=options["name"], pid=os.getpid(), **fields)
+
+
+def perform(task: Task, job: Job) -> Iterator[float]:
+    """Run a job, yielding the seconds to sleep, so that functions and coroutines can share this code."""
+    # The token distinguishes two runs of one job in one process.
+    run = {"job": job.id, "attempt": task.request.retries, "text": os.urandom(2).hex()}
+    record("start", **run)
+    if job.behavior == "poison" and spec.release != "stock":
+        record("died", job=job.id, text="child" if spec.pool == "prefork" else "main")
+        os.kill(os.getpid(), signal.SIGKILL)
+    if job.behavior not in ("overrun", "terminate"):
+        yield job.duration
+    elif spec.pool in (TIME_LIMIT_POOLS if job.behavior == "overrun" else TERMINATE_POOLS):
+        for _ in range(round(job.duration / ALIVE_INTERVAL)):
+            yield ALIVE_INTERVAL
+            record("alive", **run)
+    record("end", **run)
+    if task.request.retries < job.retries:
+        raise task.retry(countdown=RETRY_DELAY)
+    if job.behavior == "fail":
+        raise PlannedError
+
+
+def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
+    """Register one variant of the task, under the name that the workload publishes."""
+
+    # A limit attaches to the function, so each task needs its own.
+    def run_function(task: Task, job: list[Any], **_: object) -> None:
+        for seconds in perform(task, Job(*job)):
+            time.sleep(seconds)
+
+    async def run_coroutine(task: Task, job: list[Any], **_: object) -> None:
+        for seconds in perform(task, Job(*job)):
+            await asyncio.sleep(seconds)
+
+    function: Any = run_coroutine if spec.pool == "asyncio" else run_function
+    task: Any = app.task(
+        name=f"{name}.{acks}",
+        bind=True,
+        lazy=False,
+        throws=(PlannedError,),
+        acks_late=acks != "early",
+        reject_on_worker_lost=acks == "late_reject",
+        rate_limit=f"{rule.rate}/s" if rule and rule.scope == "worker" else None,
+    )(function)
+    if rule and rule.scope in ("task", "key"):
+        key = (lambda job, **_: Job(*job).tenant or "none") if rule.scope == "key" else None
+        limit(**rule.get_rule(), name="shared", key=key)(task)
+
+
+for mode in get_args(Acks):
+    register_task("plain", mode)
+    register_task("limited", mode, options["limit"] and Limit(*options["limit"]))
+    if spec.release in ("new", "stock"):
+        register_task("new", mode)
+
+
+@app.task(name="errback")
+def errback(request: Any, error: Exception, traceback: object) -> None:
+    record("errback", job=request.id, text=type(error).__name__)
+
+
+class HistoryHandler(logging.Handler):
+    """Copy warnings, errors and received revokes from the worker's log to the history."""
+
+    def emit(self, entry: logging.LogRecord) -> None:
+        if entry.levelno >= logging.WARNING:
+            first_line = entry.getMessage().strip().partition("\n")[0]
+            record("log", text=f"{entry.levelname} {first_line:.200}")
+        elif entry.name == "celery.worker.control":
+            for job_id in re.findall(r"job-\d+", entry.getMessage()):
+                record("revoke", job=job_id)
+
+
+@signals.after_setup_logger.connect
+def add_history_handler(logger: logging.Logger, **_: object) -> None:
+    logger.addHandler(HistoryHandler())
+
+
+@signals.worker_ready.connect
+def record_ready(**_: object) -> None:
+    record("ready")

@@ -1,0 +1,116 @@
+"""Run one seed, and leave its history and logs in a directory."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from celery import states
+
+from celery_strategies.admin import collect_snapshot, connect, iter_dead_letters
+from tests.checker.cluster import Cluster
+from tests.checker.configuration import QUEUES, Configuration
+from tests.checker.faults import Injector
+from tests.checker.workload import Workload
+
+#: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
+PERMANENT_KEYS = r"_kombu\.binding.*|strategies:(queues|\{\w+\}:(state|wakeup|dead))"
+
+
+def run_seed(config: Configuration, folder: Path) -> None:
+    """Run the workload and faults of a configuration. The calling process must exit afterwards."""
+    cluster = Cluster(config, folder)
+    try:
+        cluster.start()
+        workload = Workload(cluster)
+        workload.require(cluster.is_ready, "all workers are ready")
+        (_measure_recovery if config.measure_recovery else _run_faults)(workload)
+        _drain(workload)
+        for worker in cluster.get_own_workers():
+            cluster.stop(worker)
+        workload.require(lambda: not cluster.get_own_workers(), "all workers have stopped")
+        _record_final_state(workload)
+    finally:
+        cluster.close()
+
+
+def _run_faults(workload: Workload) -> None:
+    config, injector = workload.config, Injector(workload)
+    if "redis_flush" in config.faults:
+        injector.flush_redis()
+    workload.run_backlog()
+    if config.pauses:
+        workload.pause()
+    for kind in config.faults:
+        if kind != "redis_flush":
+            injector.inject(kind)
+            workload.run(injector.rng.choice([0.1, 0.5, 1.5]))
+
+
+def _measure_recovery(workload: Workload) -> None:
+    injector = Injector(workload)
+    for kind in workload.config.faults:
+        workload.wait(lambda: False, 2)  # A new worker's sidecar starts after the worker is ready.
+        injector.inject(kind)
+        _drain(workload)
+
+
+def _drain(workload: Workload) -> None:
+    """Wait until all work is done, or until nothing has happened for much longer than any recovery takes."""
+    cluster = workload.cluster
+    workload.active_at = began_at = cluster.get_clock()
+    while cluster.get_clock() < min(
+        workload.active_at + 2 * cluster.config.lease + 6, began_at + 90
+    ):
+        workload.sleep(0.5)
+        workload.require(cluster.is_ready, "all workers are ready")
+        results = _read_results(workload).values()
+        if all(text.split()[0] in states.READY_STATES for text in results) and _is_idle(cluster):
+            return
+
+
+def _is_idle(cluster: Cluster) -> bool:
+    """Return whether the broker has no jobs, no dead workers, and no failures that are still to be reported."""
+    with connect(cluster.app) as store:
+        snapshot = collect_snapshot(cluster.app, store)
+    counts = [queue.counts for queue in snapshot.queues.values()]
+    registered = {worker.name.partition("@")[0] for worker in snapshot.workers}
+    return (
+        not any(each.backlog or each.scheduled or each.running for each in counts)
+        and registered == {worker.name for worker in cluster.get_own_workers()}
+        and not cluster.broker.client.keys("*:unreported")
+    )
+
+
+def _read_results(workload: Workload) -> dict[str, str]:
+    """Return the state of each job, followed by the type of its exception, if any."""
+    client: Any = workload.cluster.backend.client
+    values = client.mget(f"celery-task-meta-{job_id}" for job_id in workload.jobs)
+    results = {}
+    for job_id, value in zip(workload.jobs, values, strict=True):
+        meta = json.loads(value) if value else {"status": states.PENDING, "result": None}
+        results[job_id] = f"{meta['status']} {(meta['result'] or {}).get('exc_type', '')}".strip()
+    return results
+
+
+def _record_final_state(workload: Workload) -> None:
+    cluster, journal = workload.cluster, workload.cluster.journal
+    for job_id, result in _read_results(workload).items():
+        journal.record("result", job=job_id, text=result)
+    with connect(cluster.app) as store:
+        for queue in QUEUES:
+            for letter in iter_dead_letters(store, queue):
+                journal.record(
+                    "dead_letter",
+                    letter.failed_at_ms / 1000,
+                    job=letter.task_id,
+                    text=letter.reason,
+                )
+    client: Any = cluster.broker.client
+    prefix = cluster.app.conf.broker_transport_options.get("global_keyprefix", "")
+    for key in client.keys():
+        is_permanent = re.fullmatch(PERMANENT_KEYS, key.removeprefix(prefix))
+        if not key.startswith(prefix) or (client.ttl(key) == -1 and not is_permanent):
+            journal.record("leftover", text=key)

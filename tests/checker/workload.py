@@ -1,0 +1,219 @@
+"""Draw and publish jobs. One thread publishes, and never while Redis is down, so the order of jobs is certain."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from collections.abc import Callable
+from typing import Any, get_args
+
+from celery import chord
+from celery.canvas import Signature
+
+from celery_strategies.admin import Control, connect
+from tests.checker.cluster import Cluster
+from tests.checker.configuration import JOBS, LEDGER, QUEUES, TIME_LIMIT, WEIGHTS, Acks
+from tests.checker.events import Job
+
+#: In seconds.
+POLL_INTERVAL, PUBLISH_INTERVAL, PAUSE = 0.04, 0.4, 1
+#: Seconds for which a job runs if its time limit or a terminate command fails to end it.
+OVERRUN = 4
+GROUPS = ("a", "b", "c", "d", None)
+
+
+class Workload:
+    """The producer and operator of one seed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.config = cluster, cluster.config
+        self.rng = random.Random(self.config.seed)
+        self.jobs: dict[str, Job] = {}
+        self.ended: set[str] = set()
+        #: The cluster's clock when a job last started or ended.
+        self.active_at = cluster.get_clock()
+        self.is_broker_writable = True
+        self._ids = (f"job-{number}" for number in itertools.count(1))
+        self._to_terminate: list[str] = []
+        # The results are read once, at the end, so the producer need not subscribe to each.
+        vars(cluster.app.backend)["on_task_call"] = lambda *_: None
+
+    def wait(self, condition: Callable[[], object], timeout: float) -> bool:
+        """Supervise the cluster until a condition holds. Return False after *timeout* seconds, not counting stalls."""
+        deadline = self.cluster.get_clock() + timeout
+        while True:
+            self._follow_events()
+            if condition():
+                return True
+            if self.cluster.get_clock() > deadline:
+                return False
+            time.sleep(POLL_INTERVAL)
+
+    def require(self, condition: Callable[[], object], description: str) -> None:
+        """Wait for a condition without which the seed cannot continue."""
+        if not self.wait(condition, 90):
+            raise TimeoutError(f"timed out waiting until {description}")
+
+    def sleep(self, seconds: float) -> None:
+        """Supervise the cluster for some time."""
+        end = time.monotonic() + seconds
+        self.wait(lambda: time.monotonic() >= end, seconds + 1)
+
+    def run(self, seconds: float) -> None:
+        """Publish a trickle of jobs for some time."""
+        end = time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0:
+            self.publish_mixed(1)
+            self.sleep(min(left, PUBLISH_INTERVAL))
+
+    def run_backlog(self) -> None:
+        """Without faults, let one tenant fill a queue before others arrive. This tests shares, rates and priorities."""
+        config, rng = self.config, self.rng
+        first = self.publish(
+            self.draw_job(queue=JOBS, duration=0.1)
+        )  # Fair share by time learns a run time.
+        self.wait(lambda: first.id in self.ended, 2)
+        common: dict[str, Any] = {"queue": JOBS, "priority": int(config.priorities)}
+        whale, others = dict(common), [common]
+        if config.sharing in ("jobs", "time"):
+            whale["tenant"] = "whale"
+            others = [{**common, "tenant": tenant} for tenant in ("minnow", "premium")]
+        if config.limit and config.limit.is_on_task:
+            whale.update(task="limited", acks=first.acks)
+        if config.expiry and config.limit and config.limit.rate:
+            for _ in range(2 * config.limit.rate):  # Charging these would leave the slots idle.
+                self.publish(self.draw_job(**whale, expires=0.001))
+        # Either the slots or the limit are the bottleneck.
+        has_few_slots = (
+            config.standby or config.pool == "solo" or (config.limit and config.limit.to)
+        )
+        duration = rng.choice([0.03, 0.3, 0.3]) / (2 if has_few_slots else 1)
+        if config.eta:
+            self.publish(self.draw_job(**{**whale, "task": "plain"}, countdown=0.3))
+        backlog = {self.publish(self.draw_job(**whale, duration=duration)).id for _ in range(32)}
+        self.sleep(0.3)
+        for _ in range(8):
+            self.publish(self.draw_job(**rng.choice(others)))
+        self.publish_mixed(6)
+        self.wait(lambda: backlog <= self.ended, 4)
+
+    def pause(self) -> None:
+        """Pause a queue or a tenant for a moment, while its jobs arrive."""
+        tenant = self.rng.choice([None, "whale"]) if self.config.sharing == "jobs" else None
+        with connect(self.cluster.app) as store:
+            control = Control(self.cluster.app, store)
+            control.pause(JOBS, tenant)
+            since = time.time()
+            for _ in range(8):
+                self.publish(self.draw_job(queue=JOBS, tenant=tenant))
+            self.sleep(PAUSE)
+            self.cluster.journal.record("pause", since, text=tenant or "")
+            control.resume(JOBS, tenant)
+
+    def draw_job(self, **fields: Any) -> Job:
+        """Return a short job that succeeds, with random values for the fields that are not given."""
+        config, rng = self.config, self.rng
+        tenants = GROUPS if config.sharing == "groups" else (*WEIGHTS, None)
+        is_limited = config.limit and config.limit.is_on_task and rng.random() < 0.5
+        return Job(
+            next(self._ids),
+            task="limited" if is_limited else "plain",
+            acks=rng.choice(get_args(Acks)) if config.acks == "mixed" else config.acks,
+            queue=rng.choice(QUEUES),
+            tenant=rng.choice(tenants) if config.sharing else None,
+            priority=rng.choice([0, 1, 1, 2]) if config.priorities else 0,
+            duration=rng.choice([0, 0, 0.03, 0.1]),
+        )._replace(**fields)
+
+    def publish_mixed(self, count: int) -> None:
+        """Publish jobs that use the features of the configuration."""
+        config, rng = self.config, self.rng
+        for _ in range(count):
+            job = self.draw_job(
+                behavior="fail" if rng.random() < 0.05 else "succeed",
+                retries=rng.choice([0, 0, 0, 0, 1, 2]) if config.retry else 0,
+                countdown=rng.choice([0, 0, 0, 0.3, 1.5]) if config.eta else 0,
+            )
+            if config.chords and rng.random() < 0.1:
+                self.publish_chord(job)
+            elif config.expiry and rng.random() < 0.1:
+                self.publish(job._replace(expires=rng.choice([0.001, 0.5]), retries=0))
+            elif config.revoke and rng.random() < 0.1:
+                self.publish(
+                    job._replace(behavior="revoke", countdown=rng.choice([0, 1.5]), retries=0)
+                )
+                self.cluster.app.control.revoke(job.id)
+            else:
+                self.publish(job)
+
+    def publish_targets(self) -> Job:
+        """Publish jobs that are long enough for the next fault to hit them, and return one of them."""
+        config, rng = self.config, self.rng
+        if config.measure_recovery:
+            return self.publish(self.draw_job(queue=LEDGER, duration=1))
+        job = self.draw_job(
+            duration=rng.choice([0.5, 1, 2]), retries=int(config.retry and rng.random() < 0.3)
+        )
+        (self.publish_chord if config.chords and rng.random() < 0.5 else self.publish)(job)
+        if config.time_limits and rng.random() < 0.6:
+            self.publish(self.draw_job(behavior="overrun", duration=OVERRUN))
+        elif config.revoke and rng.random() < 0.3:
+            self.publish(self.draw_job(behavior="terminate", duration=OVERRUN))
+        return job
+
+    def publish(self, job: Job) -> Job:
+        """Publish a job and return it."""
+        self._send(self._build_signature(job), job)
+        return job
+
+    def publish_chord(self, member: Job) -> None:
+        """Publish a chord of the given job and one more."""
+        header = [member, self.draw_job()]
+        body = self.draw_job(members=tuple(job.id for job in header))
+        if self.config.sharing and not body.tenant:
+            body = body._replace(tenant="chord")  # It would inherit that of the last member.
+        signatures = [self._build_signature(job) for job in header]
+        self._send(
+            chord(signatures, self._build_signature(body), app=self.cluster.app), *header, body
+        )
+
+    def _send(self, signature: Signature, *jobs: Job) -> None:
+        since = time.time()
+        signature.apply_async()
+        for job in jobs:
+            self.jobs[job.id] = job
+            self.cluster.journal.record("publish", since, job=job.id, fields=job._asdict())
+
+    def _build_signature(self, job: Job) -> Signature:
+        app: Any = self.cluster.app
+        headers: dict[str, object] = {}
+        if job.tenant and self.config.sharing == "groups":
+            headers = {"group_key": job.tenant}
+        elif job.tenant:
+            headers = {"fair_key": job.tenant, "fair_weight": WEIGHTS.get(job.tenant, 1)}
+        return app.signature(
+            f"{job.task}.{job.acks}",
+            (list(job),),
+            {"fair_key": "decoy", "group_key": "decoy"},  # Arguments must not affect the tenant.
+            immutable=True,
+            task_id=job.id,
+            queue=job.queue,
+            headers=headers,
+            priority=job.priority,
+            countdown=job.countdown or None,
+            expires=job.expires,
+            time_limit=TIME_LIMIT if job.behavior == "overrun" else None,
+            link_error=[app.signature("errback")],
+        )
+
+    def _follow_events(self) -> None:
+        for event in self.cluster.supervise():
+            if event.kind in ("start", "end", "ready"):
+                self.active_at = self.cluster.get_clock()
+            if event.kind == "end":
+                self.ended.add(event.job)
+            elif event.kind == "start" and self.jobs[event.job].behavior == "terminate":
+                self._to_terminate.append(event.job)
+        while self._to_terminate and self.is_broker_writable:
+            self.cluster.app.control.revoke(self._to_terminate.pop(), terminate=True)
