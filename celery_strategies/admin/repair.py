@@ -13,11 +13,11 @@ REINDEX_BATCH_SIZE = 100
 
 
 def repair_indexes(store: Store, *, dry_run: bool = False) -> list[str]:
-    """Rebuild the subqueue indexes, the job counters and the worker registry from the remaining keys.
+    """Rebuild the subqueue indexes, the wait lists, the job counters and the worker registry from the remaining keys.
 
     Args:
         store: A connection from :func:`~celery_strategies.admin.connect`.
-        dry_run: Only report problems. The job counters are not checked in this mode.
+        dry_run: Only report problems. Wait lists and job counters are not checked in this mode.
 
     Returns:
         One line for each problem found.
@@ -29,6 +29,8 @@ def repair_indexes(store: Store, *, dry_run: bool = False) -> list[str]:
             store.reindex_subqueues(queue, batch, dry_run=dry_run) for batch in batches
         ):
             problems.append(f"{queue}: unreachable jobs of {format_count(count, 'tenant')}")
+        if not dry_run:
+            store.unblock_tenants(queue)
         if not dry_run and (difference := store.reconcile_size(queue)):
             problems.append(f"{queue}: job counter off by {difference:,}")
 

@@ -274,7 +274,7 @@ class Store:
             self.run_script("heartbeat", *arguments, None, *declared).decode(errors="replace")
         )
         for queue in reply["changed_limits"]:
-            self._unblock_tenants(queue)
+            self.unblock_tenants(queue)
         if reply["needs_tasks"] and task_names:
             self.run_script("heartbeat", *arguments, json.dumps(task_names), *declared)
         held = {queue: int(token) for queue, token in reply["held"].items()}
@@ -379,7 +379,7 @@ class Store:
     def set_queue_options(self, queue: str, options: QueueOptions) -> None:
         """Replace the configured options of a queue, until the next heartbeat of one of its workers."""
         if self.run_script("set_queue_options", queue, options.encode()):
-            self._unblock_tenants(queue)
+            self.unblock_tenants(queue)
 
     def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
         """Change the rule of a task limit, unless an operator has overridden it."""
@@ -393,10 +393,10 @@ class Store:
             while self.reconcile_running(0):  # Jobs that are already running count, too.
                 pass
             if limit.scope == "tenants":
-                self._unblock_tenants(limit.queue)
+                self.unblock_tenants(limit.queue)
 
-    def _unblock_tenants(self, queue: str) -> None:
-        """Re-evaluate every blocked tenant of a queue, after a change to a rule that applies to many."""
+    def unblock_tenants(self, queue: str) -> None:
+        """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
         for priority in ALL_PRIORITIES:
             cursor = b"0"
             while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":

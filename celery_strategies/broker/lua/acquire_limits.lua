@@ -15,6 +15,8 @@ local settlement = require('settlement')
 local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
 if not reservation then
   return 0
+elseif reservation.limit_expiry then
+  return 1 -- A repeated call. The job may be running, and may have outlasted a limit's duration.
 end
 local queue, priority = reservation.queue, reservation.priority
 local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)

@@ -66,7 +66,7 @@ local function renew_lease()
   return now >= grace_until
 end
 
--- Declare this worker's options for each of its queues. Returns the queues whose tenant limits have changed.
+-- Declare this worker's options for each of its queues. Returns the queues for which unblock_tenants.lua must run.
 local function declare_options(queue_names)
   local changed = {}
   for i, queue in ipairs(queue_names) do

@@ -1,5 +1,5 @@
--- End a reservation and return its message to the front of the queue. Unless its order matters, a job that was
--- rejected, or that keeps crashing, goes to the back, so that it cannot block the queue.
+-- End a reservation and return its message to the front of the queue. A job that was rejected, or that keeps crashing,
+-- must not block the queue: it costs its tenant a turn and, unless its order matters, goes to the back.
 -- ARGV: prefix, delivery tag, reason (RequeueReason in models.py), max deliveries (0 for unlimited)
 -- Returns: 1; {queue, reason} if the job became a dead letter instead; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
@@ -24,12 +24,13 @@ if message then
   if started and reservations.is_acked(reservation.tag) then
     failure = 'worker lost: the job was interrupted after it had started and was acked'
   end
+  local may_recur = reason == 'rejected' or crashes > MAX_CRASHES_AT_FRONT
   if failure then
     dead_letters.add(reservation, message, failure, 'worker_lost')
-  elseif not reservation.ordered and (reason == 'rejected' or crashes > MAX_CRASHES_AT_FRONT) then
+  elseif may_recur and not reservation.ordered then
     subqueues.push_to_kombu(reservation.queue, reservation.priority, message)
   else
-    settlement.requeue_front(reservation, message)
+    settlement.requeue_front(reservation, message, may_recur)
   end
 end
 settlement.release(reservation, started)

@@ -12,6 +12,7 @@ local scope, queue = ids.parse_limit(limit_id)
 local options = queue and queues.enable_limits(queue)
 if scope == 'tenants' then
   options.tenant_default_override = source == 'override' and rule or nil
+  options.needs_unblock = true
   queues.save_options(queue, options)
 else
   limit_rules.set(limit_id, rule, source)

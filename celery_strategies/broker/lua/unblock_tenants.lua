@@ -1,20 +1,56 @@
--- Re-evaluate the limits of a batch of blocked tenants, after a change to a rule that applies to many.
+-- Re-evaluate a batch of blocked subqueues, after a change of the queue's options or the loss of a wait list. Call it
+-- for the priorities 0 to 9 in order; the last batch clears `needs_unblock` in the options.
 -- ARGV: prefix, queue, priority, ZSCAN cursor ('0' to begin)
 -- Returns: the next cursor, which is '0' after the last batch
--- Safe to repeat: a tenant is unblocked only if its limit has capacity.
+-- Safe to repeat: a subqueue is unblocked only if its limit has capacity.
 local call = require('commands').call
+local clock = require('clock')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
+local queues = require('queues')
+local subqueues = require('subqueues')
+local wait_lists = require('wait_lists')
 
 local queue, priority = ARGV[2], ARGV[3]
+local options = queues.get_options(queue) or {}
+
+-- Unblock a tenant's main subqueue, unless it must wait for the tenant's limit or behind a throttled job.
+local function review_main(tenant)
+  local limit_id = ids.tenant_limit(queue, tenant)
+  if tenant ~= ids.NO_TENANT and not limits.get_state(limit_id, options).has_capacity then
+    wait_lists.add(limit_id, queue, priority, tenant, clock.precise_ms)
+  elseif not subqueues.is_behind_throttled_job(queue, priority, tenant, options) then
+    wait_lists.unblock_tenant(queue, priority, tenant)
+  end
+end
+
+-- Return a throttled subqueue to its position on the wait list of its task limit, unless it is unblocked.
+local function review_throttled(subqueue, tenant, limit_id)
+  if not call('ZSCORE', keys.unblocked(queue, priority, tenant), subqueue) then
+    wait_lists.add(limit_id, queue, priority, subqueue, wait_lists.get_position(queue, priority, subqueue))
+    limits.mark_changed(limit_id)
+  end
+end
+
 local cursor, entries = unpack(call('ZSCAN', keys.subqueues(queue, priority), ARGV[4], 'COUNT', 50))
 for i = 1, #entries, 2 do
-  local tenant = ids.parse_subqueue(entries[i])
   if entries[i + 1] == fair_share.BLOCKED then
+    local subqueue = entries[i]
+    local tenant, throttled_by = ids.parse_subqueue(subqueue)
+    wait_lists.remove(ids.tenant_limit(queue, tenant), queue, priority, subqueue)
     limits.mark_changed(ids.tenant_limit(queue, tenant))
+    if throttled_by then
+      review_throttled(subqueue, tenant, throttled_by)
+    else
+      review_main(tenant)
+    end
   end
+end
+if cursor == '0' and priority == '9' and options.needs_unblock then
+  options.needs_unblock = nil
+  queues.save_options(queue, options)
 end
 limits.finish()
 return cursor

@@ -10,24 +10,20 @@ local declarations = {}
 -- Larger than any time in milliseconds, so that strictness outranks a worker's start time.
 local STRICTNESS_SCALE = 1e13
 
--- Return the tenant limits in a queue's options as text. Equal limits may yield different text, which does no harm.
-local function encode_tenant_limits(options)
-  return cjson.encode({ options.tenant_limits or {}, options.tenant_default_limit or {} })
-end
-
 -- Replace the configured options of a queue with `encoded` (JSON), unless they are already stored. Pauses and overrides
--- stay. Returns whether tenant limits may have changed, in which case unblock_tenants.lua must run.
+-- stay. Returns whether unblock_tenants.lua must run. That is stored too, because the reply may be lost.
 function declarations.apply(queue, encoded)
   local stored = call('HGET', keys.queues, queue)
   local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil
   if previous and previous.digest == digest or not stored and not digest then
-    return false
+    return previous and previous.needs_unblock
   end
   previous = previous or { has_limits = stored and true or nil } -- Unreadable options may have had pauses.
   local options = cjson.decode(encoded)
   local any_limit = options.queue_limit or options.tenant_limits or options.tenant_default_limit
   options.has_limits = previous.has_limits or any_limit and true
   options.tenant_default_override, options.digest = previous.tenant_default_override, digest
+  options.needs_unblock = queues.has_subqueues(queue) or nil
   -- Even empty options are saved, because jobs may remain in the queue's subqueues.
   queues.save_options(queue, options)
   if options.share_by_time then
@@ -36,7 +32,7 @@ function declarations.apply(queue, encoded)
     call('HDEL', keys.state(queue), 'share_by_time')
   end
   queues.wake_workers(queue)
-  return encode_tenant_limits(options) ~= encode_tenant_limits(previous)
+  return options.needs_unblock
 end
 
 -- Record a worker's options for a queue, and apply them if they take precedence over those of the other workers.

@@ -20,12 +20,6 @@ local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
 -- How many more subqueues this call may block. A new limit may apply to thousands; the next fetch continues.
 local blocks_left = 100
 
--- Return whether a tenant's jobs must keep their order, and an earlier one waits for a limit or for its retry.
-local function is_behind_throttled_job(queue, priority, tenant, options)
-  local priorities = queues.is_group(options, tenant) and '0123456789' or priority
-  return queues.keeps_order(options, tenant) and subqueues.has_throttled(queue, priorities, tenant)
-end
-
 -- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
 -- The second result is the tenant's first unblocked subqueue, if any.
 local function select_subqueue(queue, priority, tenant, options)
@@ -107,7 +101,7 @@ local function serve_tenant(queue, priority, tenant, finish_time, options)
   if exhausted then
     -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
     block(queue, priority, unblocked or subqueue, exhausted)
-  elseif not throttled_by and is_behind_throttled_job(queue, priority, tenant, options) then
+  elseif not throttled_by and subqueues.is_behind_throttled_job(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else
     local message, reservation = pop_and_charge(queue, priority, subqueue, finish_time)
@@ -173,8 +167,11 @@ function dequeue.pop(worker_id, queue, priorities, lists, options)
   for i, list in ipairs(lists) do
     local priority = priorities:sub(i, i)
     local message, reservation = pop_eligible(queue, priority, options)
+    if not message and blocks_left <= 0 and fair_share.peek(queue, priority) then
+      return nil -- No other job of the queue may overtake the tenants that this call has not reached.
+    end
     local reads_list = not message and has_new and not options.tenant_header
-    if reads_list and not is_behind_throttled_job(queue, priority, ids.NO_TENANT, options) then
+    if reads_list and not subqueues.is_behind_throttled_job(queue, priority, ids.NO_TENANT, options) then
       message, reservation = commands.call_list('RPOP', list), {}
     end
     if message then

@@ -24,10 +24,8 @@ function limits.mark_changed(limit_id)
   changed[limit_id] = true
 end
 
--- Return the rule that the queue options give a queue or tenant limit, or nil. `options` are read if not given.
-local function get_configured_rule(limit_id, options)
-  local _, queue, tenant = ids.parse_limit(limit_id)
-  options = queue and (options or queues.get_options(queue)) or {}
+-- Return the rule that the queue options give a queue or tenant limit, or nil.
+local function get_configured_rule(options, tenant)
   if not tenant then
     return options.queue_limit
   end
@@ -41,13 +39,18 @@ end
 --   has_rule      whether there is a concurrency or a rate
 --   interval_ms, next_start (the theoretical arrival time of GCRA), override
 function limits.get_state(limit_id, options)
+  local _, queue, tenant = ids.parse_limit(limit_id)
+  options = queue and (options or queues.get_options(queue)) or {}
   local fields = { 'concurrency', 'interval_ms', 'burst', 'override', 'workers', 'next_start', 'paused_until' }
   local concurrency, interval_ms, burst, override, workers, next_start, paused_until =
     unpack(call('HMGET', keys.limit(limit_id), unpack(fields)))
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not interval_ms then
-    local rule = get_configured_rule(limit_id, options) or {}
+    local rule = get_configured_rule(options, tenant) or {}
     concurrency, interval_ms, burst = rule.concurrency, rule.interval_ms, rule.burst
+  end
+  if tenant and queues.is_group(options, tenant) then
+    concurrency = math.min(concurrency or 1, 1) -- An override can slow a group down, but cannot break its order.
   end
   interval_ms, burst, next_start = (interval_ms or 0) / (tonumber(workers) or 1), burst or 1, tonumber(next_start) or 0
   if next_start > now + interval_ms * burst then
@@ -70,12 +73,13 @@ end
 function limits.acquire(limit_id, state)
   local key = keys.limit(limit_id)
   call('HINCRBY', keys.running, limit_id, 1)
+  local next_start = math.max(now - RATE_TOLERANCE_MS, state.next_start) + state.interval_ms
   if state.interval_ms > 0 then
-    call('HSET', key, 'next_start', math.max(now - RATE_TOLERANCE_MS, state.next_start) + state.interval_ms)
+    call('HSET', key, 'next_start', next_start)
   end
   if not state.override then
     -- There may be a limit for every customer, so unused ones expire.
-    call('PEXPIRE', key, clock.DAY_MS + math.floor(state.interval_ms))
+    call('PEXPIRE', key, clock.DAY_MS + math.floor(next_start - now))
   end
   changed[limit_id] = true
 end

@@ -22,13 +22,18 @@ function queues.enable_subqueues(queue)
   call('HSETNX', keys.queues, queue, '{}')
 end
 
--- Delete a queue's empty options if it has no subqueues, so that fetches take the faster path again.
-function queues.drop_options_if_unused(queue)
+-- Return whether any priority of a queue has subqueues.
+function queues.has_subqueues(queue)
   local indexes = {}
   for priority = 0, 9 do
     indexes[priority + 1] = keys.subqueues(queue, priority)
   end
-  if call('EXISTS', unpack(indexes)) == 0 then
+  return call('EXISTS', unpack(indexes)) > 0
+end
+
+-- Delete a queue's empty options if it has no subqueues, so that fetches take the faster path again.
+function queues.drop_options_if_unused(queue)
+  if not queues.has_subqueues(queue) then
     call('HDEL', keys.queues, queue)
   end
 end

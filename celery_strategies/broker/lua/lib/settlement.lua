@@ -55,8 +55,9 @@ function settlement.throttle(reservation, message, limit_id)
   subqueues.push(reservation.queue, reservation.priority, subqueue, message, placement)
 end
 
--- Put a reserved message before the backlog of its tenant and priority, and refund the tenant's turn.
-function settlement.requeue_front(reservation, message)
+-- Put a reserved message before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the
+-- tenant's turn.
+function settlement.requeue_front(reservation, message, keep_charge)
   local queue, priority, subqueue = reservation.queue, reservation.priority, reservation.subqueue
   local options = queues.get_options(queue) or {}
   if not subqueue and (options.tenant_header or fair_share.get_score(queue, priority, ids.NO_TENANT)) then
@@ -69,7 +70,7 @@ function settlement.requeue_front(reservation, message)
   end
   subqueues.push(queue, priority, subqueue, message, { front = true, due = true, weight = reservation.weight })
   fair_share.activated_queues[queue] = true
-  if reservation.cost then
+  if reservation.cost and not keep_charge then
     refund_turn(reservation)
   end
 end

@@ -33,6 +33,12 @@ function subqueues.has_throttled(queue, priorities, tenant)
   return false
 end
 
+-- Return whether a tenant's jobs must keep their order, and an earlier one waits for a limit or for its retry.
+function subqueues.is_behind_throttled_job(queue, priority, tenant, options)
+  local priorities = queues.is_group(options, tenant) and '0123456789' or priority
+  return queues.keeps_order(options, tenant) and subqueues.has_throttled(queue, priorities, tenant)
+end
+
 -- Return the number of jobs in a subqueue.
 function subqueues.get_length(queue, priority, subqueue)
   return call('LLEN', keys.due(queue, priority, subqueue)) + call('LLEN', keys.jobs(queue, priority, subqueue))
