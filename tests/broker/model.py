@@ -243,7 +243,9 @@ class Model:
         runnable = [
             job
             for job in queued
-            if not any(other.tenant == job.tenant and self.is_behind(job, other) for other in queued)
+            if not any(
+                other.tenant == job.tenant and self.is_behind(job, other) for other in queued
+            )
             and all(map(self.has_capacity, self.get_fetch_limits(job)))
         ]
         highest = min((job.priority for job in runnable), default=0)

@@ -65,7 +65,11 @@ class Simulation:
     """Workers that consume all queues in *options*, on an empty Redis. Some replies are lost at random."""
 
     def __init__(
-        self, store: SimulatedStore, random: Random, options: dict[str, QueueOptions], workers: list[Worker]
+        self,
+        store: SimulatedStore,
+        random: Random,
+        options: dict[str, QueueOptions],
+        workers: list[Worker],
     ) -> None:
         store.connection.execute("FLUSHALL")
         store.keys, store.now_us = Keys(random.choice(["", "app:"])), START_MS * 1000
@@ -255,10 +259,14 @@ class Simulation:
     def send_heartbeats(self) -> None:
         options = self.model.options
         for worker in self.workers:
-            info = WorkerInfo(worker.id, queues=tuple(options), consumer_priority=-worker.is_standby)
+            info = WorkerInfo(
+                worker.id, queues=tuple(options), consumer_priority=-worker.is_standby
+            )
             renew = self.random.random() < 0.3
             self.store.loses_next_reply = self.random.random() < 0.2
-            reply = self.store.heartbeat(worker.id, info, options=options.values(), renew_locks=renew)
+            reply = self.store.heartbeat(
+                worker.id, info, options=options.values(), renew_locks=renew
+            )
             held = {}
             for queue, lock in self.model.locks.items():
                 if lock.owner == worker.id and options[queue].single_active:
@@ -319,7 +327,9 @@ class Simulation:
             self.model.release(job, started=has_started)
             job.crashes += crashed and has_started
             is_blamed = crashed and has_started and (len(started) == 1 or delivery.is_isolated)
-            if job.state is State.ACKED_EARLY or (is_blamed and 0 < self.max_deliveries <= job.crashes):
+            if job.state is State.ACKED_EARLY or (
+                is_blamed and 0 < self.max_deliveries <= job.crashes
+            ):
                 self._fail(job)
             else:
                 self.model.requeue_front(job)

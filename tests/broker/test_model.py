@@ -18,7 +18,13 @@ import pytest
 
 from celery_strategies.broker import store as store_module
 from celery_strategies.broker.connection import ResponseError
-from celery_strategies.broker.models import LimitId, QueueOptions, RequeueReason, SubqueueId, TaskLimit
+from celery_strategies.broker.models import (
+    LimitId,
+    QueueOptions,
+    RequeueReason,
+    SubqueueId,
+    TaskLimit,
+)
 from celery_strategies.settings import ALL_TENANTS, STRATEGIES, LimitRule
 from tests.broker.fleet import FAIR, Fleet, get_name
 from tests.broker.model import Job, State
@@ -156,7 +162,9 @@ class RandomRun(Simulation):
     def pass_time(self) -> None:
         self.wait(self.random.choice(DELAYS_MS))
         for queue in self.queues:
-            jobs = (self.model.select(state, queue.name) for state in (State.QUEUED, State.SCHEDULED))
+            jobs = (
+                self.model.select(state, queue.name) for state in (State.QUEUED, State.SCHEDULED)
+            )
             assert self.store.get_backlog(queue) == sum(map(len, jobs)), "wrong backlog size"
 
     def restart_worker(self) -> None:
@@ -257,7 +265,9 @@ class RandomRun(Simulation):
         queue, tenant = self.random.choice(self.queues), self.random.choice(self.tenants)
         if self.model.options[queue.name].tenant_header:
             self.store.classify("sidecar", queue)
-            jobs = [job for job in self.model.select(State.QUEUED, queue.name) if job.tenant == tenant]
+            jobs = [
+                job for job in self.model.select(State.QUEUED, queue.name) if job.tenant == tenant
+            ]
             subqueues = [SubqueueId(tenant, job.throttled_by) for job in jobs]
             self.record_purge(jobs, self.store.purge_subqueues(queue.name, subqueues))
 
@@ -278,7 +288,9 @@ class RandomRun(Simulation):
             pass
         self.model.migrate(queue)
         locations = dict(self.store.take_snapshot().messages)
-        for job in self.model.select(State.QUEUED, queue) + self.model.select(State.SCHEDULED, queue):
+        for job in self.model.select(State.QUEUED, queue) + self.model.select(
+            State.SCHEDULED, queue
+        ):
             assert locations.get(job.name) == self.store.keys.kombu_list(queue, job.priority)
             self.model.publish(job)
         self.wait(1)
@@ -334,7 +346,9 @@ class FairShareRun(Simulation):
         super().__init__(store, random, {"q": options}, [Worker("first")])
         self.weights = {tenant: random.choice([1, 1, 2, 4]) for tenant in "abc"}
         self.run_times = {tenant: random.choice([1000, 2000]) for tenant in "abc"}
-        self.limits = random.choice([(), (ONE,), (TWO,), (BURST,), (TaskLimit("slow", LimitRule(None, 3000)),)])
+        self.limits = random.choice(
+            [(), (ONE,), (TWO,), (BURST,), (TaskLimit("slow", LimitRule(None, 3000)),)]
+        )
         self.slots = random.choice([1, 2, 4])
         #: Tenant "a" has many expired jobs, which cost nothing, or rejects its jobs, which costs a turn each.
         self.misbehaviour = random.choice([None, "expires", "rejects"])
@@ -357,7 +371,9 @@ class FairShareRun(Simulation):
         self.log(self.weights, self.run_times, self.limits, self.slots, self.misbehaviour)
         for tenant, share in shares.items():
             expected = counts.total() * share / sum(shares.values())
-            assert abs(counts[tenant] - expected) <= 3, f"unfair: {counts}, not {expected:.0f} of {tenant}"
+            assert abs(counts[tenant] - expected) <= 3, (
+                f"unfair: {counts}, not {expected:.0f} of {tenant}"
+            )
 
     def end_if_finished(self, worker: Worker, slot: int) -> bool:
         """Return whether a slot is ready to fetch."""

@@ -1,0 +1,92 @@
+"""The faults to plant. Each is a small edit that a maintainer could make by mistake."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.checker.configuration import Configuration
+
+ROOT = Path(__file__).parents[2]
+
+
+class Mutation(NamedTuple):
+    """The replacement of one piece of text in a file of the package."""
+
+    path: str
+    old: str
+    new: str = ""
+    #: For a fault in the slot loop: whether a seed of the checker reaches the code. None uses the model test.
+    is_reached: Callable[[Configuration], bool] | None = None
+
+    def apply(self, source: str) -> str:
+        """Return the mutated text of the file."""
+        if source.count(self.old) != 1:
+            raise ValueError(f"{self.path} must contain {self.old!r} exactly once")
+        return source.replace(self.old, self.new)
+
+
+MUTATIONS = {
+    "fetch-acks-unseen-job": Mutation(
+        "broker/lua/fetch.lua",
+        "previous and previous.tag ~= acked_tag",
+        "previous and acked_tag == ''",
+    ),
+    "recovery-drops-unstarted-job": Mutation(
+        "broker/lua/unregister.lua", "progress ~= 'finished' and", "progress == 'started' and"
+    ),
+    "recovery-reruns-acked-job": Mutation(
+        "broker/lua/unregister.lua",
+        "if reservations.is_acked(reservation.tag) then",
+        "if false then",
+    ),
+    "recovery-reverses-order": Mutation(
+        "broker/lua/unregister.lua",
+        "fetched_at[a] > fetched_at[b]",
+        "fetched_at[a] < fetched_at[b]",
+    ),
+    "bystander-is-blamed": Mutation(
+        "broker/lua/unregister.lua", "started_count == 1", "started_count >= 1"
+    ),
+    "group-blocks-one-priority": Mutation(
+        "broker/lua/lib/subqueues.lua", "and '0123456789' or priority", "and priority or priority"
+    ),
+    "purge-strands-next-waiter": Mutation(
+        "broker/lua/lib/subqueues.lua", "limits.mark_changed(limit_id)"
+    ),
+    "queue-limit-wakes-no-worker": Mutation(
+        "broker/lua/lib/limits.lua", "queues.wake_workers(queue) -- The whole queue was blocked."
+    ),
+    "unstarted-job-uses-rate": Mutation(
+        "broker/lua/lib/settlement.lua", "release(limit_id, not started)", "release(limit_id)"
+    ),
+    "due-job-joins-backlog": Mutation("broker/lua/promote_scheduled.lua", "due = true, "),
+    "wait-list-ignores-weight": Mutation(
+        "broker/lua/lib/wait_lists.lua",
+        "to_step(fair_share.get_cost(queue, priority, tenant))",
+        "DEFAULT_STEP",
+    ),
+    "position-is-never-deleted": Mutation(
+        "broker/lua/lib/subqueues.lua", "wait_lists.forget_position(queue, priority, subqueue)"
+    ),
+    "slot-skips-early-ack": Mutation(
+        "pools/tasks.py",
+        "if not request.task.acks_late and not self.ack_early():",
+        "if False:",
+        lambda config: config.acks == "early" and "kill_container" in config.faults,
+    ),
+    "slot-lets-retry-be-overtaken": Mutation(
+        "consumer/messages.py",
+        "keep_position=keep_position",
+        "keep_position=False",
+        lambda config: config.sharing == "groups" and config.retry,
+    ),
+    "slot-forgets-ack-on-error": Mutation(
+        "consumer/slot.py",
+        "self.wait_for_work()\n                except REDIS_ERRORS as error:",
+        "self.wait_for_work()\n                except REDIS_ERRORS as error:\n"
+        "                    self.pending_ack = None",
+        lambda config: "cut:short" in config.faults,
+    ),
+}
