@@ -105,9 +105,7 @@ def run_seeds(configs: list[Configuration], root: Path, jobs: int) -> Iterator[C
             folder.mkdir()
             if not (pid := os.fork()):
                 try:
-                    os.setpgid(
-                        0, 0
-                    )  # Ctrl-C must arrive only once, or it would interrupt the cleanup.
+                    os.setsid()  # A second signal, from Ctrl-C, would interrupt the cleanup.
                     run_seed(config, folder)
                 except BaseException:
                     (folder / "error.txt").write_text(traceback.format_exc())

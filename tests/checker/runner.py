@@ -110,7 +110,7 @@ def _record_final_state(workload: Workload) -> None:
                 )
     client: Any = cluster.broker.client
     prefix = cluster.app.conf.broker_transport_options.get("global_keyprefix", "")
-    for key in client.keys():
+    for key in client.keys("*"):
         is_permanent = re.fullmatch(PERMANENT_KEYS, key.removeprefix(prefix))
         if not key.startswith(prefix) or (client.ttl(key) == -1 and not is_permanent):
             journal.record("leftover", text=key)

@@ -56,6 +56,7 @@ def crash_on_receive(name: str) -> None:
     client.rpush(LOG, name)
 
 
+@app.task(name="timed", bind=True, acks_late=True, reject_on_worker_lost=True)
 def timed(task: Any, name: str, seconds: float, retries: int = 0) -> None:
     """Log the process, thread and time of the start and the end. Retries get a numbered suffix."""
     done = task.request.retries
@@ -66,7 +67,3 @@ def timed(task: Any, name: str, seconds: float, retries: int = 0) -> None:
         client.rpush(LOG, f"{name} waits {where} {time.time()}")
         raise task.retry(countdown=seconds)
     client.rpush(LOG, f"{name} ends {where} {time.time()}")
-
-
-for name in ("timed", "limited"):
-    app.task(timed, name=name, bind=True, acks_late=True, reject_on_worker_lost=True)

@@ -6,11 +6,24 @@ from collections.abc import Iterator
 
 from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
 from tests.checker.events import Job
-from tests.checker.history import HEARTBEAT, WORKER_FREEZES, History, Loss, Run, Violation, get_span
+from tests.checker.history import (
+    HEARTBEAT,
+    NETWORK_FAULTS,
+    WORKER_FREEZES,
+    History,
+    Loss,
+    Run,
+    Violation,
+    get_span,
+)
 from tests.checker.spans import Span, advance, measure
 
 #: Seconds for which a job may outlive its time limit or a terminate command.
 KILL_DELAY = 1.5
+#: Faults during which Redis answers a publish with an error, which Kombu does not retry.
+REFUSING_FAULTS = ("redis_full", "redis_failover")
+#: If Kombu 5.7 reconnects while it declares a queue, it then publishes on the closed channel.
+STALE_CHANNEL_ERROR = "'NoneType' object has no attribute 'client'"
 
 
 def check_no_loss(history: History) -> Iterator[Violation]:
@@ -85,7 +98,7 @@ def _may_fail_chord(history: History, body: Job) -> bool:
         history.results[member] != "SUCCESS"
         or history.select("errback", member)
         or any(
-            run.losses or history.ended_during(run, "redis_full", "redis_failover")
+            run.losses or history.ended_during(run, *REFUSING_FAULTS, *NETWORK_FAULTS)
             for run in history.runs_by_job[member]
         )
         for member in body.members
@@ -158,8 +171,9 @@ def _is_letter_justified(history: History, job: Job, reason: str, time: float) -
         last = max(losses, key=lambda loss: loss.span.end)
         company = (run for run in history.runs if run.job != job and run.losses == [last])
         return last.part == "lease" or not any(run.end == last.span.start for run in company)
+    faults = NETWORK_FAULTS if STALE_CHANNEL_ERROR in reason else REFUSING_FAULTS
     return reason.startswith("rejected") and any(
-        run.attempt < job.retries and history.ended_during(run, "redis_full", "redis_failover")
+        run.attempt < job.retries and history.ended_during(run, *faults)
         for run in history.runs_by_job[job.id]
     )
 
@@ -242,9 +256,8 @@ def check_start_conditions(history: History) -> Iterator[Violation]:
             ]
             earliest.append(min(ends) + RETRY_DELAY)
         for member in job.members:
-            earliest.append(
-                min((each.time for each in history.select("end", member)), default=history.span.end)
-            )
+            ends = [each.time for each in history.select("end", member)]
+            earliest.append(min(ends, default=history.span.end))
         if run.start < max(earliest) - 0.01:
             yield Violation(
                 "early start", f"{job.id} started before it was due", (job.id, *job.members)

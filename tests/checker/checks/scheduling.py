@@ -291,7 +291,7 @@ def check_fairness(history: History) -> Iterator[Violation]:
             allowance += slots * (span.end - span.start - measure(*span, history.stalls))
         for runs in group_runs(rivals, lambda each: (each.job.tenant,)).values():
             if _get_share(history, runs) > _get_share(history, own) + allowance:
-                message = f"{runs[0].job.tenant} started {len(runs)} jobs and {job.tenant} {len(own)} while {job.id} waited"
+                message = f"{runs[0].job.tenant} started {len(runs)} jobs, and {job.tenant} only {len(own)}"
                 yield Violation("G5 fairness", message, (job.id, runs[0].job.id, runs[-1].job.id))
 
 

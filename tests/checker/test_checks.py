@@ -1,0 +1,289 @@
+"""Each check reports a small history that breaks its rule, and accepts the nearest history that does not."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.checker.checks import find_violations
+from tests.checker.configuration import LEDGER, Configuration, Limit, WorkerSpec
+from tests.checker.events import Event, Job
+from tests.checker.history import History
+from tests.checker.report import describe_violations
+from tests.checker.spans import Span, advance, find_overlaps, subtract
+
+
+class Builder:
+    """A hand-made history of the workers w1 and w2, each with two slots and a lease of 3 s."""
+
+    def __init__(self, **choices):
+        self.config, self.events = Configuration(**choices), []
+        for name in ("w1", "w2"):
+            spec = WorkerSpec("threads", standby=self.config.standby and name == "w2")
+            self.add(-5, "launch", worker=name, fields=spec._asdict())
+            self.add(-5, "ready", worker=name)
+
+    def add(self, start, kind, job="", end=None, **fields):
+        end = start if end is None else end
+        self.events.append(Event(end, kind, job, duration=end - start, **fields))
+        return self
+
+    def publish(self, job, time=0, result="SUCCESS", **fields):
+        self.add(time, "publish", job, fields=Job(job, **fields)._asdict())
+        return self.add(30, "result", job, text=result)
+
+    def run(self, job, start, end=None, worker="w1", **fields):
+        fields = {"worker": worker, "pid": 1, "text": str(start), **fields}
+        self.add(start, "start", job, **fields)
+        return self if end is None else self.add(end, "end", job, **fields)
+
+    def run_many(self, count, start, interval, **fields):
+        for number in range(count):
+            job, time = f"j{len(self.events)}", start + number * interval
+            self.publish(job, time - 0.001, **fields).run(job, time, time + interval / 2)
+        return self
+
+    def kill(self, time, part, worker="w1", pid=1):
+        return self.add(time, "died", worker=worker, pid=pid, text=part)
+
+    def cut(self, start, end, *, declared_dead=True):
+        self.add(start, "fault", end=end, worker="w1", text="cut")
+        if declared_dead:
+            self.add(end, "log", worker="w2", text="WARNING Worker w1@checker has died.")
+        return self
+
+    def dead_letter(self, job, time, reason):
+        return self.add(time, "dead_letter", job, text=reason).add(time, "errback", job)
+
+    def check(self):
+        return {each.rule for each in find_violations(History(self.config, self.events))}
+
+
+def expect(history, rule, *, unless):
+    assert history.check() == (set() if unless else {rule})
+
+
+def test_span_arithmetic():
+    spans = [Span(1, 3), Span(2, 4), Span(6, 7)]
+    assert subtract(Span(0, 8), spans) == [(0, 1), (4, 6), (7, 8)]
+    assert (advance(0, 2, spans), advance(8, -2, spans)) == (5, 5)
+    assert find_overlaps(spans, 2) == [(2, 3)]
+
+
+def test_no_fault_excuses_a_lost_job():
+    history = Builder().publish("a", result="PENDING").kill(1, "container")
+    assert history.check() == {"G1 lost before its start"}
+    assert history.run("a", 0.5).check() == {"G1 lost after its start"}
+
+
+def test_a_stock_worker_may_lose_a_job_only_if_redis_fails():
+    history = Builder().publish("a", result="PENDING").add(0, "stock", "a")
+    assert history.check() == {"G1 lost before its start"}
+    assert not history.add(0, "fault", end=1, text="redis_restart").check()
+
+
+def test_a_chord_ends_even_if_a_member_is_a_dead_letter():
+    history = Builder().publish("a", result="FAILURE WorkerLostError", acks="early")
+    history.run("a", 0).kill(1, "main").dead_letter("a", 1.1, "worker lost: w1@checker exited")
+    assert not history.check()
+    assert history.publish("body", result="PENDING", members=("a",)).check() == {"G1 chord"}
+
+
+@pytest.mark.parametrize(
+    "result", ["SUCCESS", "REVOKED", "FAILURE WorkerLostError", "FAILURE TimeLimitExceeded"]
+)
+def test_a_result_needs_a_cause(result):
+    history = Builder().publish("a", result=result, acks="early").add(1, "errback", "a")
+    assert history.check() == {"G1 result"}
+
+
+def test_a_failure_calls_its_errback():
+    history = Builder().publish("a", result="FAILURE PlannedError", behavior="fail").run("a", 0, 1)
+    assert history.check() == {"G1 errback"}
+    assert not history.add(1, "errback", "a").check()
+
+
+@pytest.mark.parametrize(
+    ("acks", "part", "pid", "is_allowed"),
+    [
+        ("late_reject", "child", 1, True),
+        ("late_reject", "child", 2, False),
+        ("late", "child", 1, False),
+        ("late", "main", 2, True),
+        ("early", "container", 2, False),
+    ],
+)
+def test_a_second_run_needs_a_death_that_requeues_this_job(acks, part, pid, is_allowed):
+    history = Builder().publish("a", acks=acks).run("a", 0).kill(1, part, pid=pid)
+    expect(history.run("a", 1.1, 2, "w2"), "G2 double run", unless=is_allowed)
+
+
+@pytest.mark.parametrize("end", [0.1, 0.9])
+def test_a_finished_job_runs_again_only_if_its_worker_dies_before_the_ack(end):
+    history = Builder().publish("a").run("a", 0, end).kill(1, "main").run("a", 1.1, 2, "w2")
+    expect(history, "G2 double run", unless=end == 0.9)
+
+
+def test_only_an_outage_or_a_stall_as_long_as_the_lease_allows_a_second_run():
+    def build(end, **options):
+        return Builder().publish("a").run("a", 0, 9).cut(3, end, **options).run("a", end, 9, "w2")
+
+    assert build(4.5).check() == {"G2 double run", "G2 lease"}
+    assert not build(4.5).add(1.5, "stall", end=3).check()
+    assert not build(6).check()
+    assert build(6, declared_dead=False).check() == {"G2 double run"}
+
+
+def test_a_retry_is_doubled_only_if_it_was_published_during_an_outage():
+    history = Builder().publish("a", retries=1).run("a", 0, 1)
+    history.run("a", 1.5, 2, attempt=1).run("a", 1.6, 2, attempt=1)
+    assert history.check() == {"G2 double run"}
+    assert not history.cut(1, 1.2, declared_dead=False).check()
+
+
+@pytest.mark.parametrize(("part", "bar"), [("child", 1), ("main", 1), ("container", 5)])
+@pytest.mark.parametrize("excess", [-0.1, 0.1])
+def test_recovery_bars(part, bar, excess):
+    history = Builder(measure_recovery=True).publish("a").run("a", 0).kill(1, part)
+    expect(history.run("a", 1 + bar + excess, 9, "w2"), "G2 recovery", unless=excess < 0)
+
+
+@pytest.mark.parametrize("fault", ["cut", "freeze_main"])
+@pytest.mark.parametrize("behavior", ["overrun", "terminate"])
+def test_an_outage_does_not_delay_the_end_of_a_job(behavior, fault):
+    history = Builder().publish("a", behavior=behavior).run("a", 0, 4)
+    history.add(0.1, "revoke", "a", worker="w1").add(0.2, "fault", end=5, worker="w1", text=fault)
+    expect(history, "G3 supervision", unless=fault == "freeze_main")
+
+
+@pytest.mark.parametrize("choices", [{"sharing": "groups"}, {"single_active": True}])
+@pytest.mark.parametrize("difference", [{}, {"tenant": "u"}, {"priority": 1}, {"countdown": 0.1}])
+def test_a_sequence_keeps_its_order(choices, difference):
+    sequence = {"queue": LEDGER, "tenant": "t"}
+    history = Builder(**choices).publish("a", **sequence | difference).publish("b", **sequence)
+    expect(history.run("b", 0, 1).run("a", 1, 2), "G4 order", unless=difference)
+
+
+def test_a_retry_keeps_its_position():
+    history = Builder(sharing="groups").publish("a", tenant="t", retries=1).publish("b", tenant="t")
+    assert history.run("a", 0, 1).run("b", 1, 2).run("a", 2, 3, attempt=1).check() == {"G4 order"}
+
+
+def test_the_jobs_of_a_group_overlap_only_after_a_lost_lease():
+    history = Builder(sharing="groups").publish("a", tenant="t").publish("b", tenant="t")
+    assert history.run("a", 0, 6).run("b", 5, 6, "w2").check() == {"G4 overlap"}
+    assert not history.cut(1, 5).check()
+
+
+def test_a_standby_takes_the_lock_only_without_the_primary():
+    history = Builder(single_active=True, standby=True).publish("a", queue=LEDGER)
+    assert history.run("a", 1, 2, "w2").check() == {"G4 standby"}
+    assert not history.kill(0.5, "main").check()
+
+
+@pytest.mark.parametrize("priority", [0, 1, 2])
+def test_only_a_higher_priority_overtakes_a_due_job(priority):
+    history = Builder().publish("a", priority=1, countdown=1).run("a", 2.4, 3)
+    expect(history.run_many(6, 1.6, 0.01, priority=priority), "G4 precedence", unless=priority == 0)
+
+
+@pytest.mark.parametrize("scope", ["task", "key", "tenant", "queue"])
+def test_a_concurrency_applies_to_its_scope(scope):
+    history = Builder(limit=Limit(scope, to=1))
+    history.publish("a", task="limited", tenant="t").run("a", 0, 1)
+    history.publish("b", task="limited", tenant="u").run("b", 0.1, 1)
+    expect(history, "G5 concurrency", unless=scope in ("key", "tenant"))
+    history.publish("c", task="limited", tenant="u").run("c", 0.2, 1)
+    assert history.check() == {"G5 concurrency"}
+
+
+def test_the_concurrency_of_a_deploy_takes_effect():
+    history = Builder(limit=Limit("queue", to=2)).publish("a", 5).publish("b", 5)
+    assert not history.run("a", 5, 6).run("b", 5.1, 6).check()
+    assert history.add(0, "fault", end=1, text="deploy").check() == {"G5 concurrency"}
+
+
+@pytest.mark.parametrize("interval", [0.07, 0.1])
+def test_a_rate_bounds_the_starts(interval):
+    history = Builder(limit=Limit("queue", rate=10)).run_many(30, 0, interval)
+    expect(history, "G5 rate", unless=interval == 0.1)
+
+
+@pytest.mark.parametrize("sharing", ["jobs", "time"])
+@pytest.mark.parametrize("rival", ["whale", "premium"])
+def test_a_tenant_gets_ahead_only_by_its_weight(sharing, rival):
+    history = Builder(sharing=sharing).publish("a", tenant="minnow").run("a", 1.4, 1.41)
+    expect(history.run_many(15, 0.1, 0.05, tenant=rival), "G5 fairness", unless=rival == "premium")
+
+
+@pytest.mark.parametrize(("deaths", "has_company"), [(1, False), (2, False), (2, True)])
+def test_only_a_repeated_sole_suspect_is_poison(deaths, has_company):
+    history = Builder().publish("a", result="FAILURE WorkerLostError")
+    if deaths == 2:
+        history.run("a", 0, pid=2).kill(0.1, "child", pid=2)
+    if has_company:
+        history.publish("b").run("b", 0).run("b", 1.5, 2, "w2")
+    history.run("a", 0.5).kill(1, "main").dead_letter("a", 1.1, "2 processes died")
+    expect(history, "G7 blame", unless=deaths == 2 and not has_company)
+
+
+def test_a_poison_job_does_not_run_forever():
+    history = Builder().publish("a", result="FAILURE WorkerLostError", behavior="poison")
+    for pid in range(4):
+        history.run("a", pid, pid=pid).kill(pid + 0.1, "child", pid=pid)
+    assert history.dead_letter("a", 4, "4 processes died").check() == {"G7 poison"}
+
+
+@pytest.mark.parametrize(("task", "time"), [("missing", 1), ("missing", 3), ("new", 3)])
+def test_an_unknown_task_fails_only_after_its_grace_period(task, time):
+    history = Builder().publish("a", result="FAILURE NotRegistered", task=task)
+    expect(
+        history.dead_letter("a", time, "unknown task"),
+        "G7 blame",
+        unless=(task, time) == ("missing", 3),
+    )
+
+
+@pytest.mark.parametrize("fields", [{}, {"acks": "late"}, {"countdown": 9}])
+def test_only_a_job_that_may_have_been_acked_is_lost_with_its_worker(fields):
+    history = Builder().publish(
+        "a", result="FAILURE WorkerLostError", **{"acks": "early", **fields}
+    )
+    history.kill(1, "container").dead_letter("a", 4, "worker lost: w1@checker exited")
+    expect(history, "G7 blame", unless=not fields)
+
+
+def test_a_job_waits_only_for_a_reason():
+    def build(**choices):
+        history = Builder(**choices).publish("first", tenant="t").run("first", 0, 3)
+        return history.publish("a", tenant="t").run("a", 3, 4)
+
+    assert build().check() == {"progress"}
+    assert not build(sharing="groups").check()
+    assert not build(limit=Limit("queue", to=1)).check()
+    assert not build(standby=True).publish("b").run("b", 0, 3).check()
+    assert not build().add(0, "stall", end=2).check()
+
+
+def test_a_job_starts_only_while_it_is_due():
+    assert Builder().publish("a", countdown=2).run("a", 1, 2).check() == {"early start"}
+    assert Builder().publish("a", expires=0.1).run("a", 1, 2).check() == {"late start"}
+    assert Builder().publish("a").add(0, "revoke", "a", worker="w1").run("a", 1, 2).check() == {
+        "late start"
+    }
+    assert Builder().publish("a").add(-1, "pause", end=2).run("a", 1, 2).check() == {"pause"}
+
+
+def test_crashes_internal_errors_and_leftover_keys_are_violations():
+    history = Builder().add(1, "exit", worker="w1", text="1").add(2, "leftover", text="unacked")
+    history.add(1, "log", worker="w2", text="ERROR Unexpected error in the watchdog thread")
+    assert history.check() == {"worker exit", "internal error", "G8 leftover key"}
+
+
+def test_a_report_shows_only_the_affected_job_and_the_faults():
+    builder = (
+        Builder().publish("a", result="PENDING").run_many(9, 0, 1).cut(1, 2, declared_dead=False)
+    )
+    history = History(builder.config, builder.events)
+    title, *lines = describe_violations(history, find_violations(history))
+    assert title == "  G1 lost before its start: a is still PENDING"
+    assert [line.split()[1] for line in lines] == ["publish", "fault", "result"]

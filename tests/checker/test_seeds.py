@@ -1,0 +1,47 @@
+"""Fixed seeds of the checker, for CI."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.checker.configuration import DIMENSIONS, FAULT_KINDS, draw_configuration
+from tests.support.worker import ROOT
+
+SEEDS = range(14)
+
+
+def test_the_fixed_seeds_include_every_feature_and_fault():
+    configs = [draw_configuration(seed) for seed in SEEDS]
+    assert {kind for config in configs for kind in config.faults} == set(FAULT_KINDS)
+    for name, values in DIMENSIONS.items():
+        assert {getattr(config, name) for config in configs} == set(values)
+
+
+def run_checker(*arguments):
+    """Run the checker, require that it finds no violation, and return its output."""
+    command = [sys.executable, "-m", "tests.checker", *map(str, arguments)]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            output = process.communicate()[0]
+        finally:
+            process.terminate()  # Unlike SIGKILL, this lets the checker stop its workers.
+    print(output)
+    assert process.returncode == 0
+    return output
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_guarantees_hold_under_random_faults(tmp_path):
+    run_checker("--seeds", ",".join(map(str, SEEDS)), "--logs", tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_killed_jobs_run_again_within_their_bars(tmp_path):
+    output = run_checker("--recovery", "--seeds", "2-3", "--logs", tmp_path)
+    for part in ("child", "main", "container"):
+        assert f": {part}" in output
