@@ -88,7 +88,6 @@ class Cluster:
         options = {"name": name, "spec": spec, "limit": self.config.limit, "settings": settings}
         self.journal.record("launch", worker=name, fields=spec._asdict())
         pid = self._launcher.launch(arguments, options, self.folder / f"{name}.log")
-        self.monitor.starting.add(pid)
         self.workers.append(Worker(name, spec, pid, proxy))
         return self.workers[-1]
 
@@ -124,11 +123,12 @@ class Cluster:
     def supervise(self) -> list[Event]:
         """Update the workers from the new events, replace workers that have died, and return the events."""
         events = self.journal.read()
+        self.monitor.watched.update({each.process.pid: "" for each in (self.broker, self.backend)})
         for worker in list(self.workers):
             for event in (event for event in events if event.worker == worker.name):
                 if event.kind == "ready":
                     worker.is_ready = True
-                    self.monitor.starting.discard(worker.pid)
+                    self.monitor.watched[worker.pid] = worker.name
                 elif event.kind == "start":
                     worker.running[event.job] = event.pid
                 elif event.kind in ("end", "errback", "revoke", "died"):

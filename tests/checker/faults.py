@@ -169,9 +169,9 @@ class Injector:
         workers = [each for each in workers if each.spec.pool == "prefork" or not needs_child]
         self.rng.shuffle(workers)
         target = self.workload.publish_targets()
-        self.workload.wait(lambda: any(target.id in each.running for each in workers), 0.5)
+        self.workload.wait(lambda: any(target.id in each.running for each in workers), 1)
         if not self.config.measure_recovery:
-            self.workload.publish_mixed(6)
+            self.workload.publish_mixed(5)
         return max(workers, key=lambda each: target.id in each.running)
 
     def _find_pids(self, victim: Worker, part: str) -> list[int]:

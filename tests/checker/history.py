@@ -22,6 +22,10 @@ HANDOVER = 0.5
 RECONNECT = 0.5
 #: A worker that can reach Redis for this many seconds sends a heartbeat.
 HEARTBEAT = 1.1
+#: Seconds from the loss of a lease until a worker logs it.
+LOG_DELAY = 1.5
+#: The resolution of the search for the time at which a lease expired, in seconds.
+STEP = 0.1
 
 NETWORK_FAULTS = ("cut", "silent", "slow", "drop_replies", "redis_restart", "redis_failover")
 WORKER_FREEZES = ("freeze_main", "freeze_container")
@@ -73,9 +77,14 @@ class History:
         self.jobs = {each.job: Job(**each.fields or {}) for each in self.select("publish")}
         self.published = {each.job: get_span(each) for each in self.select("publish")}
         self.results = {each.job: each.text for each in self.select("result")}
-        self.stalls = [get_span(each) for each in self.select("stall")]
+        self.stalls = find_overlaps(map(get_span, self.select("stall")), 1)
         specs = {each.worker: WorkerSpec(**each.fields or {}) for each in self.select("launch")}
         self.workers = {name: spec for name, spec in specs.items() if spec.release != "stock"}
+        #: The stalls of each worker's own processes, and of the proxies and servers.
+        self.own_stalls = {
+            name: find_overlaps((get_span(each) for each in self.select("stall") if each.worker in ("", name)), 1)
+            for name in self.workers
+        }
         #: When a fault kept each worker's slots from working normally.
         self.outages = {name: self._find_outages(name) for name in self.workers}
         self.losses = [
@@ -123,7 +132,7 @@ class History:
 
     def add_handover(self, worker: str, time: float) -> float:
         """Return the time by which a slot has completed a step that it began at *time*."""
-        return advance(time, HANDOVER, self.stalls + self.outages[worker])
+        return advance(time, HANDOVER, self.own_stalls[worker] + self.outages[worker])
 
     def is_stock(self, job: Job) -> bool:
         """Return whether the stock worker received a job, or a member of its chord."""
@@ -171,20 +180,26 @@ class History:
     def _find_lost_leases(self, worker: str) -> Iterator[Loss]:
         """Yield the times at which a worker had no chance of a heartbeat for a whole lease, if a log confirms it."""
         lease = self.workers[worker].lease
-        silenced = self.stalls + self.find_faults(*NETWORK_FAULTS, *WORKER_FREEZES, worker=worker)
-        steps = range(math.ceil((self.span.end - self.span.start) * 10))
-        windows = (
-            Span(start, start + lease) for start in (self.span.start + step / 10 for step in steps)
-        )
-        suspected = find_overlaps(
-            (each for each in windows if measure(*each, silenced) < HEARTBEAT), 1
-        )
-        # A worker that ends cannot log the loss any more.
-        evidence = self.find_lease_logs(worker) + self.select("exit", worker)
-        for span in suspected:
-            deadline = advance(span.end, HEARTBEAT, silenced)
-            if any(span.start < event.time < deadline for event in evidence):
-                yield Loss("lease", worker, 0, Span(span.start + lease - 0.1, span.end))
+        faults = self.find_faults(*NETWORK_FAULTS, *WORKER_FREEZES, worker=worker)
+        silenced = self.own_stalls[worker] + faults
+        evidence = self.find_lease_logs(worker)
+        # A worker that is killed in an outage cannot log the loss any more.
+        evidence += [
+            each
+            for each in self.select("exit", worker)
+            if any(outage.contains(each.time) for outage in self.outages[worker])
+        ]
+        possible = []
+        for event in evidence:
+            delays = self.own_stalls[event.worker] + self.outages[event.worker]
+            time = advance(event.time, -LOG_DELAY, delays)
+            while time < event.time + STEP:
+                if measure(time - lease, time, silenced) < HEARTBEAT:
+                    # Until its next heartbeat the worker fetches nothing, but it may start jobs that it had fetched.
+                    possible.append(Span(time - STEP, self.add_handover(worker, time)))
+                time += STEP
+        for span in find_overlaps(possible, 1):
+            yield Loss("lease", worker, 0, span)
 
     def _build_runs(self) -> list[Run]:
         runs: dict[tuple[str, int, str], Run] = {}

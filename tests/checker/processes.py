@@ -78,8 +78,8 @@ class Monitor:
     def __init__(self, journal: Journal) -> None:
         #: The seconds of all stalls so far.
         self.stalled = 0.0
-        #: Workers that are not ready yet. They need much CPU time, but no job waits for them.
-        self.starting: set[int] = set()
+        #: The names of the workers by pid. Proxies and servers delay every worker, and have no name.
+        self.watched = {os.getpid(): ""}
         self._journal = journal
         #: For each process of the machine, its ancestor among the children of this process, if any.
         self._roots: dict[int, int | None] = {}
@@ -102,23 +102,26 @@ class Monitor:
         while True:
             time.sleep(SAMPLE_INTERVAL)
             waits, now = self._read_waits(), time.time()
-            increases = (wait - previous.get(thread, wait) for thread, wait in waits.items())
             # Oversleeping reveals what the kernel does not count, such as a paused virtual machine.
-            stall = max([now - sampled_at - SAMPLE_INTERVAL, *increases])
-            if stall > MIN_STALL:
-                self.stalled += min(stall, now - sampled_at)
-                self._journal.record("stall", since=now - stall)
+            stalls = {"": now - sampled_at - SAMPLE_INTERVAL}
+            for (worker, thread), wait in waits.items():
+                increase = wait - previous.get((worker, thread), wait)
+                stalls[worker] = max(stalls.get(worker, 0), increase)
+            for worker, seconds in stalls.items():
+                if seconds >= max(MIN_STALL, stalls[""]):
+                    self._journal.record("stall", now - seconds, worker=worker)
+            self.stalled += min(max(stalls.values()), now - sampled_at)
             previous, sampled_at = waits, now
 
-    def _read_waits(self) -> dict[str, float]:
-        """Return the seconds that each thread has spent on a run queue."""
-        pids = [pid for pid, root in self.find_processes().items() if root not in self.starting]
+    def _read_waits(self) -> dict[tuple[str, str], float]:
+        """Return the seconds spent on a run queue, by worker and thread."""
         waits = {}
-        for pid in (os.getpid(), *pids):
-            with suppress(OSError):
-                for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208
-                    if stat := read_proc(f"{pid}/task/{thread}/schedstat"):
-                        waits[thread] = int(stat.split()[1]) / 1e9
+        for pid, root in {os.getpid(): os.getpid(), **self.find_processes()}.items():
+            if (worker := self.watched.get(root)) is not None:
+                with suppress(OSError):
+                    for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208
+                        if stat := read_proc(f"{pid}/task/{thread}/schedstat"):
+                            waits[worker, thread] = int(stat.split()[1]) / 1e9
         return waits
 
 

@@ -153,7 +153,7 @@ class Workload:
         if config.measure_recovery:
             return self.publish(self.draw_job(queue=LEDGER, duration=1))
         job = self.draw_job(
-            duration=rng.choice([0.5, 1, 2]), retries=int(config.retry and rng.random() < 0.3)
+            priority=0, duration=rng.choice([0.5, 1, 2]), retries=int(config.retry and rng.random() < 0.3)
         )
         (self.publish_chord if config.chords and rng.random() < 0.5 else self.publish)(job)
         if config.time_limits and rng.random() < 0.6:

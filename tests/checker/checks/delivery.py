@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
 from tests.checker.events import Job
 from tests.checker.history import (
-    HEARTBEAT,
+    LOG_DELAY,
     NETWORK_FAULTS,
     WORKER_FREEZES,
     History,
@@ -212,7 +212,7 @@ def check_leases(history: History) -> Iterator[Violation]:
         causes += history.find_faults("redis_flush")
         for event in history.find_lease_logs(worker):
             delays = history.stalls + history.outages[event.worker]
-            recently = Span(advance(event.time, -3 * HEARTBEAT, delays), event.time)
+            recently = Span(advance(event.time, -LOG_DELAY, delays), event.time)
             has_ended = any(
                 each.text != "child" and each.time < event.time
                 for each in history.select("died", worker)
@@ -235,7 +235,7 @@ def check_supervision(history: History) -> Iterator[Violation]:
             ]
         if deadlines:
             frozen = history.find_faults(*WORKER_FREEZES, "freeze_child", worker=run.worker)
-            if (late := measure(deadlines[0], run.end, history.stalls + frozen)) > KILL_DELAY:
+            if (late := measure(deadlines[0], run.end, history.own_stalls[run.worker] + frozen)) > KILL_DELAY:
                 yield Violation(
                     "G3 supervision",
                     f"{run.job.id} ran {late:.1f} s too long",
