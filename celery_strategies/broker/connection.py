@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 from hiredis import pack_command
 from redis.connection import AbstractConnection as AbstractConnection
 from redis.exceptions import OutOfMemoryError as OutOfMemoryError
+from redis.exceptions import ReadOnlyError as ReadOnlyError
 from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream

@@ -12,7 +12,7 @@ from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer, Control, Tasks
 from kombu.asynchronous.timer import Entry
 
-from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.connection import OutOfMemoryError, ReadOnlyError, ResponseError
 from celery_strategies.broker.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
@@ -44,6 +44,8 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def create(self, consumer: Consumer) -> None:
         """Make remote control reconnect promptly, and in a green worker also detect the loss of its connection."""
+        # A full or demoted server refuses the declarations after a reconnect, on which Celery would end the worker.
+        consumer.connection_errors += (OutOfMemoryError, ReadOnlyError)
         ensure_connected = consumer.ensure_connected
         consumer.ensure_connected = lambda connection: ensure_connected(
             shorten_backoff(connection, consumer.pool.table.worker)

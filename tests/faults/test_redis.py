@@ -174,6 +174,27 @@ def test_a_full_redis_is_drained(broker, start_worker, jobs, log):
     wait_until_done(broker)
 
 
+@pytest.mark.parametrize(
+    ("refuse", "accept", "error"),
+    [
+        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "OutOfMemoryError"),
+        ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "ReadOnlyError"),
+    ],
+)
+def test_a_worker_survives_reconnecting_to_a_server_that_refuses_writes(
+    refuse, accept, error, app, broker, start_worker, wait_for_ping, send, log
+):
+    worker = start_worker()
+    wait_for_ping(worker, app)
+    broker.client.execute_command(*refuse.split())
+    broker.client.client_kill_filter(_type="pubsub")
+    wait_until(lambda: error in worker.log(), "Redis has refused a declaration")
+    broker.client.execute_command(*accept.split())
+    wait_for_ping(worker, app)
+    send("a")
+    assert log.wait(1) == ["a"]
+
+
 def test_queue_key_of_the_wrong_type_is_logged_once(redis, start_worker, send, log, command):
     problem = "the key jobs is a string, not a list: rename or delete it"
     redis.client.set("jobs", "unrelated")
