@@ -85,7 +85,13 @@ class Cluster:
             *("--without-mingle", "--without-gossip"),
         ]
         settings = self._build_settings(spec, proxy)
-        options = {"name": name, "spec": spec, "limit": self.config.limit, "settings": settings}
+        options = {
+            "name": name,
+            "spec": spec,
+            "acks": self.config.get_ack_modes(),
+            "limit": self.config.limit,
+            "settings": settings,
+        }
         self.journal.record("launch", worker=name, fields=spec._asdict())
         pid = self._launcher.launch(arguments, options, self.folder / f"{name}.log")
         self.workers.append(Worker(name, spec, pid, proxy))

@@ -95,6 +95,11 @@ class Configuration:
             if value
         )
 
+    def get_ack_modes(self) -> tuple[Acks, ...]:
+        """Return the ack modes of the app's tasks. A poison job needs one that is redelivered."""
+        is_mixed = self.acks == "mixed" or "poison" in self.faults
+        return tuple(mode for mode in get_args(Acks) if is_mixed or mode == self.acks)
+
     def get_pairs(self) -> set[frozenset[Choice]]:
         """Return every pair of this configuration's choices."""
         choices = [(name, getattr(self, name)) for name in DIMENSIONS]

@@ -82,7 +82,9 @@ class History:
         self.workers = {name: spec for name, spec in specs.items() if spec.release != "stock"}
         #: The stalls of each worker's own processes, and of the proxies and servers.
         self.own_stalls = {
-            name: find_overlaps((get_span(each) for each in self.select("stall") if each.worker in ("", name)), 1)
+            name: find_overlaps(
+                (get_span(each) for each in self.select("stall") if each.worker in ("", name)), 1
+            )
             for name in self.workers
         }
         #: When a fault kept each worker's slots from working normally.

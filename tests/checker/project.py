@@ -11,7 +11,7 @@ import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 from celery import Celery, Task, signals
 
@@ -92,7 +92,7 @@ def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
         limit(**rule.get_rule(), name="shared", key=key)(task)
 
 
-for mode in get_args(Acks):
+for mode in options["acks"]:
     register_task("plain", mode)
     register_task("limited", mode, options["limit"] and Limit(*options["limit"]))
     if spec.release in ("new", "stock"):

@@ -70,9 +70,8 @@ class Workload:
     def run_backlog(self) -> None:
         """Without faults, let one tenant fill a queue before others arrive. This tests shares, rates and priorities."""
         config, rng = self.config, self.rng
-        first = self.publish(
-            self.draw_job(queue=JOBS, duration=0.1)
-        )  # Fair share by time learns a run time.
+        # From this job, fair share by time learns a typical run time.
+        first = self.publish(self.draw_job(queue=JOBS, duration=0.1))
         self.wait(lambda: first.id in self.ended, 2)
         common: dict[str, Any] = {"queue": JOBS, "priority": int(config.priorities)}
         whale, others = dict(common), [common]
@@ -84,19 +83,29 @@ class Workload:
         if config.expiry and config.limit and config.limit.rate:
             for _ in range(2 * config.limit.rate):  # Charging these would leave the slots idle.
                 self.publish(self.draw_job(**whale, expires=0.001))
-        # Either the slots or the limit are the bottleneck.
+        # First the rate is the bottleneck, and then the slots.
+        count = 16 if config.limit and config.limit.rate else 1
+        quick = {self.publish(self.draw_job(**whale, duration=0)).id for _ in range(count)}
+        self.publish_sequence(first.acks)
+        if config.eta:
+            self.publish(self.draw_job(**{**whale, "task": "plain"}, countdown=0.3))
         has_few_slots = (
             config.standby or config.pool == "solo" or (config.limit and config.limit.to)
         )
-        duration = rng.choice([0.03, 0.3, 0.3]) / (2 if has_few_slots else 1)
-        if config.eta:
-            self.publish(self.draw_job(**{**whale, "task": "plain"}, countdown=0.3))
-        backlog = {self.publish(self.draw_job(**whale, duration=duration)).id for _ in range(32)}
-        self.sleep(0.3)
+        duration = 0.15 if has_few_slots else 0.35
+        backlog = {self.publish(self.draw_job(**whale, duration=duration)).id for _ in range(28)}
+        self.wait(lambda: quick <= self.ended and backlog & self.ended, 2)
         for _ in range(8):
             self.publish(self.draw_job(**rng.choice(others)))
-        self.publish_mixed(6)
+        self.publish_mixed(4)
         self.wait(lambda: backlog <= self.ended, 4)
+
+    def publish_sequence(self, acks: Acks) -> None:
+        """Publish a burst of jobs that must keep their order, if the configuration has such jobs."""
+        if self.config.single_active or self.config.sharing == "groups":
+            tenant = "a" if self.config.sharing else None
+            for _ in range(8):
+                self.publish(self.draw_job(queue=LEDGER, tenant=tenant, priority=0, acks=acks))
 
     def pause(self) -> None:
         """Pause a queue or a tenant for a moment, while its jobs arrive."""
@@ -153,7 +162,9 @@ class Workload:
         if config.measure_recovery:
             return self.publish(self.draw_job(queue=LEDGER, duration=1))
         job = self.draw_job(
-            priority=0, duration=rng.choice([0.5, 1, 2]), retries=int(config.retry and rng.random() < 0.3)
+            priority=0,
+            duration=rng.choice([0.5, 1, 2]),
+            retries=int(config.retry and rng.random() < 0.3),
         )
         (self.publish_chord if config.chords and rng.random() < 0.5 else self.publish)(job)
         if config.time_limits and rng.random() < 0.6:

@@ -235,7 +235,9 @@ def check_supervision(history: History) -> Iterator[Violation]:
             ]
         if deadlines:
             frozen = history.find_faults(*WORKER_FREEZES, "freeze_child", worker=run.worker)
-            if (late := measure(deadlines[0], run.end, history.own_stalls[run.worker] + frozen)) > KILL_DELAY:
+            if (
+                late := measure(deadlines[0], run.end, history.own_stalls[run.worker] + frozen)
+            ) > KILL_DELAY:
                 yield Violation(
                     "G3 supervision",
                     f"{run.job.id} ran {late:.1f} s too long",

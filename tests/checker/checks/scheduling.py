@@ -44,7 +44,7 @@ def group_runs(
     return groups
 
 
-def get_limit_key(history: History, job: Job, worker: str) -> Hashable:
+def get_limit_key(history: History, job: Job) -> Hashable:
     """Return which instance of the configuration's limit counts a job, or None."""
     limit = history.config.limit
     if not limit or (limit.is_on_task and job.task != "limited"):
@@ -52,7 +52,7 @@ def get_limit_key(history: History, job: Job, worker: str) -> Hashable:
     return {
         "task": "task",
         "key": (job.tenant,),
-        "worker": (worker, job.acks),  # Each ack mode is a task of its own.
+        "worker": job.acks,  # Each ack mode is a task of its own.
         "tenant": job.tenant and (job.queue, job.tenant),
         "queue": JOBS if job.queue == JOBS else None,
     }[limit.scope]
@@ -135,7 +135,7 @@ def check_limits(history: History) -> Iterator[Violation]:
         else math.inf
     )
     for runs in group_runs(
-        find_governed_runs(history), lambda run: get_limit_key(history, run.job, run.worker)
+        find_governed_runs(history), lambda run: get_limit_key(history, run.job)
     ).values():
         for index, run in enumerate(runs):
             if not limit.rate:
@@ -144,14 +144,13 @@ def check_limits(history: History) -> Iterator[Violation]:
                     yield Violation("G5 concurrency", f"{len(ids)} jobs ran at once", ids)
                 continue
             # Each slot may hold a job that acquired the rate earlier, so this bound holds under any stall.
-            slots = (
-                history.workers[run.worker].slots
-                if limit.scope == "worker"
-                else history.count_slots(run.start)
-            )
+            slots = history.count_slots(run.start)
             for count, last in enumerate(runs[index:], 1):
                 seconds = last.start - run.start
-                if count > slots + limit.burst + (seconds + RATE_TOLERANCE) * limit.rate:
+                allowed = limit.burst + (seconds + RATE_TOLERANCE) * limit.rate
+                if limit.scope == "worker":  # A dead worker counts until it is recovered.
+                    allowed *= sum(each.time < last.start for each in history.select("launch"))
+                if count > slots + allowed:
                     yield Violation(
                         "G5 rate",
                         f"{count} jobs started in {seconds:.2f} s",
@@ -230,7 +229,7 @@ def check_precedence(history: History) -> Iterator[Violation]:
     limit = history.config.limit
     for run, span in find_queued_spans(history):
         job = run.job
-        if limit and limit.scope != "queue" and get_limit_key(history, job, run.worker):
+        if limit and limit.scope != "queue" and get_limit_key(history, job):
             continue
         overtakers = [
             other.job.id
@@ -263,7 +262,7 @@ def check_fairness(history: History) -> Iterator[Violation]:
         default=math.inf,
     )
     for run, span in find_queued_spans(history) if config.sharing in ("jobs", "time") else ():
-        job, key = run.job, get_limit_key(history, run.job, run.worker)
+        job, key = run.job, get_limit_key(history, run.job)
         # A tenant is charged for the time that its jobs spend in a fault, which the history does not show.
         if (config.sharing == "time" and span.end > first_fault) or key not in (None, "task", JOBS):
             continue
@@ -345,11 +344,9 @@ def _find_blocked_spans(history: History, waiting: Run, occupied: dict[Run, Span
                 Span(start, occupied[run].end + RETRY_DELAY * (run.attempt < run.job.retries))
             )
     if limit := history.config.limit:
-        limited = group_runs(history.runs, lambda run: get_limit_key(history, run.job, run.worker))
+        limited = group_runs(history.runs, lambda run: get_limit_key(history, run.job))
         deployed = any(span.start < waiting.start for span in history.find_faults("deploy"))
-        for key in {
-            get_limit_key(history, run.job, name) for run in sequence for name in history.workers
-        }:
+        for key in {get_limit_key(history, run.job) for run in sequence}:
             runs = limited.get(key, [])
             if limit.rate:
                 blocked += [
