@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Literal, TypeAlias, cast
+from typing import Literal, TypeAlias
 
 #: ``cut`` closes connections. ``silent`` delivers all traffic when it ends, even that of connections which the client
 #: has closed since. ``drop_replies`` lets Redis execute commands, and closes the affected connections when it ends.
@@ -52,7 +52,7 @@ class Proxy:
                     if key.fileobj is self._listener:
                         self._accept()
                     elif key.fileobj in self._peers:
-                        self._receive(cast("socket.socket", key.fileobj), is_reply=key.data)
+                        self._receive(key.fileobj, is_reply=key.data)
                 self._deliver()
 
     def _accept(self) -> None:

@@ -90,7 +90,7 @@ def _read_results(workload: Workload) -> dict[str, str]:
     values = client.mget(f"celery-task-meta-{job_id}" for job_id in workload.jobs)
     results = {}
     for job_id, value in zip(workload.jobs, values, strict=True):
-        meta = json.loads(value) if value else {"status": states.PENDING, "result": None}
+        meta: Any = json.loads(value) if value else {"status": states.PENDING, "result": None}
         results[job_id] = f"{meta['status']} {(meta['result'] or {}).get('exc_type', '')}".strip()
     return results
 

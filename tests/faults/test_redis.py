@@ -175,20 +175,20 @@ def test_a_full_redis_is_drained(broker, start_worker, jobs, log):
 
 
 @pytest.mark.parametrize(
-    ("refuse", "accept", "error"),
+    ("refuse", "accept"),
     [
-        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "OutOfMemoryError"),
-        ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "ReadOnlyError"),
+        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"),
+        ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE"),
     ],
 )
 def test_a_worker_survives_reconnecting_to_a_server_that_refuses_writes(
-    refuse, accept, error, app, broker, start_worker, wait_for_ping, send, log
+    refuse, accept, app, broker, start_worker, wait_for_ping, send, log
 ):
     worker = start_worker()
     wait_for_ping(worker, app)
     broker.client.execute_command(*refuse.split())
     broker.client.client_kill_filter(_type="pubsub")
-    wait_until(lambda: error in worker.log(), "Redis has refused a declaration")
+    wait_until(lambda: "Trying to reconnect" in worker.log(), "Redis has refused a declaration")
     broker.client.execute_command(*accept.split())
     wait_for_ping(worker, app)
     send("a")

@@ -229,7 +229,7 @@ def check_precedence(history: History) -> Iterator[Violation]:
     limit = history.config.limit
     for run, span in find_queued_spans(history):
         job = run.job
-        if limit and limit.scope != "queue" and get_limit_key(history, job):
+        if limit and limit.scope != "queue" and get_limit_key(history, job) is not None:
             continue
         overtakers = [
             other.job.id
