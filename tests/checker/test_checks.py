@@ -252,6 +252,15 @@ def test_only_a_job_that_may_have_been_acked_is_lost_with_its_worker(fields):
     expect(history, "G7 blame", unless=not fields)
 
 
+def test_a_retry_is_a_dead_letter_only_if_a_fault_hits_its_publish():
+    history = Builder().publish("a", result="FAILURE Reject", retries=1).run("a", 0, 1)
+    history.dead_letter("a", 1.1, "rejected: OperationalError").add(
+        2, "fault", end=3, text="redis_full"
+    )
+    assert history.check() == {"G7 blame"}
+    assert not history.add(0.5, "fault", end=1.5, text="redis_full").check()
+
+
 def test_a_job_waits_only_for_a_reason():
     def build(**choices):
         history = Builder(**choices).publish("first", tenant="t").run("first", 0, 3)

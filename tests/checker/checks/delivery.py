@@ -20,10 +20,8 @@ from tests.checker.spans import Span, advance, measure
 
 #: Seconds for which a job may outlive its time limit or a terminate command.
 KILL_DELAY = 1.5
-#: Faults during which Redis answers a publish with an error, which Kombu does not retry.
-REFUSING_FAULTS = ("redis_full", "redis_failover")
-#: If Kombu 5.7 reconnects while it declares a queue, it then publishes on the closed channel.
-STALE_CHANNEL_ERROR = "'NoneType' object has no attribute 'client'"
+#: Faults that can make Kombu give up on publishing a retry or the body of a chord.
+PUBLISH_FAULTS = (*NETWORK_FAULTS, "redis_full")
 
 
 def check_no_loss(history: History) -> Iterator[Violation]:
@@ -98,7 +96,7 @@ def _may_fail_chord(history: History, body: Job) -> bool:
         history.results[member] != "SUCCESS"
         or history.select("errback", member)
         or any(
-            run.losses or history.ended_during(run, *REFUSING_FAULTS, *NETWORK_FAULTS)
+            run.losses or history.ended_during(run, *PUBLISH_FAULTS)
             for run in history.runs_by_job[member]
         )
         for member in body.members
@@ -171,9 +169,8 @@ def _is_letter_justified(history: History, job: Job, reason: str, time: float) -
         last = max(losses, key=lambda loss: loss.span.end)
         company = (run for run in history.runs if run.job != job and run.losses == [last])
         return last.part == "lease" or not any(run.end == last.span.start for run in company)
-    faults = NETWORK_FAULTS if STALE_CHANNEL_ERROR in reason else REFUSING_FAULTS
     return reason.startswith("rejected") and any(
-        run.attempt < job.retries and history.ended_during(run, *faults)
+        run.attempt < job.retries and history.ended_during(run, *PUBLISH_FAULTS)
         for run in history.runs_by_job[job.id]
     )
 
