@@ -64,14 +64,16 @@ def show_fair_share() -> None:
 def show_failover() -> None:
     """Kill the active consumer of an ordered queue, so that the standby worker takes over."""
     print("\nOrdered queue: 6 ledger entries, and two workers with 2 slots each.")
-    with run_worker("ledger", "--consumer-priority", "10", name="primary", slots=2) as primary:
-        with run_worker("ledger", name="standby", slots=2):
-            for number in range(1, 7):
-                tasks.post_entry.delay(number)
-            print_order("both alive", 3)
-            time.sleep(0.1)  # Interrupt entry 4, rather than the acknowledgement of entry 3.
-            primary.kill()
-            print_order("primary killed", 3)
+    with (
+        run_worker("ledger", "--consumer-priority", "10", name="primary", slots=2) as primary,
+        run_worker("ledger", name="standby", slots=2),
+    ):
+        for number in range(1, 7):
+            tasks.post_entry.delay(number)
+        print_order("both alive", 3)
+        time.sleep(0.1)  # Interrupt entry 4, rather than the acknowledgement of entry 3.
+        primary.kill()
+        print_order("primary killed", 3)
 
 
 def serve_dashboard(port: int, history: Path) -> None:

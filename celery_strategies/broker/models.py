@@ -233,6 +233,8 @@ class RequeueReason(Enum):
     REJECTED = "rejected"
     #: By a cold shutdown.
     INTERRUPTED = "interrupted"
+    #: A Kombu consumer's callback raised. This counts toward the maximum deliveries, like a crash.
+    FAILED = "failed"
     CRASHED = "crashed"
 
 

@@ -43,20 +43,21 @@ class ConsumerSlot(MessageSlot):
         self.consumers: dict[str, Consumer] = {}
 
     def receive(self, message: Message) -> None:
-        """Run the consumer's callbacks. An exception counts as a crash of the message, and propagates."""
+        """Run the consumer's callbacks. An exception requeues the message, and propagates."""
+        self.table.set_label(self.index, f"a message of queue {self.reservation.queue}")
         consumer: Any = self.consumers[self.reservation.queue]
         if consumer.no_ack:
             if not self.ack_early():
                 return
             super().ack()
-        self.table.mark_running(self.index, f"a message of queue {self.reservation.queue}")
+        self.table.phases[self.index] = Phase.RUNNING
         try:
             consumer._receive_callback(message)
         except ConnectionLost:
             raise
         except Exception:
             if not (self.pending_ack or self.released):
-                self.requeue(RequeueReason.CRASHED)
+                self.requeue(RequeueReason.FAILED)
             self.table.phases[self.index] = Phase.FINISHED
             raise
 

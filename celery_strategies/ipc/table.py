@@ -156,17 +156,16 @@ class SlotTable:
         return sum(slot.sequence for slot in self.slots)
 
     def get_unsettled_labels(self) -> list[str]:
-        """Return the names of the jobs that have started, and whose end Redis has not confirmed."""
+        """Return the names of the jobs that are starting or have started, and whose end Redis has not confirmed."""
         return [
             slot.label.decode(errors="replace")
             for slot, phase in zip(self.slots, self.phases, strict=True)
-            if phase >= Phase.RUNNING and slot.label
+            if phase >= Phase.FETCHED and slot.label
         ]
 
-    def mark_running(self, slot: int, label: str) -> None:
-        """Record that a slot's job has started. From now on, the death of its process counts against the job."""
+    def set_label(self, slot: int, label: str) -> None:
+        """Record the name of the job that a slot is about to start, for the log."""
         self.slots[slot].label = label.encode(errors="replace")[-MAX_LABEL_SIZE:]
-        self.phases[slot] = Phase.RUNNING
 
     def is_ready(self) -> bool:
         """Return whether a slot has fetched, or none was ever started. False while slots crash at startup."""

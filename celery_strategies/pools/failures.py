@@ -42,13 +42,23 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
         return False
     task = app.tasks.get(request.task)
     backend: Any = (task or app).backend
+    is_readable = backend.persistent and not isinstance(backend, DisabledBackend)
+    state = backend.get_state(request.id) if is_readable else states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
-    if failure.cause is FailureCause.WORKER_LOST and failure.attempt == 1:
-        is_readable = backend.persistent and not isinstance(backend, DisabledBackend)
-        state = backend.get_state(request.id) if is_readable else states.PENDING
-        if state in states.READY_STATES:
-            # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
-            return state == states.SUCCESS and not request.chord
+    if (
+        failure.cause is FailureCause.WORKER_LOST
+        and failure.attempt == 1
+        and state in states.READY_STATES
+    ):
+        # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
+        return state == states.SUCCESS and not request.chord
+    has_dependents = request.errbacks or request.chord or request.chain
+    if (
+        failure.cause is FailureCause.NOT_REGISTERED
+        and state == states.FAILURE
+        and not has_dependents
+    ):
+        return False  # Celery has stored this failure itself, but it tells no other task.
 
     error = _build_exception(failure, request.task)
     store_result = not task or not request.ignore_result or task.store_errors_even_if_ignored

@@ -23,6 +23,7 @@ from celery_strategies.broker.models import Failure, FailureCause, RequeueReason
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
+from celery_strategies.ipc.table import Phase
 from celery_strategies.pools.failures import report_failure
 from celery_strategies.pools.fencing import active_tokens
 
@@ -148,6 +149,7 @@ class TaskSlot(MessageSlot):
 
     def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
         """Ack a job unless it has ``acks_late``, run it, and report the outcome to its request."""
+        self.table.set_label(self.index, f"{request.type}[{request.id}]")
         if not request.task.acks_late and not self.ack_early():
             task_ready(request)  # The worker has lost its lease, and the job is back in its queue.
             return
@@ -183,7 +185,7 @@ class TaskSlot(MessageSlot):
         state.soft_deadline = now + (time_limits.soft or math.inf)
         state.hard_deadline = now + state.time_limit
         self.table.record_start(self.index, request.type)
-        self.table.mark_running(self.index, f"{request.type}[{request.id}]")
+        self.table.phases[self.index] = Phase.RUNNING
 
     def _report_result(self, request: Request, result: TraceResult) -> None:
         """Pass the tracer's result to the request. Keep a job as a dead letter if its retry could not be published."""

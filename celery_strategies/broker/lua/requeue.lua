@@ -19,7 +19,7 @@ local message, started = reservations.get_message(reservation), reason ~= 'not_s
 local failure
 if message then
   message = started and messages.mark_redelivered(message) or message
-  local crashes = reason == 'crashed' and dead_letters.record_crash(message) or 0
+  local crashes = (reason == 'crashed' or reason == 'failed') and dead_letters.record_crash(message) or 0
   failure = dead_letters.get_poison_reason(crashes, max_deliveries)
   if started and reservations.is_acked(reservation.tag) then
     failure = 'worker lost: the job was interrupted after it had started and was acked'
