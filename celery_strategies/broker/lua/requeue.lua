@@ -24,7 +24,7 @@ if message then
   if started and reservations.is_acked(reservation.tag) then
     failure = 'worker lost: the job was interrupted after it had started and was acked'
   end
-  local may_recur = reason == 'rejected' or crashes > MAX_CRASHES_AT_FRONT
+  local may_recur = reason == 'rejected' or reason == 'failed' or crashes > MAX_CRASHES_AT_FRONT
   if failure then
     dead_letters.add(reservation, message, failure, 'worker_lost')
   elseif may_recur and not reservation.ordered then
