@@ -19,6 +19,7 @@ from celery_strategies.pools.prefork import ProcessPool
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.locks import RedisLockStep
+from celery_strategies.worker.retries import republish_failed_retries
 from celery_strategies.worker.slots import SlotsStep
 
 logger = get_logger(__name__)
@@ -26,7 +27,7 @@ logger = get_logger(__name__)
 GREEN_POOLS = ("gevent", "eventlet")
 #: In seconds. Without these, Celery notices a silent connection after a minute, or never.
 DEFAULT_TRANSPORT_OPTIONS = {"socket_timeout": 5, "health_check_interval": 3}
-#: A retry that cannot be published is lost. This policy tries for a minute; Celery's gives up after half a second.
+#: A retry that cannot be published fails. This policy tries for a minute; Celery's gives up after half a second.
 DEFAULT_PUBLISH_RETRY_POLICY = {
     "max_retries": 60,
     "interval_start": 0,
@@ -68,6 +69,7 @@ def configure_worker(worker: WorkController) -> None:
         **(conf.broker_transport_options or {}),
     }
     conf.add_defaults({"task_publish_retry_policy": DEFAULT_PUBLISH_RETRY_POLICY})
+    republish_failed_retries(worker.app)
     wait_for_soft_shutdown = worker.wait_for_soft_shutdown
 
     def begin_cold_shutdown() -> None:

@@ -46,3 +46,14 @@ def suspect(self, name, barrier):
         os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(0.5 if self.request.delivery_info["redelivered"] else 100)
     write(f"{name} done")
+
+
+@app.task(name="retry_after_outage_begins", bind=True)
+def retry_after_outage_begins(self, marker):
+    """Retry over a pooled connection that is dead, and on which the queue has not been declared."""
+    app.send_task("work", ("unused",), queue="other", ignore_result=True)
+    write(f"attempt {self.request.retries}")
+    if not self.request.retries:
+        wait_until(Path(marker).exists)
+        write("retrying")
+        raise self.retry(countdown=0)

@@ -90,6 +90,20 @@ def test_a_job_whose_retry_a_full_redis_refuses_is_kept(app, broker, start, acks
     assert "maxmemory" in reason
 
 
+def test_a_retry_survives_a_reconnect_while_its_queue_is_declared(
+    app, broker, start, log, tmp_path
+):
+    worker = start()
+    app.send_task("retry_after_outage_begins", (str(tmp_path / "down"),))
+    log.wait(1)
+    broker.stop()
+    (tmp_path / "down").touch()
+    log.wait(2)
+    wait_for_line(worker, "Trying again in 4.")
+    broker.start()
+    assert log.wait(3) == ["attempt 0", "retrying", "attempt 1"]
+
+
 def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start_redis, start):
     backend = start_redis()
     backend.client.config_set("maxmemory", 1)

@@ -1,0 +1,38 @@
+"""Publish a task's retry again where Kombu gives up before its retry policy is exhausted.
+
+Kombu gives up at the second connection error of one publish. It also raises AttributeError if it has reconnected while
+declaring the queue, because it then publishes on the old channel. Celery would reject the job in both cases.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import wraps
+
+from celery import Celery
+from celery.utils.log import get_logger
+from kombu.exceptions import OperationalError
+
+logger = get_logger(__name__)
+
+#: Seconds to wait before each further attempt.
+BACKOFF = (0, 1, 3)
+
+
+def republish_failed_retries(app: Celery) -> None:
+    """Make ``app.send_task`` repeat the publish of a retry with a new producer, unless publish retries are off."""
+    send_task: Callable[..., object] = app.send_task
+
+    @wraps(send_task)
+    def send_task_persistently(name: str, *args: object, **options: object) -> object:
+        may_repeat = options.get("retries") and options.get("retry", app.conf.task_publish_retry)
+        for delay in BACKOFF if may_repeat else ():
+            try:
+                return send_task(name, *args, **options)
+            except (OperationalError, AttributeError) as error:
+                logger.warning("Cannot publish the retry of task %s: %r. Trying again", name, error)
+                time.sleep(delay)
+        return send_task(name, *args, **options)
+
+    vars(app)["send_task"] = send_task_persistently
