@@ -97,6 +97,12 @@ class Lock:
     active_job: Job | None = None
 
 
+def scale_rule(limit: TaskLimit, workers: int) -> LimitRule:
+    """Return the rule of a task limit for a whole fleet."""
+    factor = workers if limit.per_worker else 1
+    return limit.rule._replace(interval_ms=limit.rule.interval_ms / factor)
+
+
 class Model:
     """All queues and limits. A job that has succeeded or was deleted leaves ``jobs``."""
 
@@ -239,13 +245,14 @@ class Model:
         """Return the jobs of a queue that may run now, of the highest priority that has any."""
         if self.options[queue].single_active and self.locks[queue].active_job:
             return []
-        queued = self.select(State.QUEUED, queue)
+        by_tenant = defaultdict(list)
+        for job in self.select(State.QUEUED, queue):
+            by_tenant[job.tenant].append(job)
         runnable = [
             job
-            for job in queued
-            if not any(
-                other.tenant == job.tenant and self.is_behind(job, other) for other in queued
-            )
+            for jobs in by_tenant.values()
+            for job in jobs
+            if not any(self.is_behind(job, other) for other in jobs)
             and all(map(self.has_capacity, self.get_fetch_limits(job)))
         ]
         highest = min((job.priority for job in runnable), default=0)

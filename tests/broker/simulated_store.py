@@ -32,7 +32,8 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   elseif key:sub(-7) == ':wakeup' then
     wakeups[key] = tonumber(redis.call('GET', key))
   elseif key:find(':limit:', 1, true) then
-    rules[key] = redis.call('HEXISTS', key, 'concurrency') + redis.call('HEXISTS', key, 'interval_ms') > 0
+    local concurrency, interval, workers = unpack(redis.call('HMGET', key, 'concurrency', 'interval_ms', 'workers'))
+    rules[key] = (concurrency or interval) and (tonumber(workers) or 1) or nil
   end
 end
 return cjson.encode({messages, running, rules, wakeups})
@@ -46,8 +47,8 @@ class Snapshot(NamedTuple):
     messages: list[tuple[str, str]]
     #: By limit id.
     running: dict[str, int]
-    #: By key.
-    has_rule: dict[str, bool]
+    #: By the key of each limit with a stored rule: the number of workers that multiplies its rate.
+    rule_workers: dict[str, int]
     #: By key.
     wakeups: dict[str, int]
 

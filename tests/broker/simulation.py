@@ -23,7 +23,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.settings import Strategy
 from tests.broker.fleet import build_message, get_name
-from tests.broker.model import Job, Model, State
+from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.simulated_store import SimulatedStore, Snapshot
 
 START_MS = 1_800_000_000_000
@@ -85,6 +85,8 @@ class Simulation:
         self.unreported: dict[str, int] = {}
         #: The snapshot after the last empty fetch, for each queue whose workers have not been woken since.
         self._asleep: dict[str, Snapshot] = {}
+        #: The worker whose fetch has found no job since the last check.
+        self._idle_worker: Worker | None = None
         self.send_heartbeats()
 
     def log(self, *words: object) -> None:
@@ -127,8 +129,7 @@ class Simulation:
         worker.last_fetch_at = model.now
         if not job or not reservation:
             assert may_back_off or not candidates, f"no job was fetched, but {candidates} may run"
-            if not worker.is_standby:
-                self._fall_asleep(worker)
+            self._idle_worker = None if worker.is_standby else worker
             return None
         assert job in candidates, f"{job} was fetched instead of one of {candidates}"
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
@@ -174,7 +175,10 @@ class Simulation:
         job = delivery.job
         if not job.limits and not job.throttled_by:
             return True
-        rules = {LimitId.for_task(limit.name): limit.rule for limit in job.limits}
+        rules = {
+            LimitId.for_task(limit.name): scale_rule(limit, len(self.workers))
+            for limit in job.limits
+        }
         needed = [limit for limit in rules if limit not in job.acquired]
         self.store.loses_next_reply = self.random.random() < 0.1
         if self.send(partial(self.store.acquire_limits, delivery.reservation.tag, job.limits)):
@@ -353,11 +357,19 @@ class Simulation:
         running = Counter(limit.encode() for job in jobs.values() for limit in job.acquired)
         assert snapshot.running == dict(running), f"running {snapshot.running}, not {running}"
         self._read_default_rules(snapshot)
+        self._check_wakeups(snapshot)
+
+    def _check_wakeups(self, snapshot: Snapshot) -> None:
+        """After an empty fetch, require a wakeup as soon as a job may run. A lock of another worker is polled."""
         for queue, before in list(self._asleep.items()):
             if self._get_tracked(queue, snapshot) != self._get_tracked(queue, before):
                 del self._asleep[queue]
             else:
                 assert not self.model.get_runnable(queue), f"the workers of {queue} were not woken"
+        worker, self._idle_worker = self._idle_worker, None
+        for queue in self.model.options:
+            if worker and self.model.locks[queue].owner in (None, worker.id):
+                self._asleep[queue] = snapshot
 
     def _check_location(self, job: Job, key: str) -> None:
         keys = self.store.keys
@@ -382,15 +394,8 @@ class Simulation:
         """Note which task limits Redis knows. Without the rule, a throttled job may be fetched, but not started."""
         for task_limit in {limit for job in self.model.jobs.values() for limit in job.limits}:
             limit = LimitId.for_task(task_limit.name)
-            is_stored = snapshot.has_rule.get(self.store.keys.limit(limit))
-            self.model.limits[limit].default = task_limit.rule if is_stored else None
-
-    def _fall_asleep(self, worker: Worker) -> None:
-        """Require a wakeup before a queue has another job that may run. A lock of another worker is polled."""
-        snapshot = self.store.take_snapshot()
-        for queue in self.model.options:
-            if self.model.locks[queue].owner in (None, worker.id):
-                self._asleep[queue] = snapshot
+            workers = snapshot.rule_workers.get(self.store.keys.limit(limit))
+            self.model.limits[limit].default = scale_rule(task_limit, workers) if workers else None
 
     def _get_tracked(self, queue: str, snapshot: Snapshot) -> tuple[int | None, set[str]]:
         """Return the contents of the keys whose change wakes the idle workers of a queue."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.admin.repair import repair_indexes
+from celery_strategies.broker.maintenance import purge_tenant
 from celery_strategies.broker.models import LimitId, RequeueReason, TaskLimit, WorkerInfo
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet
@@ -96,3 +97,23 @@ def test_a_used_burst_is_remembered_until_the_rate_has_refilled_it(fleet: Fleet)
     fleet.publish("a*5")
     assert all(slot.start(daily) for _ in range(5))
     assert fleet.client.pttl(KEYS.limit(LimitId.for_task("daily"))) > 5 * 24 * HOUR_MS
+
+
+def test_repair_finds_the_subqueues_of_a_plain_queue_whose_options_were_lost(fleet: Fleet):
+    holder = occupy_crm(fleet)
+    fleet.publish("a*2")
+    assert fleet.slot().start(CRM) is None
+    fleet.client.delete(KEYS.queues)
+    repair_indexes(fleet.store)
+    holder.ack()
+    assert fleet.drain() == "a1 a2"
+
+
+def test_purging_an_unblocked_tenant_unblocks_the_next(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", FAIR)
+    holder = occupy_crm(fleet)
+    fleet.publish("a*1 b*1")
+    assert fleet.slot().start(CRM) is None
+    holder.ack()
+    assert purge_tenant(fleet.store, "jobs", "a", "fair_key") == 1
+    assert fleet.drain() == "b1"

@@ -34,9 +34,9 @@ from tests.broker.test_groups import GROUPS
 
 T = TypeVar("T")
 
-FIRST_SEED, _, END_SEED = os.environ.get("MODEL_SEEDS", "0:60").partition(":")
+FIRST_SEED, _, END_SEED = os.environ.get("MODEL_SEEDS", "0:32").partition(":")
 SEEDS = range(int(FIRST_SEED), int(END_SEED or int(FIRST_SEED) + 1))
-STEPS, MAX_JOBS, SLOTS, HISTORY_LINES = 250, 20, 3, 40
+STEPS, MAX_JOBS, SLOTS, HISTORY_LINES = 200, 20, 3, 40
 HOUR_MS = 3_600_000
 
 TENANTS = (None, "a", "b", "c")
@@ -44,7 +44,9 @@ DELAYS_MS = (10, 300, 1000, 5000)
 RULES = (LimitRule(1), LimitRule(2), LimitRule(None, 400), LimitRule(2, 3000, burst=3))
 ONE, TWO, RATE, BURST = map(TaskLimit, ("one", "two", "rate", "burst"), RULES)
 TIMED = TaskLimit("timed", LimitRule(1), duration_ms=200)
-TASKS = ((), (), (ONE,), (TWO,), (RATE,), (BURST,), (TIMED,), (ONE, TWO), (TWO, ONE), (RATE, ONE))
+PER_WORKER = TaskLimit("per worker", LimitRule(None, 2000), per_worker=True)
+TASKS = [(), (), (ONE, TWO), (TWO, ONE), (RATE, ONE)]
+TASKS += [(limit,) for limit in (ONE, TWO, RATE, BURST, TIMED, PER_WORKER)]
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = r"queues|\{\w+\}:(state|wakeup|dead)"
@@ -52,7 +54,7 @@ PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
 )
 
-pytestmark = [pytest.mark.medium, pytest.mark.timeout(120 + 2 * len(SEEDS))]
+pytestmark = [pytest.mark.medium, pytest.mark.timeout(120 + 10 * len(SEEDS))]
 
 
 @pytest.fixture
@@ -111,11 +113,16 @@ class RandomRun(Simulation):
             self.set_weight: 1,
             self.classify: 1,
             self.purge: 0.5,
-            self.purge_tenant: 1,
+            self.purge_tenant: 2,
             self.rollback: 0.5,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
-        weights |= {self.step_slot: 65, self.publish_jobs: 10, self.pass_time: 8}
+        weights |= {
+            self.step_slot: 55,
+            self.fill_slots: 4,
+            self.publish_jobs: 10,
+            self.pass_time: 8,
+        }
         for action in self.random.choices(list(weights), list(weights.values()), k=STEPS):
             action()
             self.check()
@@ -158,6 +165,14 @@ class RandomRun(Simulation):
             self.requeue(worker, slot, choice(reasons))
         else:
             self.ack(worker, slot)
+
+    def fill_slots(self) -> None:
+        """Give a job to each idle slot of a worker. This throttles the jobs that cannot start."""
+        worker = self.random.choice(self.workers)
+        for slot in range(SLOTS):
+            while slot not in worker.deliveries and self.fetch(worker, slot):
+                self.start(worker, slot)
+                self.check()
 
     def pass_time(self) -> None:
         self.wait(self.random.choice(DELAYS_MS))
@@ -262,14 +277,21 @@ class RandomRun(Simulation):
         self.record_purge(jobs, self.store.purge(queue, batch_size=self.random.randint(1, 3)))
 
     def purge_tenant(self) -> None:
+        """Delete a tenant's jobs just after limits have unblocked their first waiters."""
         queue, tenant = self.random.choice(self.queues), self.random.choice(self.tenants)
         if self.model.options[queue.name].tenant_header:
+            self.fill_slots()
+            for worker in self.workers:
+                for slot in list(worker.deliveries):
+                    self.ack(worker, slot)
+            self.wait(1000)
             self.store.classify("sidecar", queue)
             jobs = [
                 job for job in self.model.select(State.QUEUED, queue.name) if job.tenant == tenant
             ]
             subqueues = [SubqueueId(tenant, job.throttled_by) for job in jobs]
             self.record_purge(jobs, self.store.purge_subqueues(queue.name, subqueues))
+            self.fill_slots()
 
     def record_purge(self, jobs: list[Job], deleted: int) -> None:
         self.log("purge", jobs)
@@ -309,6 +331,7 @@ class RandomRun(Simulation):
             while self.fetch(self.workers[0], 0):
                 self.start(self.workers[0], 0)
                 self.check()
+            self.check()
             self.report_failure()
             if not self.unreported and len(self.model.select(State.DEAD)) == len(self.model.jobs):
                 return

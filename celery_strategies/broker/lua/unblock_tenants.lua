@@ -35,6 +35,9 @@ local function review_throttled(subqueue, tenant, limit_id)
 end
 
 local cursor, entries = unpack(call('ZSCAN', keys.subqueues(queue, priority), ARGV[4], 'COUNT', 50))
+if #entries > 0 then
+  queues.enable_subqueues(queue) -- No heartbeat restores the lost options of a plain queue.
+end
 for i = 1, #entries, 2 do
   if entries[i + 1] == fair_share.BLOCKED then
     local subqueue = entries[i]
