@@ -132,9 +132,10 @@ class Cluster:
         self.monitor.watched.update({each.process.pid: "" for each in (self.broker, self.backend)})
         for worker in list(self.workers):
             for event in (event for event in events if event.worker == worker.name):
+                if event.kind in ("ready", "start"):  # Before that, its stalls delay no job.
+                    self.monitor.watched[worker.pid] = worker.name
                 if event.kind == "ready":
                     worker.is_ready = True
-                    self.monitor.watched[worker.pid] = worker.name
                 elif event.kind == "start":
                     worker.running[event.job] = event.pid
                 elif event.kind in ("end", "errback", "revoke", "died"):

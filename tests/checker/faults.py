@@ -68,7 +68,8 @@ class Injector:
 
     def freeze(self, kind: FaultKind, victim: Worker, part: str, seconds: float) -> None:
         """Suspend a part of a worker."""
-        pids = self._find_pids(victim, part)
+        if not (pids := self._find_pids(victim, part)):
+            return
         with self._record(kind, victim):
             send_signal(pids, signal.SIGSTOP)
             self.workload.run(seconds)

@@ -9,11 +9,11 @@ from typing import Any
 
 from celery import states
 
-from celery_strategies.admin import collect_snapshot, connect, iter_dead_letters
+from celery_strategies.admin import Snapshot, collect_snapshot, connect, iter_dead_letters
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import QUEUES, Configuration
 from tests.checker.faults import Injector
-from tests.checker.workload import Workload
+from tests.checker.workload import TIMEOUT, Workload
 
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = r"_kombu\.binding.*|strategies:(queues|\{\w+\}:(state|wakeup|dead))"
@@ -27,10 +27,14 @@ def run_seed(config: Configuration, folder: Path) -> None:
         workload = Workload(cluster)
         workload.require(cluster.is_ready, "all workers are ready")
         (_measure_recovery if config.measure_recovery else _run_faults)(workload)
-        _drain(workload)
-        for worker in cluster.get_own_workers():
-            cluster.stop(worker)
-        workload.require(lambda: not cluster.get_own_workers(), "all workers have stopped")
+        is_drained = _drain(workload)
+        spec = cluster.get_own_workers()[-1].spec
+        _stop_workers(workload)
+        if is_drained and _has_jobs(_take_snapshot(cluster)):
+            # Redis does not know a job that has outlived its lease, and that job has since published a retry.
+            cluster.launch(spec)
+            _drain(workload)
+            _stop_workers(workload)
         _record_final_state(workload)
     finally:
         cluster.close()
@@ -57,28 +61,42 @@ def _measure_recovery(workload: Workload) -> None:
         _drain(workload)
 
 
-def _drain(workload: Workload) -> None:
-    """Wait until all work is done, or until nothing has happened for much longer than any recovery takes."""
-    cluster = workload.cluster
+def _drain(workload: Workload) -> bool:
+    """Wait until all work is done. Return False if nothing happens for much longer than any recovery takes."""
+    cluster, max_silence = workload.cluster, 2 * workload.config.lease + 6
     workload.active_at = began_at = cluster.get_clock()
-    while cluster.get_clock() < min(
-        workload.active_at + 2 * cluster.config.lease + 6, began_at + 90
-    ):
+    while cluster.get_clock() < min(workload.active_at + max_silence, began_at + TIMEOUT):
         workload.sleep(0.5)
         workload.require(cluster.is_ready, "all workers are ready")
         results = _read_results(workload).values()
         if all(text.split()[0] in states.READY_STATES for text in results) and _is_idle(cluster):
-            return
+            return True
+    return False
+
+
+def _stop_workers(workload: Workload) -> None:
+    cluster = workload.cluster
+    for worker in cluster.get_own_workers():
+        cluster.stop(worker)
+    workload.require(lambda: not cluster.get_own_workers(), "all workers have stopped")
+
+
+def _take_snapshot(cluster: Cluster) -> Snapshot:
+    with connect(cluster.app) as store:
+        return collect_snapshot(cluster.app, store)
+
+
+def _has_jobs(snapshot: Snapshot) -> bool:
+    counts = [queue.counts for queue in snapshot.queues.values()]
+    return any(each.backlog or each.scheduled or each.running for each in counts)
 
 
 def _is_idle(cluster: Cluster) -> bool:
     """Return whether the broker has no jobs, no dead workers, and no failures that are still to be reported."""
-    with connect(cluster.app) as store:
-        snapshot = collect_snapshot(cluster.app, store)
-    counts = [queue.counts for queue in snapshot.queues.values()]
+    snapshot = _take_snapshot(cluster)
     registered = {worker.name.partition("@")[0] for worker in snapshot.workers}
     return (
-        not any(each.backlog or each.scheduled or each.running for each in counts)
+        not _has_jobs(snapshot)
         and registered == {worker.name for worker in cluster.get_own_workers()}
         and not cluster.broker.client.keys("*:unreported")
     )

@@ -75,6 +75,12 @@ def test_no_fault_excuses_a_lost_job():
     assert history.run("a", 0.5).check() == {"G1 lost after its start"}
 
 
+def test_the_state_retry_is_final_only_if_the_retry_has_run():
+    history = Builder().publish("a", result="RETRY", retries=1).run("a", 0, 1)
+    assert history.check() == {"G1 lost after its start"}
+    assert not history.run("a", 1.5, 2, attempt=1).check()
+
+
 def test_a_stock_worker_may_lose_a_job_only_if_redis_fails():
     history = Builder().publish("a", result="PENDING").add(0, "stock", "a")
     assert history.check() == {"G1 lost before its start"}

@@ -17,7 +17,7 @@ from tests.checker.configuration import JOBS, LEDGER, QUEUES, TIME_LIMIT, WEIGHT
 from tests.checker.events import Job
 
 #: In seconds.
-POLL_INTERVAL, PUBLISH_INTERVAL, PAUSE = 0.04, 0.4, 1
+POLL_INTERVAL, PUBLISH_INTERVAL, PAUSE, TIMEOUT = 0.04, 0.4, 1, 90
 #: Seconds for which a job runs if its time limit or a terminate command fails to end it.
 OVERRUN = 4
 GROUPS = ("a", "b", "c", "d", None)
@@ -52,7 +52,7 @@ class Workload:
 
     def require(self, condition: Callable[[], object], description: str) -> None:
         """Wait for a condition without which the seed cannot continue."""
-        if not self.wait(condition, 90):
+        if not self.wait(condition, TIMEOUT):
             raise TimeoutError(f"timed out waiting until {description}")
 
     def sleep(self, seconds: float) -> None:
@@ -160,7 +160,7 @@ class Workload:
         """Publish jobs that are long enough for the next fault to hit them, and return one of them."""
         config, rng = self.config, self.rng
         if config.measure_recovery:
-            return self.publish(self.draw_job(queue=LEDGER, duration=1))
+            return self.publish(self.draw_job(queue=LEDGER, duration=2))
         job = self.draw_job(
             priority=0,
             duration=rng.choice([0.5, 1, 2]),

@@ -32,8 +32,9 @@ def check_no_loss(history: History) -> Iterator[Violation]:
             continue
         if history.is_stock(job) and (history.find_faults("redis") or job.members):
             continue
-        # Celery stores RETRY after publishing the retry, which may have failed by then.
-        if state == "RETRY" and history.select("errback", job.id):
+        # Celery stores RETRY after publishing the retry, and so can overwrite the retry's own result.
+        has_ended = any(each.attempt == job.retries for each in history.select("end", job.id))
+        if state == "RETRY" and (has_ended or history.select("errback", job.id)):
             continue
         if job.members and not runs:
             if not _may_miscount_chord(history, job):
@@ -60,7 +61,10 @@ def check_results(history: History) -> Iterator[Violation]:
                 "G1 result", f"{job.id} has no cause for {result}", (job.id, *job.members)
             )
         # Celery stores a failure before it calls the errbacks, and a process can die in between.
-        was_interrupted = any(run.losses and job.behavior in ("fail", "overrun") for run in runs)
+        needed_losses = 1 if job.behavior in ("fail", "overrun") else 2
+        was_interrupted = _may_miscount_chord(history, job) or any(
+            len(run.losses) >= needed_losses for run in runs
+        )
         if result.startswith("FAILURE") and not (
             was_interrupted or history.select("errback", job.id)
         ):
@@ -81,6 +85,8 @@ def _is_result_justified(history: History, job: Job) -> bool:
             history, job
         ):
             return True
+        case ["FAILURE", "Reject"]:  # A worker without its lease cannot add the dead letter.
+            return any(run.losses and history.ended_during(run, *PUBLISH_FAULTS) for run in runs)
         case ["FAILURE", "TimeLimitExceeded"]:
             return job.behavior == "overrun"
         case ["FAILURE", "WorkerLostError"]:
