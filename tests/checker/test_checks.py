@@ -75,6 +75,12 @@ def test_no_fault_excuses_a_lost_job():
     assert history.run("a", 0.5).check() == {"G1 lost after its start"}
 
 
+def test_the_state_retry_is_final_only_if_the_retry_has_run():
+    history = Builder().publish("a", result="RETRY", retries=1).run("a", 0, 1)
+    assert history.check() == {"G1 lost after its start"}
+    assert not history.run("a", 1.5, 2, attempt=1).check()
+
+
 def test_a_stock_worker_may_lose_a_job_only_if_redis_fails():
     history = Builder().publish("a", result="PENDING").add(0, "stock", "a")
     assert history.check() == {"G1 lost before its start"}
@@ -250,6 +256,15 @@ def test_only_a_job_that_may_have_been_acked_is_lost_with_its_worker(fields):
     )
     history.kill(1, "container").dead_letter("a", 4, "worker lost: w1@checker exited")
     expect(history, "G7 blame", unless=not fields)
+
+
+def test_a_retry_is_a_dead_letter_only_if_a_fault_hits_its_publish():
+    history = Builder().publish("a", result="FAILURE Reject", retries=1).run("a", 0, 1)
+    history.dead_letter("a", 1.1, "rejected: OperationalError").add(
+        2, "fault", end=3, text="redis_full"
+    )
+    assert history.check() == {"G7 blame"}
+    assert not history.add(0.5, "fault", end=1.5, text="redis_full").check()
 
 
 def test_a_job_waits_only_for_a_reason():

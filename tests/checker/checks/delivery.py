@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
 from tests.checker.events import Job
 from tests.checker.history import (
-    HEARTBEAT,
+    LOG_DELAY,
     NETWORK_FAULTS,
     WORKER_FREEZES,
     History,
@@ -20,10 +20,8 @@ from tests.checker.spans import Span, advance, measure
 
 #: Seconds for which a job may outlive its time limit or a terminate command.
 KILL_DELAY = 1.5
-#: Faults during which Redis answers a publish with an error, which Kombu does not retry.
-REFUSING_FAULTS = ("redis_full", "redis_failover")
-#: If Kombu 5.7 reconnects while it declares a queue, it then publishes on the closed channel.
-STALE_CHANNEL_ERROR = "'NoneType' object has no attribute 'client'"
+#: Faults that can make Kombu give up on publishing a retry or the body of a chord.
+PUBLISH_FAULTS = (*NETWORK_FAULTS, "redis_full")
 
 
 def check_no_loss(history: History) -> Iterator[Violation]:
@@ -34,8 +32,9 @@ def check_no_loss(history: History) -> Iterator[Violation]:
             continue
         if history.is_stock(job) and (history.find_faults("redis") or job.members):
             continue
-        # Celery stores RETRY after publishing the retry, which may have failed by then.
-        if state == "RETRY" and history.select("errback", job.id):
+        # Celery stores RETRY after publishing the retry, and so can overwrite the retry's own result.
+        has_ended = any(each.attempt == job.retries for each in history.select("end", job.id))
+        if state == "RETRY" and (has_ended or history.select("errback", job.id)):
             continue
         if job.members and not runs:
             if not _may_miscount_chord(history, job):
@@ -62,7 +61,10 @@ def check_results(history: History) -> Iterator[Violation]:
                 "G1 result", f"{job.id} has no cause for {result}", (job.id, *job.members)
             )
         # Celery stores a failure before it calls the errbacks, and a process can die in between.
-        was_interrupted = any(run.losses and job.behavior in ("fail", "overrun") for run in runs)
+        needed_losses = 1 if job.behavior in ("fail", "overrun") else 2
+        was_interrupted = _may_miscount_chord(history, job) or any(
+            len(run.losses) >= needed_losses for run in runs
+        )
         if result.startswith("FAILURE") and not (
             was_interrupted or history.select("errback", job.id)
         ):
@@ -83,6 +85,8 @@ def _is_result_justified(history: History, job: Job) -> bool:
             history, job
         ):
             return True
+        case ["FAILURE", "Reject"]:  # A worker without its lease cannot add the dead letter.
+            return any(run.losses and history.ended_during(run, *PUBLISH_FAULTS) for run in runs)
         case ["FAILURE", "TimeLimitExceeded"]:
             return job.behavior == "overrun"
         case ["FAILURE", "WorkerLostError"]:
@@ -98,7 +102,7 @@ def _may_fail_chord(history: History, body: Job) -> bool:
         history.results[member] != "SUCCESS"
         or history.select("errback", member)
         or any(
-            run.losses or history.ended_during(run, *REFUSING_FAULTS, *NETWORK_FAULTS)
+            run.losses or history.ended_during(run, *PUBLISH_FAULTS)
             for run in history.runs_by_job[member]
         )
         for member in body.members
@@ -171,9 +175,8 @@ def _is_letter_justified(history: History, job: Job, reason: str, time: float) -
         last = max(losses, key=lambda loss: loss.span.end)
         company = (run for run in history.runs if run.job != job and run.losses == [last])
         return last.part == "lease" or not any(run.end == last.span.start for run in company)
-    faults = NETWORK_FAULTS if STALE_CHANNEL_ERROR in reason else REFUSING_FAULTS
     return reason.startswith("rejected") and any(
-        run.attempt < job.retries and history.ended_during(run, *faults)
+        run.attempt < job.retries and history.ended_during(run, *PUBLISH_FAULTS)
         for run in history.runs_by_job[job.id]
     )
 
@@ -212,7 +215,7 @@ def check_leases(history: History) -> Iterator[Violation]:
         causes += history.find_faults("redis_flush")
         for event in history.find_lease_logs(worker):
             delays = history.stalls + history.outages[event.worker]
-            recently = Span(advance(event.time, -3 * HEARTBEAT, delays), event.time)
+            recently = Span(advance(event.time, -LOG_DELAY, delays), event.time)
             has_ended = any(
                 each.text != "child" and each.time < event.time
                 for each in history.select("died", worker)
@@ -235,7 +238,9 @@ def check_supervision(history: History) -> Iterator[Violation]:
             ]
         if deadlines:
             frozen = history.find_faults(*WORKER_FREEZES, "freeze_child", worker=run.worker)
-            if (late := measure(deadlines[0], run.end, history.stalls + frozen)) > KILL_DELAY:
+            if (
+                late := measure(deadlines[0], run.end, history.own_stalls[run.worker] + frozen)
+            ) > KILL_DELAY:
                 yield Violation(
                     "G3 supervision",
                     f"{run.job.id} ran {late:.1f} s too long",
