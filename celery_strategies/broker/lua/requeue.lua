@@ -19,12 +19,12 @@ local message, started = reservations.get_message(reservation), reason ~= 'not_s
 local failure
 if message then
   message = started and messages.mark_redelivered(message) or message
-  local crashes = reason == 'crashed' and dead_letters.record_crash(message) or 0
+  local crashes = (reason == 'crashed' or reason == 'failed') and dead_letters.record_crash(message) or 0
   failure = dead_letters.get_poison_reason(crashes, max_deliveries)
   if started and reservations.is_acked(reservation.tag) then
     failure = 'worker lost: the job was interrupted after it had started and was acked'
   end
-  local may_recur = reason == 'rejected' or crashes > MAX_CRASHES_AT_FRONT
+  local may_recur = reason == 'rejected' or reason == 'failed' or crashes > MAX_CRASHES_AT_FRONT
   if failure then
     dead_letters.add(reservation, message, failure, 'worker_lost')
   elseif may_recur and not reservation.ordered then
