@@ -173,6 +173,7 @@ class RandomRun(Simulation):
             while slot not in worker.deliveries and self.fetch(worker, slot):
                 self.start(worker, slot)
                 self.check()
+        self.check()
 
     def pass_time(self) -> None:
         self.wait(self.random.choice(DELAYS_MS))
