@@ -1,5 +1,5 @@
--- End a reservation and return its message to the front of the queue. Unless its order matters, a job that was
--- rejected, or that keeps crashing, goes to the back, so that it cannot block the queue.
+-- End a reservation and return its message to the front of the queue. A job that was rejected, or that keeps crashing,
+-- must not block the queue: it costs its tenant a turn and, unless its order matters, goes to the back.
 -- ARGV: prefix, delivery tag, reason (RequeueReason in models.py), max deliveries (0 for unlimited)
 -- Returns: 1; {queue, reason} if the job became a dead letter instead; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
@@ -19,17 +19,18 @@ local message, started = reservations.get_message(reservation), reason ~= 'not_s
 local failure
 if message then
   message = started and messages.mark_redelivered(message) or message
-  local crashes = reason == 'crashed' and dead_letters.record_crash(message) or 0
+  local crashes = (reason == 'crashed' or reason == 'failed') and dead_letters.record_crash(message) or 0
   failure = dead_letters.get_poison_reason(crashes, max_deliveries)
   if started and reservations.is_acked(reservation.tag) then
     failure = 'worker lost: the job was interrupted after it had started and was acked'
   end
+  local may_recur = reason == 'rejected' or reason == 'failed' or crashes > MAX_CRASHES_AT_FRONT
   if failure then
     dead_letters.add(reservation, message, failure, 'worker_lost')
-  elseif not reservation.ordered and (reason == 'rejected' or crashes > MAX_CRASHES_AT_FRONT) then
+  elseif may_recur and not reservation.ordered then
     subqueues.push_to_kombu(reservation.queue, reservation.priority, message)
   else
-    settlement.requeue_front(reservation, message)
+    settlement.requeue_front(reservation, message, may_recur)
   end
 end
 settlement.release(reservation, started)
