@@ -11,8 +11,9 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from tests.checker.configuration import JOBS, Acks
 
 EventKind: TypeAlias = Literal[
-    # Recorded in workers. A long job records "alive" periodically. "revoke" is a worker's receipt of the command.
-    "start", "alive", "end", "errback", "ready", "revoke", "log",
+    # Recorded in workers. A long job records "alive" periodically. Between "end" and "postrun", Celery stores the
+    # result and publishes a retry or a chord's body. "revoke" is a worker's receipt of that command.
+    "start", "alive", "end", "postrun", "errback", "ready", "revoke", "log",
     # Recorded by the runner. "stock" is a delivery to the stock worker, and "died" the effect of a SIGKILL.
     "publish", "stock", "pause", "fault", "stall", "launch", "stop", "died", "exit",
     # Read from Redis at the end.

@@ -16,7 +16,7 @@ from tests.checker.configuration import LEDGER, Configuration, WorkerSpec
 from tests.checker.events import Event, EventKind, Job
 from tests.checker.spans import Span, advance, find_overlaps, measure
 
-#: Seconds from a fetch to the task's first line, and from its last line to the ack.
+#: Seconds from a fetch to the task's first line, and from "postrun" to the ack.
 HANDOVER = 0.5
 #: Seconds after an outage until the slots are connected again.
 RECONNECT = 0.5
@@ -53,6 +53,8 @@ class Run:
     #: The last time at which the job was certainly running.
     end: float
     is_complete: bool = False
+    #: When Celery had finished with a complete run, or its process died before that.
+    postrun: float | None = None
     #: The losses that may have happened between this run's fetch and its ack.
     losses: list[Loss] = field(default_factory=list)
 
@@ -142,7 +144,7 @@ class History:
 
     def ended_during(self, run: Run, *kinds: str) -> bool:
         """Return whether a fault may have hit what follows a task's last line, such as publishing its retry."""
-        ending = Span(run.end, self.add_handover(run.worker, run.end))
+        ending = Span(run.end, run.postrun or self.add_handover(run.worker, run.end))
         return run.is_complete and any(
             map(ending.overlaps, self.find_faults(*kinds, worker=run.worker))
         )
@@ -216,6 +218,8 @@ class History:
                     event.time,
                     event.time,
                 )
+            elif event.kind == "postrun":
+                runs[key].postrun = event.time
             elif event.kind in ("alive", "end"):
                 runs[key].end, runs[key].is_complete = event.time, event.kind == "end"
         return list(runs.values())
@@ -233,7 +237,9 @@ class History:
         deaths = [loss.span.start for loss in losses if loss.part != "lease"]
         if deaths and not run.is_complete and run.job.behavior not in ("overrun", "terminate"):
             run.end = max(run.start, min(deaths))
-        acked_by = self.add_handover(run.worker, run.end)
+        if deaths and run.is_complete and not run.postrun:
+            run.postrun = max(run.end, min(deaths))
+        acked_by = self.add_handover(run.worker, run.postrun or run.end)
         if not run.is_complete:  # The main process must first notice the end.
             acked_by = advance(acked_by, 1, self.stalls + self.outages[run.worker])
         if self.workers[run.worker].pool in (

@@ -59,6 +59,7 @@ def perform(task: Task, job: Job) -> Iterator[float]:
             yield ALIVE_INTERVAL
             record("alive", **run)
     record("end", **run)
+    task.request.update(completed_run=run)
     if task.request.retries < job.retries:
         raise task.retry(countdown=RETRY_DELAY)
     if job.behavior == "fail":
@@ -119,6 +120,12 @@ class HistoryHandler(logging.Handler):
 @signals.after_setup_logger.connect
 def add_history_handler(logger: logging.Logger, **_: object) -> None:
     logger.addHandler(HistoryHandler())
+
+
+@signals.task_postrun.connect
+def record_postrun(task: Task, **_: object) -> None:
+    if run := task.request.get("completed_run"):
+        record("postrun", **run)
 
 
 @signals.worker_ready.connect

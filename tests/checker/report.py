@@ -20,7 +20,9 @@ def describe_violations(history: History, violations: list[Violation]) -> Iterat
         first = next(each for each in violations if each.rule == rule)
         yield f"  {rule}: {first.message}" + (f" (and {count - 1} more)" if count > 1 else "")
         events = [
-            each for each in history.events if each.job in first.subjects and each.kind != "alive"
+            each
+            for each in history.events
+            if each.job in first.subjects and each.kind not in ("alive", "postrun")
         ]
         for subject in first.subjects:
             events += (

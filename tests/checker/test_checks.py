@@ -34,7 +34,9 @@ class Builder:
     def run(self, job, start, end=None, worker="w1", **fields):
         fields = {"worker": worker, "pid": 1, "text": str(start), **fields}
         self.add(start, "start", job, **fields)
-        return self if end is None else self.add(end, "end", job, **fields)
+        if end is not None:
+            self.add(end, "end", job, **fields).add(end, "postrun", job, **fields)
+        return self
 
     def run_many(self, count, start, interval, **fields):
         for number in range(count):

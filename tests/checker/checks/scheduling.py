@@ -204,7 +204,7 @@ def find_waits(history: History) -> Iterator[Wait]:
         for run in history.runs_by_job[job.id]:
             if run.start > due_at + HANDOVER:
                 yield Wait(run, Span(due_at, run.start))
-            due_at = run.end + RETRY_DELAY
+            due_at = (run.postrun or run.end) + RETRY_DELAY
 
 
 def find_queued_spans(history: History) -> Iterator[Wait]:
@@ -305,7 +305,10 @@ def _get_share(history: History, runs: list[Run]) -> float:
 def check_progress(history: History) -> Iterator[Violation]:
     """A job that may run does not wait beside an idle slot."""
     occupied = {
-        run: Span(run.start, advance(run.end, TURNAROUND if run.is_complete else 1, history.stalls))
+        run: Span(
+            run.start,
+            advance(run.postrun or run.end, TURNAROUND if run.is_complete else 1, history.stalls),
+        )
         for run in history.runs
     }
     preferred = [
