@@ -50,6 +50,10 @@ class RedisConnection:
         #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
         self.retry_stale = False
 
+    def is_busy(self) -> bool:
+        """Return whether a call is in progress, so that another one would wait."""
+        return self._lock.locked()
+
     def execute(self, *command: Argument) -> Reply:
         """Run one command and return its reply.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from abc import ABC, abstractmethod
@@ -26,6 +27,8 @@ T = TypeVar("T")
 MAX_IDLE_WAIT = 10
 #: Seconds between two attempts while Redis is unreachable or refuses the fetch.
 RETRY_DELAY = 0.1
+#: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
+FINAL_ACK_TIMEOUT = 5
 
 
 class Slot(ABC):
@@ -65,13 +68,21 @@ class Slot(ABC):
         return False
 
     def call_with_retry(self, operation: Callable[[Store], T]) -> T:
-        """Repeat an operation until Redis has confirmed it. Once the worker is stopping, raise the error instead."""
+        """Repeat an operation until Redis has confirmed it.
+
+        Raises:
+            ConnectionLost: The worker is stopping. For a job that has started, only after ``FINAL_ACK_TIMEOUT``.
+        """
+        deadline = math.inf
         while True:
             try:
                 with self.stores.acquire() as store:
                     return operation(store)
             except REDIS_ERRORS as error:
-                if self.table.worker.stopping or self._is_orphan():
+                if self.table.worker.stopping and deadline == math.inf:
+                    has_started = self.table.phases[self.index] >= Phase.RUNNING
+                    deadline = time.monotonic() + (FINAL_ACK_TIMEOUT if has_started else 0)
+                if time.monotonic() >= deadline or self._is_orphan():
                     raise ConnectionLost(str(error)) from error
                 self.log_redis_error(error)
                 self.sleep(RETRY_DELAY)

@@ -14,12 +14,14 @@ from typing import Generic, Protocol, TypeVar
 from celery import Celery, signals
 from celery.concurrency.base import BasePool
 from celery.events.dispatcher import EventDispatcher
+from celery.worker import state as worker_state
 from kombu.asynchronous import get_event_loop
 
 from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import DeliveryTag, JobProgress, RequeueReason
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import coroutines
 from celery_strategies.pools.runner import TaskRunner
@@ -28,8 +30,8 @@ from celery_strategies.settings import Settings
 
 #: A pool can grow to this many slots, or to twice its initial size if that is more.
 MIN_CAPACITY = 256
-#: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
-FINAL_ACK_TIMEOUT = 5
+#: Seconds for which a cold shutdown waits for supervision or a call to Redis that is in progress.
+COLD_SHUTDOWN_LOCK_TIMEOUT = 1
 #: Seconds for which Celery's event loop may fail to supervise before the watchdog thread takes over.
 WATCHDOG_DELAY = 0.3
 
@@ -193,8 +195,20 @@ class SlotPool(BasePool, Generic[Handle]):
         self.stop_slots(list(self.slots))
 
     def on_stop(self) -> None:
-        """Wait for the running jobs, then unregister the worker (warm shutdown)."""
+        """Wait for the running jobs, then unregister the worker."""
         self.on_close()
+        # A cold shutdown calls this from a signal handler, and the interrupted code cannot release its locks.
+        deadline = time.monotonic() + COLD_SHUTDOWN_LOCK_TIMEOUT
+        while worker_state.should_terminate and (
+            self._supervise_lock.locked() or self.context.store.connection.is_busy()
+        ):
+            if time.monotonic() > deadline:
+                return  # Celery terminates the pool next. The sidecar settles any jobs that are left.
+            time.sleep(0.02)
+        self.finish_shutdown()
+
+    def finish_shutdown(self) -> None:
+        """Reap the slots as they exit, then unregister the worker."""
         hub, deadline = get_event_loop(), math.inf
         while self.slots and time.monotonic() < deadline:
             self.supervise()

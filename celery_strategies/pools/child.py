@@ -83,6 +83,8 @@ class Child:
             is_running = self.is_running(job_id)
             if is_running:
                 self.sent_signal = {job_id: signum}
+                if signum == signal.SIGUSR1:
+                    self.state.soft_timeout_job = job_id
                 os.kill(pid, signum)
             os.kill(pid, signal.SIGCONT)
             return is_running

@@ -47,7 +47,7 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
     if (
         failure.cause is FailureCause.WORKER_LOST
-        and failure.attempt == 1
+        and (failure.attempt == 1 or state != states.FAILURE)
         and state in states.READY_STATES
     ):
         # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.

@@ -7,7 +7,6 @@ pools, which all children would otherwise share.
 from __future__ import annotations
 
 import json
-import math
 import os
 import resource
 import signal
@@ -42,7 +41,7 @@ from celery_strategies.pools.base import SlotPool
 from celery_strategies.pools.child import Child
 from celery_strategies.pools.failures import capture_exception
 from celery_strategies.pools.requests import DetachedJob
-from celery_strategies.pools.tasks import TaskSlot, TimeLimits, Trace
+from celery_strategies.pools.tasks import TaskSlot, TimeLimits, Trace, TraceResult
 
 logger = get_logger(__name__)
 
@@ -59,6 +58,7 @@ class ProcessSlot(TaskSlot):
         self.max_memory_kib: int | None = pool.options["max_memory_per_child"]
         self.message_fd = message_fd
         self.completed = 0
+        self._is_tracing = False
 
     def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
         """Run a job, then stop the slot if the child has reached its task or memory limit."""
@@ -70,11 +70,20 @@ class ProcessSlot(TaskSlot):
         if self.completed == self.max_tasks or over_memory:
             self.state.should_stop = True
 
+    def execute(self, trace: Trace) -> TraceResult:
+        """Call the tracer, which ``revoke(terminate=True, signal="SIGUSR1")`` may interrupt."""
+        try:
+            self._is_tracing = True
+            return trace()
+        finally:
+            self._is_tracing = False
+
     def on_soft_timeout(self, signum: int, frame: FrameType | None) -> None:
         """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job."""
-        is_running = self.state.soft_deadline < math.inf
-        if is_running and self.state.soft_timeout_job == self.state.job:
-            self.request.on_timeout(True, self.time_limits.soft)
+        is_overdue = self.state.soft_deadline <= time.monotonic()
+        if (is_overdue or self._is_tracing) and self.state.soft_timeout_job == self.state.job:
+            if is_overdue:
+                self.request.on_timeout(True, self.time_limits.soft)
             raise SoftTimeLimitExceeded
 
 
@@ -235,7 +244,9 @@ class ProcessPool(SlotPool[Child]):
             request.on_failure(capture_exception(TimeLimitExceeded(limit)))
             request.on_timeout(False, limit)
         elif signum := child.sent_signal.get(child.job_id):
-            request.on_failure(capture_exception(Terminated(-signum)))
+            # Until the main thread has announced a cancellation, Celery would take this for a revoke.
+            if not self._was_cancelled(child, request):
+                request.on_failure(capture_exception(Terminated(-signum)))
         else:
             status = human_status(child.process.exitcode)
             request.on_failure(
@@ -295,7 +306,7 @@ class ProcessPool(SlotPool[Child]):
         for child in children.values():
             child.send_signal(signal.SIGKILL)
             child.close()
-        self.on_stop()
+        self.finish_shutdown()
 
     @property
     def info(self) -> dict[str, object]:

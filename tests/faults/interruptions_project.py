@@ -1,0 +1,40 @@
+"""Tasks for ``test_interruptions.py``."""
+
+from __future__ import annotations
+
+import time
+
+from celery.exceptions import SoftTimeLimitExceeded
+from celery.worker.control import control_command
+
+from tests.faults import guarantees_project  # noqa: F401  # Registers its tasks.
+from tests.support.project import app, write
+
+
+@control_command()
+def call_redis_slowly(panel):
+    """Stand for a slow call of the autoscaler or of a remote control command."""
+    panel.consumer.pool.context.store.connection.execute("BLPOP", "missing", 4)
+
+
+@app.task(name="tidy")
+def tidy():
+    try:
+        write("start")
+        time.sleep(100)
+    except SoftTimeLimitExceeded:
+        write("interrupted")
+
+
+@app.task(name="slow_to_cancel", ignore_result=False, on_retry=lambda *_: time.sleep(2))
+def slow_to_cancel():
+    write("start")
+    time.sleep(100)
+
+
+@app.task(name="retry_once", bind=True, acks_late=True)
+def retry_once(self, seconds):
+    write(f"attempt {self.request.retries}")
+    if not self.request.retries:
+        time.sleep(seconds)
+        raise self.retry(countdown=0)
