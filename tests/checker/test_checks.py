@@ -34,7 +34,9 @@ class Builder:
     def run(self, job, start, end=None, worker="w1", **fields):
         fields = {"worker": worker, "pid": 1, "text": str(start), **fields}
         self.add(start, "start", job, **fields)
-        return self if end is None else self.add(end, "end", job, **fields)
+        if end is not None:
+            self.add(end, "end", job, **fields).add(end, "postrun", job, **fields)
+        return self
 
     def run_many(self, count, start, interval, **fields):
         for number in range(count):
@@ -73,6 +75,12 @@ def test_no_fault_excuses_a_lost_job():
     history = Builder().publish("a", result="PENDING").kill(1, "container")
     assert history.check() == {"G1 lost before its start"}
     assert history.run("a", 0.5).check() == {"G1 lost after its start"}
+
+
+def test_the_state_retry_is_final_only_if_the_retry_has_run():
+    history = Builder().publish("a", result="RETRY", retries=1).run("a", 0, 1)
+    assert history.check() == {"G1 lost after its start"}
+    assert not history.run("a", 1.5, 2, attempt=1).check()
 
 
 def test_a_stock_worker_may_lose_a_job_only_if_redis_fails():
