@@ -24,7 +24,7 @@ from celery_strategies.version import __version__
 if TYPE_CHECKING:
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.pools.coroutines import lifespan
-    from celery_strategies.pools.fencing import fencing_token
+    from celery_strategies.pools.running import fencing_token
 
 __all__ = (
     "NO_TENANT",
@@ -46,7 +46,7 @@ __all__ = (
 _LAZY_IMPORTS = {
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "lifespan": "celery_strategies.pools.coroutines",
-    "fencing_token": "celery_strategies.pools.fencing",
+    "fencing_token": "celery_strategies.pools.running",
 }
 
 

@@ -181,7 +181,7 @@ class SlotPool(BasePool, Generic[Handle]):
     def shrink(self, n: int = 1) -> None:
         """Stop *n* slots after their current job, idle slots first, but keep at least one."""
         active = [index for index in list(self.slots) if not self.table.slots[index].should_stop]
-        n = min(n, len(active) - 1)
+        n = max(0, min(n, len(active) - 1))
         self.limit -= n
         self.stop_slots(sorted(active, key=lambda index: (self.table.phases[index], -index))[:n])
 

@@ -25,7 +25,7 @@ from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools.failures import report_failure
-from celery_strategies.pools.fencing import active_tokens
+from celery_strategies.pools.running import running_slots
 
 if TYPE_CHECKING:
     from celery_strategies.pools.runner import TaskRunner
@@ -58,6 +58,8 @@ class TaskSlot(MessageSlot):
     #: The current or last job.
     request: Request
     time_limits: TimeLimits
+    #: Whether the current job has published a retry.
+    has_retried = False
 
     def __init__(self, runner: TaskRunner, index: int) -> None:
         super().__init__(runner.context, index, runner.stores)
@@ -158,13 +160,13 @@ class TaskSlot(MessageSlot):
         if self.pending_ack and request.task.acks_late:
             self.ack_early()  # A custom request class has acked.
         self.runner.flush_events()
-        active_tokens[request.id] = self.reservation.fencing_token
+        running_slots[request.id], self.has_retried = self, False
         try:
             try:
                 result = self.execute(trace)
             finally:
                 self.state.soft_deadline = self.state.hard_deadline = math.inf
-                active_tokens.pop(request.id, None)
+                running_slots.pop(request.id, None)
         except BaseException as error:
             if terminate_handler_fired():
                 raise  # A signal is ending this child. The main process settles the message.
@@ -192,7 +194,7 @@ class TaskSlot(MessageSlot):
         failed, value, _ = result
         error = value.exception if failed else None
         error = error.exc if isinstance(error, ExceptionWithTraceback) else error
-        if isinstance(error, Retry):
+        if self.has_retried or isinstance(error, Retry):
             self._preserve_retry_order()
         request.on_success(result)
         # Task.retry() raises such a Reject, on which Celery drops the message.

@@ -19,7 +19,7 @@ from celery_strategies.pools.prefork import ProcessPool
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.locks import RedisLockStep
-from celery_strategies.worker.retries import republish_failed_retries
+from celery_strategies.worker.retries import wrap_retry_publishing
 from celery_strategies.worker.slots import SlotsStep
 
 logger = get_logger(__name__)
@@ -69,7 +69,7 @@ def configure_worker(worker: WorkController) -> None:
         **(conf.broker_transport_options or {}),
     }
     conf.add_defaults({"task_publish_retry_policy": DEFAULT_PUBLISH_RETRY_POLICY})
-    republish_failed_retries(worker.app)
+    wrap_retry_publishing(worker.app)
     wait_for_soft_shutdown = worker.wait_for_soft_shutdown
 
     def begin_cold_shutdown() -> None:

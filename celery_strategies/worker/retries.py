@@ -14,18 +14,22 @@ from celery import Celery
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from celery_strategies.pools.running import running_slots
+
 logger = get_logger(__name__)
 
 #: Seconds to wait before each further attempt.
 BACKOFF = (0, 1, 3)
 
 
-def republish_failed_retries(app: Celery) -> None:
-    """Make ``app.send_task`` repeat the publish of a retry with a new producer, unless publish retries are off."""
+def wrap_retry_publishing(app: Celery) -> None:
+    """Make ``app.send_task`` tell the slot about a retry, and repeat a failed publish with a new producer."""
     send_task: Callable[..., object] = app.send_task
 
     @wraps(send_task)
     def send_task_persistently(name: str, *args: object, **options: object) -> object:
+        if options.get("retries") and (slot := running_slots.get(str(options.get("task_id")))):
+            slot.has_retried = True  # With retry(throw=False), the outcome does not show it.
         may_repeat = options.get("retries") and options.get("retry", app.conf.task_publish_retry)
         for delay in BACKOFF if may_repeat else ():
             try:

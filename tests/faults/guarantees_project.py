@@ -57,3 +57,10 @@ def retry_after_outage_begins(self, marker):
         wait_until(Path(marker).exists)
         write("retrying")
         raise self.retry(countdown=0)
+
+
+@app.task(name="retry_quietly", bind=True)
+def retry_quietly(self):
+    write("first")
+    if not self.request.retries:
+        self.retry(countdown=0, throw=False)

@@ -229,6 +229,13 @@ def test_a_sequence_waits_for_retries_and_rates_and_the_commands_show_why(
     assert log.read() == ["1", "1", "1", "2", "3"]
 
 
+def test_a_retry_that_raises_nothing_keeps_its_position(app, start, send, log):
+    app.send_task("retry_quietly")
+    send("second")
+    start(strategies_single_active_consumer=["jobs"])
+    assert log.wait(3) == ["first", "first", "second"]
+
+
 def test_expired_and_revoked_jobs_use_up_no_rate(app, start, log):
     worker = start()
     app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)

@@ -1,11 +1,16 @@
-"""Give a running job access to the fencing token of its single active consumer lock."""
+"""Find the slot of a running job from inside its task."""
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from celery_strategies.upstream import task_stack
 
-#: The fencing tokens of this process's running jobs, by task id.
-active_tokens: dict[str, int | None] = {}
+if TYPE_CHECKING:
+    from celery_strategies.pools.tasks import TaskSlot
+
+#: The slots of this process that are running a job, by task id.
+running_slots: dict[str, TaskSlot] = {}
 
 
 def fencing_token() -> int | None:
@@ -26,5 +31,6 @@ def fencing_token() -> int | None:
     """
     # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
     for task in task_stack.stack:
-        return active_tokens.get(task.request_stack.stack[0].id)
+        slot = running_slots.get(task.request_stack.stack[0].id)
+        return slot.reservation.fencing_token if slot else None
     return None
