@@ -51,6 +51,10 @@ class Control:
     def get_queue(self, name: str, tenant: str | None = None) -> Queue:
         """Return a queue, after checking that it can have the given tenant.
 
+        Args:
+            name: The queue name.
+            tenant: A tenant name, or None to skip the check.
+
         Raises:
             StrategiesError: The queue is unknown, or a tenant is given but the queue has no tenants.
             ValueError: The tenant name is invalid.

@@ -258,6 +258,9 @@ class Snapshot:
     def get_queue(self, name: str) -> Queue:
         """Return the queue with this name.
 
+        Args:
+            name: The queue name.
+
         Raises:
             StrategiesError: The queue is unknown. The message suggests a similar name.
         """
@@ -266,7 +269,14 @@ class Snapshot:
         return self.queues[name]
 
     def select_queues(self, name: str | None) -> list[Queue]:
-        """Return all queues if *name* is None, otherwise only the result of :meth:`get_queue`."""
+        """Return all queues if *name* is None, otherwise only the result of :meth:`get_queue`.
+
+        Args:
+            name: A queue name, or None.
+
+        Raises:
+            StrategiesError: The queue is unknown.
+        """
         return list(self.queues.values()) if name is None else [self.get_queue(name)]
 
     def find_tenants(
@@ -289,7 +299,12 @@ class Snapshot:
         return sorted(pairs, key=lambda pair: pair[1].name != search) if search else pairs
 
     def get_limits(self, queue: Queue, job_list: JobList) -> list[Limit]:
-        """Return the queue, tenant and task limits that are known to apply to the jobs of a list."""
+        """Return the queue, tenant and task limits that are known to apply to the jobs of a list.
+
+        Args:
+            queue: A queue of this snapshot.
+            job_list: One of the queue's Kombu lists or subqueues.
+        """
         limits = [queue.limit]
         if job_list.is_subqueue:
             limits.append(queue.tenants[job_list.tenant].limit)
@@ -298,11 +313,21 @@ class Snapshot:
         return limits
 
     def get_capacity(self, queue: Queue, job_list: JobList) -> float:
-        """Return how many jobs of a list its limits allow to start now."""
+        """Return how many jobs of a list its limits allow to start now.
+
+        Args:
+            queue: A queue of this snapshot.
+            job_list: One of the queue's Kombu lists or subqueues.
+        """
         return min(limit.get_capacity(self.now_ms) for limit in self.get_limits(queue, job_list))
 
     def get_state(self, queue: Queue, job_list: JobList) -> JobState:
-        """Return the state of the jobs in a list."""
+        """Return the state of the jobs in a list.
+
+        Args:
+            queue: A queue of this snapshot.
+            job_list: One of the queue's Kombu lists or subqueues.
+        """
         return get_queued_state(job_list, self.get_limits(queue, job_list))
 
     def get_active_limits(self) -> list[Limit]:
@@ -319,6 +344,9 @@ class Snapshot:
         """Return how many jobs could start now, given enough slots. This is the signal for autoscaling.
 
         Due jobs and the jobs of dead workers are included, because it takes a running worker to requeue them.
+
+        Args:
+            queue: A queue of this snapshot.
         """
         orphaned = sum(not job.worker_is_alive for job in queue.running_jobs)
         if queue.options.single_active and orphaned < queue.counts.running:

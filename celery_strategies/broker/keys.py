@@ -1,4 +1,4 @@
-"""The names of all Redis keys. ``lua/lib/keys.lua`` has the same names; ``docs/architecture.md`` describes them."""
+"""The Redis keys that Python uses. Scripts use ``lua/lib/keys.lua``; ``docs/architecture.md`` describes them."""
 
 from __future__ import annotations
 

@@ -148,6 +148,9 @@ class StrategyConsumerMixin(ConsumerMixin):
 
         Yields:
             After each fetch.
+
+        Raises:
+            ImproperlyConfigured: A queue is bound to a fanout exchange.
         """
         slot = self._slot
         assert slot is not None, "call run(), not consume()"

@@ -110,7 +110,7 @@ class ControlLog:
             self._offset, self._version = offset + len(data), version
 
     def _compact(self) -> None:
-        """Replace the log by the shortest one with the same effect."""
+        """Rewrite the log in place, keeping the current queues and settings and the last ``MAX_REVOKED`` revokes."""
         commands, _ = decode_frames(os.pread(self.fd, self._worker.control_log_size, 0))
         revoked: list[str] = []
         latest: dict[object, ControlCommand] = {}

@@ -156,7 +156,7 @@ class SlotTable:
         return sum(slot.sequence for slot in self.slots)
 
     def get_unsettled_labels(self) -> list[str]:
-        """Return the names of the jobs that are starting or have started, and whose end Redis has not confirmed."""
+        """Return the labels, such as ``proj.add[<task id>]``, of the jobs whose end Redis has not confirmed."""
         return [
             slot.label.decode(errors="replace")
             for slot, phase in zip(self.slots, self.phases, strict=True)

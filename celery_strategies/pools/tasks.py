@@ -177,7 +177,7 @@ class TaskSlot(MessageSlot):
                 self._report_result(request, result)
 
     def _record_start(self, request: Request, time_limits: TimeLimits) -> None:
-        """Write a starting job and its deadlines to the slot table."""
+        """Make a request the slot's current job: set its deadlines, count its start and mark the slot as running."""
         self.request, self.time_limits = request, time_limits
         state, now = self.state, time.monotonic()
         state.started_at = time.time()

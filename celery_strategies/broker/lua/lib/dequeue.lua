@@ -43,7 +43,8 @@ local function check_limits(limit_ids, options)
   return states
 end
 
--- Put a subqueue on the wait list of an exhausted limit. On its own task limit's list, it regains its position.
+-- Make fetches skip a subqueue, and put it on the wait list of an exhausted limit. On its own task limit's list, it
+-- regains its position.
 local function block(queue, priority, subqueue, limit_id)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local position = limit_id == throttled_by and wait_lists.get_position(queue, priority, subqueue) or clock.precise_ms

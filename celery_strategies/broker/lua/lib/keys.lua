@@ -1,4 +1,4 @@
--- The names of all Redis keys. keys.py has the same names; docs/architecture.md describes their contents.
+-- The Redis keys that scripts use. Those also in keys.py must match; docs/architecture.md describes their contents.
 local prefix = ARGV[1]
 local root = prefix .. 'strategies:'
 
