@@ -8,12 +8,9 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
-from redis.exceptions import NoScriptError, ResponseError
-
-from celery_strategies.broker.connection import Argument, RedisConnection, Reply
+from celery_strategies.broker.client import PAGE_SIZE
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import (
-    ALL_PRIORITIES,
     DeliveryTag,
     Envelope,
     Failure,
@@ -30,19 +27,15 @@ from celery_strategies.broker.models import (
     SubqueueId,
     TaskLimit,
     WorkerInfo,
-    parse_scheduled_entry,
     serialize_rule,
 )
-from celery_strategies.broker.scripts import load_script
-from celery_strategies.settings import LimitRule, Strategy
+from celery_strategies.broker.queue_operations import QueueOperations
+from celery_strategies.settings import Strategy
 
 logger = logging.getLogger(__name__)
 
-#: The number of members of a sorted set that one call reads or writes.
-PAGE_SIZE = 100
 
-
-class Store:
+class Store(QueueOperations):
     """Run operations over one Redis connection.
 
     Any method may raise ``ConnectionLost``, or ``ResponseError`` if Redis refuses the call. The scripts are safe to
@@ -52,36 +45,6 @@ class Store:
         connection: The connection to use.
         prefix: Kombu's ``global_keyprefix`` transport option.
     """
-
-    def __init__(self, connection: RedisConnection, prefix: str = "") -> None:
-        self.connection = connection
-        self.keys = Keys(prefix)
-
-    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
-        """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
-        script = load_script(name)
-        argv = ["" if argument is None else argument for argument in arguments]
-        command = ("EVALSHA", script.sha1, len(keys), *keys, self.keys.prefix, *argv)
-        try:
-            return self.connection.execute(*command)
-        except NoScriptError:
-            self.connection.execute("SCRIPT", "LOAD", script.source)
-            return self.connection.execute(*command)
-
-    def close(self) -> None:
-        """Disconnect. The next call reconnects."""
-        self.connection.close()
-
-    def describe_error(self, error: ResponseError, queues: Iterable[QueueSpec]) -> str:
-        """Return a readable cause of a refused call. For WRONGTYPE, find the offending key among those of *queues*."""
-        if "WRONGTYPE" in str(error):
-            expected_types = dict.fromkeys(self.keys.kombu_lists(queues), "list")
-            expected_types |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
-            for key, expected in expected_types.items():
-                actual = self.connection.execute("TYPE", key).decode()
-                if actual not in (expected, "none"):
-                    return f"the key {key} is a {actual}, not a {expected}: rename or delete it"
-        return str(error).rstrip(".")
 
     # Reservations
 
@@ -330,15 +293,6 @@ class Store:
         self.run_script("add_revoked", ttl, max_records)
         return [task_id.decode() for task_id in self._read_sorted_set(self.keys.revoked)]
 
-    def _read_sorted_set(self, key: str) -> list[bytes]:
-        """Return the members of a sorted set in order, reading a page at a time. The result is not a snapshot."""
-        members: list[bytes] = []
-        while page := self.connection.execute(
-            "ZRANGE", key, len(members), len(members) + PAGE_SIZE - 1
-        ):
-            members += page
-        return members
-
     def publish_event(self, topic: str, message: str) -> None:
         """Publish a Celery event to a Pub/Sub channel, without waiting for a reply."""
         self.connection.send_nowait(("PUBLISH", topic, message))
@@ -367,104 +321,6 @@ class Store:
         """
         return self.run_script("classify", worker_id, queue.name, batch_size, *queue.priorities)
 
-    def reconcile_running(self, interval_ms: int = 10_000) -> int:
-        """Recompute each limit's running count from the reservations, and return how many counts were wrong.
-
-        Does nothing if any worker did so in the last *interval_ms*.
-        """
-        return self.run_script("reconcile_running", interval_ms)
-
-    # Queues and limits
-
-    def set_queue_options(self, queue: str, options: QueueOptions) -> None:
-        """Replace the configured options of a queue, until the next heartbeat of one of its workers."""
-        if self.run_script("set_queue_options", queue, options.encode()):
-            self.unblock_tenants(queue)
-
-    def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
-        """Change the rule of a task limit, unless an operator has overridden it."""
-        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
-
-    def override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
-        """Set a rule that takes precedence over code and settings. None clears the override."""
-        encoded = json.dumps(serialize_rule(rule or LimitRule()))
-        self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
-        if limit.queue is not None:
-            while self.reconcile_running(0):  # Jobs that are already running count, too.
-                pass
-            if limit.scope == "tenants":
-                self.unblock_tenants(limit.queue)
-
-    def unblock_tenants(self, queue: str) -> None:
-        """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
-        for priority in ALL_PRIORITIES:
-            cursor = b"0"
-            while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
-                pass
-
-    def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
-        """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
-        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms)
-
-    def resume(self, queue: str, tenant: str | None = None) -> None:
-        """End the pause of a tenant, or with None of a queue."""
-        self.run_script("resume", _get_pause_target(queue, tenant).encode())
-
-    def set_weight(self, queue: str, tenant: str | None, weight: float | None) -> None:
-        """Override a tenant's weight, also for waiting jobs. With None, the message headers decide again."""
-        self.run_script("set_weight", queue, SubqueueId(tenant).encode(), weight)
-
-    def get_scheduled(self, queue: str) -> list[Envelope]:
-        """Return the messages that wait for their ETA, earliest first."""
-        entries = self._read_sorted_set(self.keys.scheduled(queue))
-        return [json.loads(parse_scheduled_entry(entry)) for entry in entries]
-
-    def get_backlog(self, queue: QueueSpec) -> int:
-        """Return the number of waiting, scheduled, throttled and paused jobs in a queue."""
-        counts = self.connection.pipeline(
-            ("HGET", self.keys.state(queue.name), "size"),
-            ("ZCARD", self.keys.scheduled(queue.name)),
-            *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
-        )
-        # The scripts report a key of the wrong type.
-        return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
-
-    def rollback(self, queue: str, batch_size: int = 100) -> int | None:
-        """Move a batch of classified and scheduled messages back to Kombu's lists, where stock workers find them.
-
-        Returns:
-            The number of messages moved, or None if a strategies worker still consumes the queue.
-        """
-        return self.run_script("rollback", queue, batch_size)
-
-    def purge(self, queue: str, batch_size: int = 25) -> int:
-        """Delete a queue's backlog, *batch_size* subqueues at a time, and return the number of jobs deleted."""
-        total = 0
-        while deleted := self.run_script("purge", queue, batch_size):
-            total += deleted
-        return total
-
-    def purge_subqueues(self, queue: str, subqueues: Iterable[SubqueueId]) -> int:
-        """Delete subqueues in all priorities of a queue, and return the number of jobs deleted."""
-        return self.run_script("purge_subqueues", queue, *(each.encode() for each in subqueues))
-
-    def retry_dead_letter(self, queue: str, entry_id: str) -> bool:
-        """Move a dead letter to the back of its queue. Return False if the stream has no such entry."""
-        return bool(self.run_script("retry_dead_letter", queue, entry_id))
-
-    def reindex_subqueues(
-        self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False
-    ) -> int:
-        """Restore the index entries of (priority, subqueue) pairs, and return how many entries were missing."""
-        pairs: list[Argument] = []
-        for priority, subqueue in subqueues:
-            pairs += (priority, subqueue.encode())
-        return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
-
-    def reconcile_size(self, queue: str) -> int:
-        """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""
-        return self.run_script("reconcile_size", queue)
-
 
 @lru_cache(maxsize=256)
 def _encode_queues(prefix: str, queues: tuple[QueueSpec, ...]) -> tuple[list[str], list[str]]:
@@ -473,11 +329,6 @@ def _encode_queues(prefix: str, queues: tuple[QueueSpec, ...]) -> tuple[list[str
     for queue in queues:
         arguments += (queue.name, "".join(map(str, queue.priorities)))
     return Keys(prefix).kombu_lists(queues), arguments
-
-
-def _get_pause_target(queue: str, tenant: str | None) -> LimitId:
-    """Return the limit that stores the pause of a tenant, or with None of a queue."""
-    return LimitId.for_queue(queue) if tenant is None else LimitId.for_tenant(queue, tenant)
 
 
 def _log_dead_letter(reply: int | list[bytes]) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from celery.canvas import Signature
 from celery.result import AsyncResult
 
-from celery_strategies.broker.batch import push_messages
+from celery_strategies.broker.publish import push_messages
 from celery_strategies.upstream import capture_messages
 
 

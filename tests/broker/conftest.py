@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from celery_strategies.broker import scripts, store
+from celery_strategies.broker import scripts
 from tests.broker.fleet import Fleet
 from tests.support.redis_server import RedisServer
 
@@ -30,5 +30,5 @@ def set_clock(redis: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Callable[[
         source = scripts.load_script(name).source.replace(line, shifted)
         return scripts.Script(source, hashlib.sha1(source.encode()).hexdigest())
 
-    monkeypatch.setattr(store, "load_script", load_shifted)
+    monkeypatch.setattr("celery_strategies.broker.client.load_script", load_shifted)
     return lambda minutes: redis.client.set("clock shift", minutes)

@@ -157,7 +157,7 @@ def test_tenant_and_task_limits_apply_together(fleet: Fleet) -> None:
     ]
 
 
-def test_a_job_that_did_not_run_has_the_capacity_next(fleet: Fleet) -> None:
+def test_a_requeued_job_acquires_its_limit_before_throttled_jobs(fleet: Fleet) -> None:
     fleet.publish("a*4")
     busy, slot = fleet.slot(), fleet.slot()
     assert [busy.start(CRM), slot.start(CRM), busy.start(CRM)] == ["a1", None, "a2"]

@@ -60,7 +60,7 @@ pytestmark = [pytest.mark.medium, pytest.mark.timeout(120 + 10 * len(SEEDS))]
 @pytest.fixture
 def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     store = SimulatedStore(fleet.store.connection)
-    monkeypatch.setattr(store_module, "load_script", load_script_with_clock)
+    monkeypatch.setattr("celery_strategies.broker.client.load_script", load_script_with_clock)
     monkeypatch.setattr(store_module, "time", store)
     monkeypatch.setattr(store_module.logger, "disabled", True)
     return store

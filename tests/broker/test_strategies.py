@@ -76,7 +76,7 @@ def test_round_robin_skips_empty_queues(fleet: Fleet) -> None:
     assert [slot.fetch(), slot.fetch()] == ["d1", "e1"]
 
 
-def test_the_slots_of_a_worker_share_one_round(fleet: Fleet) -> None:
+def test_the_slots_of_a_worker_share_one_round_robin_position(fleet: Fleet) -> None:
     fleet.publish("a*4", "a")
     fleet.publish("b*4", "b")
     slots = [fleet.slot("a b", "round_robin") for _ in range(4)]

@@ -1,0 +1,60 @@
+"""The base class of the store, which runs scripts over one connection."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from redis.exceptions import NoScriptError, ResponseError
+
+from celery_strategies.broker.connection import Argument, RedisConnection, Reply
+from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.models import (
+    QueueSpec,
+)
+from celery_strategies.broker.scripts import load_script
+
+#: The number of members of a sorted set that one call reads or writes.
+PAGE_SIZE = 100
+
+
+class ScriptClient:
+    """Run scripts and commands with a key prefix. ``Store`` documents the arguments."""
+
+    def __init__(self, connection: RedisConnection, prefix: str = "") -> None:
+        self.connection = connection
+        self.keys = Keys(prefix)
+
+    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
+        """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
+        script = load_script(name)
+        argv = ["" if argument is None else argument for argument in arguments]
+        command = ("EVALSHA", script.sha1, len(keys), *keys, self.keys.prefix, *argv)
+        try:
+            return self.connection.execute(*command)
+        except NoScriptError:
+            self.connection.execute("SCRIPT", "LOAD", script.source)
+            return self.connection.execute(*command)
+
+    def close(self) -> None:
+        """Disconnect. The next call reconnects."""
+        self.connection.close()
+
+    def describe_error(self, error: ResponseError, queues: Iterable[QueueSpec]) -> str:
+        """Return a readable cause of a refused call. For WRONGTYPE, find the offending key among those of *queues*."""
+        if "WRONGTYPE" in str(error):
+            expected_types = dict.fromkeys(self.keys.kombu_lists(queues), "list")
+            expected_types |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
+            for key, expected in expected_types.items():
+                actual = self.connection.execute("TYPE", key).decode()
+                if actual not in (expected, "none"):
+                    return f"the key {key} is a {actual}, not a {expected}: rename or delete it"
+        return str(error).rstrip(".")
+
+    def _read_sorted_set(self, key: str) -> list[bytes]:
+        """Return the members of a sorted set in order, reading a page at a time. The result is not a snapshot."""
+        members: list[bytes] = []
+        while page := self.connection.execute(
+            "ZRANGE", key, len(members), len(members) + PAGE_SIZE - 1
+        ):
+            members += page
+        return members

@@ -1,0 +1,127 @@
+"""The methods of the store that concern whole queues and limits."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+
+from redis.exceptions import ResponseError
+
+from celery_strategies.broker.client import ScriptClient
+from celery_strategies.broker.connection import Argument
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    Envelope,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    SubqueueId,
+    parse_scheduled_entry,
+    serialize_rule,
+)
+from celery_strategies.settings import LimitRule
+
+
+class QueueOperations(ScriptClient):
+    """Configure, pause, measure, purge and repair queues."""
+
+    def set_queue_options(self, queue: str, options: QueueOptions) -> None:
+        """Replace the configured options of a queue, until the next heartbeat of one of its workers."""
+        if self.run_script("set_queue_options", queue, options.encode()):
+            self.unblock_tenants(queue)
+
+    def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
+        """Change the rule of a task limit, unless an operator has overridden it."""
+        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
+
+    def override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
+        """Set a rule that takes precedence over code and settings. None clears the override."""
+        encoded = json.dumps(serialize_rule(rule or LimitRule()))
+        self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
+        if limit.queue is not None:
+            while self.reconcile_running(0):  # Jobs that are already running count, too.
+                pass
+            if limit.scope == "tenants":
+                self.unblock_tenants(limit.queue)
+
+    def unblock_tenants(self, queue: str) -> None:
+        """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
+        for priority in ALL_PRIORITIES:
+            cursor = b"0"
+            while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
+                pass
+
+    def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
+        """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
+        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms)
+
+    def resume(self, queue: str, tenant: str | None = None) -> None:
+        """End the pause of a tenant, or with None of a queue."""
+        self.run_script("resume", _get_pause_target(queue, tenant).encode())
+
+    def set_weight(self, queue: str, tenant: str | None, weight: float | None) -> None:
+        """Override a tenant's weight, also for waiting jobs. With None, the message headers decide again."""
+        self.run_script("set_weight", queue, SubqueueId(tenant).encode(), weight)
+
+    def get_scheduled(self, queue: str) -> list[Envelope]:
+        """Return the messages that wait for their ETA, earliest first."""
+        entries = self._read_sorted_set(self.keys.scheduled(queue))
+        return [json.loads(parse_scheduled_entry(entry)) for entry in entries]
+
+    def get_backlog(self, queue: QueueSpec) -> int:
+        """Return the number of waiting, scheduled, throttled and paused jobs in a queue."""
+        counts = self.connection.pipeline(
+            ("HGET", self.keys.state(queue.name), "size"),
+            ("ZCARD", self.keys.scheduled(queue.name)),
+            *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
+        )
+        # The scripts report a key of the wrong type.
+        return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
+
+    def rollback(self, queue: str, batch_size: int = 100) -> int | None:
+        """Move a batch of classified and scheduled messages back to Kombu's lists, where stock workers find them.
+
+        Returns:
+            The number of messages moved, or None if a strategies worker still consumes the queue.
+        """
+        return self.run_script("rollback", queue, batch_size)
+
+    def purge(self, queue: str, batch_size: int = 25) -> int:
+        """Delete a queue's backlog, *batch_size* subqueues at a time, and return the number of jobs deleted."""
+        total = 0
+        while deleted := self.run_script("purge", queue, batch_size):
+            total += deleted
+        return total
+
+    def purge_subqueues(self, queue: str, subqueues: Iterable[SubqueueId]) -> int:
+        """Delete subqueues in all priorities of a queue, and return the number of jobs deleted."""
+        return self.run_script("purge_subqueues", queue, *(each.encode() for each in subqueues))
+
+    def retry_dead_letter(self, queue: str, entry_id: str) -> bool:
+        """Move a dead letter to the back of its queue. Return False if the stream has no such entry."""
+        return bool(self.run_script("retry_dead_letter", queue, entry_id))
+
+    def reindex_subqueues(
+        self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False
+    ) -> int:
+        """Restore the index entries of (priority, subqueue) pairs, and return how many entries were missing."""
+        pairs: list[Argument] = []
+        for priority, subqueue in subqueues:
+            pairs += (priority, subqueue.encode())
+        return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
+
+    def reconcile_running(self, interval_ms: int = 10_000) -> int:
+        """Recompute each limit's running count from the reservations, and return how many counts were wrong.
+
+        Does nothing if any worker did so in the last *interval_ms*.
+        """
+        return self.run_script("reconcile_running", interval_ms)
+
+    def reconcile_size(self, queue: str) -> int:
+        """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""
+        return self.run_script("reconcile_size", queue)
+
+
+def _get_pause_target(queue: str, tenant: str | None) -> LimitId:
+    """Return the limit that stores the pause of a tenant, or with None of a queue."""
+    return LimitId.for_queue(queue) if tenant is None else LimitId.for_tenant(queue, tenant)
