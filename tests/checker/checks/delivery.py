@@ -20,8 +20,8 @@ from tests.checker.spans import Span, advance, measure
 
 #: Seconds for which a job may outlive its time limit or a terminate command.
 KILL_DELAY = 1.5
-#: Faults that can make Kombu give up on publishing a retry or the body of a chord.
-PUBLISH_FAULTS = (*NETWORK_FAULTS, "redis_full")
+#: Faults during which Redis refuses to accept a retry.
+REFUSING_FAULTS = ("redis_full", "redis_failover")
 
 
 def check_no_loss(history: History) -> Iterator[Violation]:
@@ -86,7 +86,7 @@ def _is_result_justified(history: History, job: Job) -> bool:
         ):
             return True
         case ["FAILURE", "Reject"]:  # A worker without its lease cannot add the dead letter.
-            return any(run.losses and history.ended_during(run, *PUBLISH_FAULTS) for run in runs)
+            return any(run.losses and history.ended_during(run, *REFUSING_FAULTS) for run in runs)
         case ["FAILURE", "TimeLimitExceeded"]:
             return job.behavior == "overrun"
         case ["FAILURE", "WorkerLostError"]:
@@ -102,7 +102,7 @@ def _may_fail_chord(history: History, body: Job) -> bool:
         history.results[member] != "SUCCESS"
         or history.select("errback", member)
         or any(
-            run.losses or history.ended_during(run, *PUBLISH_FAULTS)
+            run.losses or history.ended_during(run, *REFUSING_FAULTS, *NETWORK_FAULTS)
             for run in history.runs_by_job[member]
         )
         for member in body.members
@@ -176,7 +176,7 @@ def _is_letter_justified(history: History, job: Job, reason: str, time: float) -
         company = (run for run in history.runs if run.job != job and run.losses == [last])
         return last.part == "lease" or not any(run.end == last.span.start for run in company)
     return reason.startswith("rejected") and any(
-        run.attempt < job.retries and history.ended_during(run, *PUBLISH_FAULTS)
+        run.attempt < job.retries and history.ended_during(run, *REFUSING_FAULTS)
         for run in history.runs_by_job[job.id]
     )
 
