@@ -86,6 +86,7 @@ class TaskSlot(MessageSlot):
     def receive(self, message: Message) -> None:
         """Pass a message to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
         message.accept = self.runner.accept_content
+        self.has_retried = False
         try:
             self.runner.handle_message(message)
         except ConnectionLost:
@@ -96,7 +97,9 @@ class TaskSlot(MessageSlot):
             logger.exception("Cannot handle a message of queue %s", self.reservation.queue)
             if self.released:
                 return
-            if isinstance(error, MemoryError) and self.job_started and not self.pending_ack:
+            if self.has_retried:
+                self.ack()  # The retry continues the job. A dead letter would also report it as failed.
+            elif isinstance(error, MemoryError) and self.job_started and not self.pending_ack:
                 self.requeue(
                     RequeueReason.CRASHED
                 )  # Celery leaves the message unacked, to be redelivered.
@@ -160,7 +163,7 @@ class TaskSlot(MessageSlot):
         if self.pending_ack and request.task.acks_late:
             self.ack_early()  # A custom request class has acked.
         self.runner.flush_events()
-        running_slots[request.id], self.has_retried = self, False
+        running_slots[request.id] = self
         try:
             try:
                 result = self.execute(trace)

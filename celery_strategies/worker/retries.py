@@ -26,10 +26,7 @@ def wrap_retry_publishing(app: Celery) -> None:
     """Make ``app.send_task`` tell the slot about a retry, and repeat a failed publish with a new producer."""
     send_task: Callable[..., object] = app.send_task
 
-    @wraps(send_task)
     def send_task_persistently(name: str, *args: object, **options: object) -> object:
-        if options.get("retries") and (slot := running_slots.get(str(options.get("task_id")))):
-            slot.has_retried = True  # With retry(throw=False), the outcome does not show it.
         may_repeat = options.get("retries") and options.get("retry", app.conf.task_publish_retry)
         for delay in BACKOFF if may_repeat else ():
             try:
@@ -39,4 +36,13 @@ def wrap_retry_publishing(app: Celery) -> None:
                 time.sleep(delay)
         return send_task(name, *args, **options)
 
-    vars(app)["send_task"] = send_task_persistently
+    @wraps(send_task)
+    def send_task_and_record_retry(name: str, *args: object, **options: object) -> object:
+        # Before the publish, after which another slot may run the retry under the same id.
+        slot = running_slots.get(str(options.get("task_id"))) if options.get("retries") else None
+        result = send_task_persistently(name, *args, **options)
+        if slot:
+            slot.has_retried = True  # With retry(throw=False), the outcome does not show it.
+        return result
+
+    vars(app)["send_task"] = send_task_and_record_retry

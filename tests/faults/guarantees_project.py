@@ -64,3 +64,12 @@ def retry_quietly(self):
     write("first")
     if not self.request.retries:
         self.retry(countdown=0, throw=False)
+
+
+@app.task(name="retry_while_backend_is_full", bind=True, ignore_result=False)
+def retry_while_backend_is_full(self):
+    backend = redis.Redis.from_url(app.conf.result_backend)
+    backend.config_set("maxmemory", 0 if self.request.retries else 1)
+    write(f"attempt {self.request.retries}")
+    if not self.request.retries:
+        raise self.retry(countdown=0)

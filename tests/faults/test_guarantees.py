@@ -115,6 +115,18 @@ def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start
     assert "cannot record the outcome" in get_dead_letter_reasons(redis)[0]
 
 
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_a_job_whose_retry_is_published_does_not_fail_with_the_result_backend(
+    redis, app, start_redis, start, send, log, acks_late
+):
+    start(result_backend=start_redis().url, task_acks_late=acks_late)
+    app.send_task("retry_while_backend_is_full")
+    log.wait(2)
+    send("next")
+    assert log.wait(3) == ["attempt 0", "attempt 1", "next"]
+    assert not get_dead_letter_reasons(redis)
+
+
 # G2
 
 
