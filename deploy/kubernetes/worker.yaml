@@ -26,7 +26,8 @@ spec:
           startupProbe:
             exec:
               command: [celery, -A, proj, strategies, alive]
-            initialDelaySeconds: 5 # A previous worker in this pod had the same name and may still appear alive.
+            # Longer than strategies_stale_after: a killed worker of this pod appears alive until its lease expires.
+            initialDelaySeconds: 15
             periodSeconds: 5
             timeoutSeconds: 30 # Allows for Python's start-up time.
             failureThreshold: 720

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,14 @@ class Program:
         assert self.process.wait(100) == 0, self.log.read_text()
         return self.log.read_text()
 
+    def kill(self) -> None:
+        """Kill every process of the program's session. tini moves its child to another process group."""
+        for folder in Path("/proc").glob("[0-9]*"):
+            with suppress(ProcessLookupError):
+                if os.getsid(int(folder.name)) == self.process.pid:
+                    os.kill(int(folder.name), signal.SIGKILL)
+        self.process.wait(20)
+
     def terminate(self) -> int:
         """Send SIGTERM, as Docker, Kubernetes and systemd do, and return the exit code."""
         self.process.send_signal(signal.SIGTERM)
@@ -101,5 +110,4 @@ def start(redis, tmp_path) -> Iterator[Callable[..., Program]]:
     for program in programs:
         print(f"--- {program.process.args}\n{program.log.read_text()}")  # for tests that failed
         if program.process.poll() is None:
-            os.killpg(program.process.pid, signal.SIGKILL)
-            program.process.wait(20)
+            program.kill()

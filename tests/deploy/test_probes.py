@@ -43,7 +43,13 @@ def test_a_dead_worker_of_the_same_name_does_not_count(start, start_worker, comm
         for process in reversed(processes):
             os.kill(process, number)
     delay = WORKER["startupProbe"]["initialDelaySeconds"]
-    wait_until(lambda: start(STARTUP).process.wait(30) == 3, "the probe fails", timeout=delay)
+    wait_until(
+        lambda: '"is_alive": false' in command("status --json"),
+        "the lease expires",
+        timeout=delay,
+        interval=0.2,
+    )
+    assert start(STARTUP).process.wait(30) == 3
     assert "celery@" in command("status")
     assert start(LIVENESS).process.wait(30) == 1
     start_worker("jobs", "-n", "celery@%h")

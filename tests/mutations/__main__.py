@@ -15,6 +15,8 @@ from tests.checker.configuration import BLOCK_SIZE, draw_configuration
 from tests.mutations.catalog import MUTATIONS, ROOT, Mutation
 
 CHECKER_SEEDS = 3
+#: More than CI runs. The test stops at the first finding.
+MODEL_SEEDS = "0:400"
 MODEL_TEST = (
     "pytest tests/broker/test_model.py -x --tb=short -p no:celery -p no:docker_tools -p no:randomly"
 )
@@ -41,7 +43,7 @@ def detect(mutation: Mutation, *, plant: bool) -> list[str]:
             target = Path(copy, "celery_strategies", mutation.path)
             target.write_text(mutation.apply(target.read_text()))
         command = [sys.executable, "-m", *build_command(mutation)]
-        env = {**os.environ, "PYTHONPATH": copy}
+        env = {"MODEL_SEEDS": MODEL_SEEDS, **os.environ, "PYTHONPATH": copy}
         result = subprocess.run(
             command, cwd=copy, env=env, capture_output=True, text=True, check=False
         )
