@@ -51,7 +51,7 @@ def test_a_queue_and_a_tenant_have_limits(app, send, start_worker, log):
     app.conf.strategies_limits = {"tenants": {"whale": {"to": 1}}, "queues": {"alerts": {"to": 2}}}
     start_worker("alerts,jobs", slots=6)
     send("w1 w2 w3", "jobs", "work", 30, tenant="whale")
-    send("q1 q2 q3", "alerts", "work", 30)
+    send("q1 q2 q3", "alerts", "work", 100)
     send("m1 m2", "jobs", "work", 30, tenant="minnow")
     assert sorted(log.wait(5)) == ["m1", "m2", "q1", "q2", "w1"]
 
@@ -59,16 +59,19 @@ def test_a_queue_and_a_tenant_have_limits(app, send, start_worker, log):
 def test_a_limit_changes_while_jobs_wait(app, send, start_worker, log, command):
     app.conf.strategies_limits = {"tasks": {"work": {"to": 1}}}
     start_worker("jobs", slots=4)
-    send("a b c d", "jobs", "work", 30)
+    send("a b c d", "jobs", "work", 100)
     wait_until(lambda: re.search("^work +1 +1 +3$", command("limits"), re.MULTILINE))
     assert len(log.wait(1)) == 1
     command("limit --name work --to 3")
     assert len(log.wait(3)) == 3
-    [reply] = app.control.broadcast("limit", {"name": "work", "to": 0}, reply=True, limit=1)
+    [reply] = app.control.broadcast(
+        "limit", {"name": "work", "to": 0}, reply=True, limit=1, timeout=20
+    )
     assert "must be an integer of at least 1" in str(reply)
     app.control.broadcast("limit", {"queue": "jobs", "rate": "1/h"})
     wait_until(lambda: re.search("^jobs +1/h", command("limits"), re.MULTILINE))
-    app.control.broadcast("limit", {"name": "work", "to": 4}, reply=True, limit=1)
+    app.control.broadcast("limit", {"name": "work", "to": 4}, reply=True, limit=1, timeout=20)
+    log.wait(4)  # The fourth job uses up the rate.
     last = app.tasks["work"].delay("e")
     assert "jobs allows the next start in 60 min" in command(f"explain {last.id}")
 
