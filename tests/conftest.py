@@ -25,9 +25,10 @@ from tools.environment import NO_VENV
 FIXTURE_MARKERS = {"browser": "system", "run_cli": "e2e", "start_worker": "e2e", "worker": "e2e"}
 DIRECTORY_MARKERS = {
     "deploy": "system",
-    "compatibility": "e2e",
+    "compatibility": "slow",
     "consumer": "e2e",
     "faults": "slow",
+    "sidecar": "slow",
     "worker": "e2e",
 }
 
@@ -48,6 +49,8 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker(FIXTURE_MARKERS[fixture])
     if marker := DIRECTORY_MARKERS.get(item.path.parent.name):
         item.add_marker(marker)
+    if item.path.parent.name == "docs" and item.get_closest_marker("e2e"):
+        item.add_marker("slow")
 
 
 @pytest.fixture(scope="session")

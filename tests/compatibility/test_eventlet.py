@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.compatibility.base import StockComparison
 
 
-@pytest.mark.slow
 class TestEventlet(StockComparison):
     pool = "eventlet"

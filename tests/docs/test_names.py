@@ -105,8 +105,7 @@ def test_code_references_in_contributing_exist() -> None:
     references = re.findall(r"`(\w+)` in `([\w/]+\.(?:py|lua))`", text)
     assert len(references) > 10
     for name, path in references:
-        base = ROOT if path.startswith("tests/") else ROOT / "celery_strategies"
-        assert re.search(rf"\b{name}\b", (base / path).read_text()), name
+        assert re.search(rf"\b{name}\b", (ROOT / "celery_strategies" / path).read_text()), name
 
 
 def test_index_links_to_each_guide_once():

@@ -17,8 +17,6 @@ from celery_strategies.consumer.slot import Slot
 from celery_strategies.settings import Settings
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.e2e
-
 
 class PlainSlot(Slot):
     """A slot that records and acknowledges each message."""
