@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
+import time
 from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
@@ -11,13 +12,18 @@ from typing import cast
 
 from billiard.exceptions import WorkerLostError
 from celery.worker import state
+from celery.worker.request import Request
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connect import StorePool
-from celery_strategies.broker.models import RequeueReason
+from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.ipc.table import Phase
+from celery_strategies.pools import upstream
 from celery_strategies.pools.base import SlotPool
 from celery_strategies.pools.tasks import TaskSlot, Trace, TraceResult
+
+#: Seconds that Celery has to store the outcome of a terminated job.
+TERMINATION_TIMEOUT = 30
 
 
 class ThreadPool(SlotPool[TaskSlot]):
@@ -42,12 +48,28 @@ class CancellableSlot(TaskSlot):
 
     #: Whether a cold shutdown has cancelled the job.
     interrupted = False
+    #: The current job, if a revoke has terminated it.
+    terminated_request: Request | None = None
 
     def receive(self, message: Message) -> None:
         """Run a job. If a shutdown interrupts it, requeue it, which makes an acked job a dead letter."""
+        self.terminated_request = None
         super().receive(message)
         if self.interrupted and not self.released:
             self.requeue(RequeueReason.INTERRUPTED)
+        self._ack_if_terminated()
+
+    def _ack_if_terminated(self) -> None:
+        """Ack a terminated job once Celery's consumer has stored the outcome, which a crash would otherwise lose."""
+        if (request := self.terminated_request) is None:
+            return
+        deadline = time.monotonic() + TERMINATION_TIMEOUT
+        while not (self.released or upstream.is_termination_recorded(request)):
+            if time.monotonic() > deadline:
+                self.dead_letter("cannot record the outcome: terminated", FailureCause.ERROR)
+                return
+            self.sleep(0.01)
+        request.acknowledge()
 
     @property
     def pid(self) -> int:
@@ -72,8 +94,7 @@ class CancellablePool(ThreadPool):
                     self.table.worker.stopping and slot.request.id not in state.revoked
                 )
                 if not slot.interrupted:
-                    # Celery acks only after announcing the revoke. By then the slot would have requeued the message.
-                    slot.request.acknowledge()
+                    slot.terminated_request = slot.request
                 slot.cancel_job()
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from celery import Task
 from celery.worker.consumer import Consumer
+from celery.worker.request import Request
 from kombu.utils.json import dumps
 
 from celery_strategies.broker.models import Envelope
@@ -16,6 +17,11 @@ from celery_strategies.upstream import task_stack
 def get_function_attribute(task: Task) -> str:
     """Return the name of the attribute with the user's function. ``autoretry_for`` replaces ``run`` by a wrapper."""
     return "_orig_run" if hasattr(task, "_orig_run") else "run"
+
+
+def is_termination_recorded(request: Request) -> bool:
+    """Return whether Celery has stored the outcome of ``request.terminate()`` or ``request.cancel()``."""
+    return any(getattr(request, name) for name in ("_already_revoked", "_already_cancelled"))
 
 
 def set_context_key(task: Task, get_key: Callable[[], object]) -> None:

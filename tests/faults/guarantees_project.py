@@ -73,3 +73,19 @@ def retry_while_backend_is_full(self):
     write(f"attempt {self.request.retries}")
     if not self.request.retries:
         raise self.retry(countdown=0)
+
+
+@app.task(name="hang_with_slow_revoke", bind=True, ignore_result=False)
+def hang_with_slow_revoke(self):
+    """Hang, with a result backend that takes a second to store the outcome of the termination."""
+    mark_as_revoked = self.backend.mark_as_revoked
+
+    def mark_slowly(*args, **kwargs):
+        time.sleep(1)
+        mark_as_revoked(*args, **kwargs)
+        write("stored")
+
+    self.backend = self.backend  # The app's backend is local to each greenlet.
+    self.backend.mark_as_revoked = mark_slowly
+    write("started")
+    time.sleep(100)

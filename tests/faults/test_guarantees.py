@@ -127,6 +127,19 @@ def test_a_job_whose_retry_is_published_does_not_fail_with_the_result_backend(
     assert not get_dead_letter_reasons(redis)
 
 
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_a_terminated_job_keeps_its_slot_until_its_outcome_is_stored(
+    redis, app, start, send, log, acks_late
+):
+    start(pool="gevent", task_acks_late=acks_late)
+    job = app.send_task("hang_with_slow_revoke")
+    log.wait(1)
+    send("next")
+    app.control.revoke(job.id, terminate=True)
+    assert log.wait(3) == ["started", "stored", "next"]
+    assert not get_dead_letter_reasons(redis)
+
+
 # G2
 
 

@@ -6,6 +6,7 @@ import inspect
 import json
 
 from celery.worker.consumer import Consumer as CeleryConsumer
+from celery.worker.request import Request
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from kombu.mixins import ConsumerMixin
 
@@ -46,6 +47,12 @@ def test_the_task_handler_reads_the_prefetch_flag():
     assert "self._maximum_prefetch_restored" in inspect.getsource(
         CeleryConsumer.create_task_handler
     )
+
+
+def test_a_request_records_that_its_termination_is_stored():
+    revoke = inspect.getsource(Request._announce_revoked)
+    assert revoke.index("mark_as_revoked(") < revoke.index("self._already_revoked = True")
+    assert "self._already_cancelled = True" in inspect.getsource(Request._announce_cancelled)
 
 
 def test_the_mixin_starts_its_consumers_through_the_overridden_hook():
