@@ -12,7 +12,7 @@ from tests.compatibility.deployment import Deployment
 from tests.compatibility.flows import FLOWS, PROCESS_FLOWS
 
 #: Flows that run concurrently in each deployment.
-CONCURRENT_FLOWS = 12
+CONCURRENT_FLOWS = 6
 
 
 class Pair:
@@ -24,12 +24,15 @@ class Pair:
                 executor.submit(Deployment, make_folder(name), pool, stock=name == "stock")
                 for name in ("stock", "ours")
             ]
-        self.deployments = [future.result() for future in made]
+        self.deployments = [future.result() for future in made if not future.exception()]
         self._threads = [
             ThreadPoolExecutor(CONCURRENT_FLOWS, initializer=deployment.app.set_current)
             for deployment in self.deployments
         ]
         self._flows: dict[str, list[Future[Any]]] = {}
+        if len(self.deployments) < len(made):
+            self.close()
+            self._results(made)
 
     def start_flows(self, names: list[str]) -> None:
         """Publish all flows that the tests will ask for."""

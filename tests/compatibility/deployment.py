@@ -6,7 +6,6 @@ import itertools
 import json
 import re
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -27,6 +26,8 @@ from tests.support.worker import Worker
 
 #: Concurrency of every pool except solo.
 SLOTS = 2
+#: In seconds. Many threads poll at once.
+POLL_INTERVAL = 0.05
 SETTINGS = {
     "result_extended": True,
     "task_default_queue": "celery",
@@ -134,6 +135,7 @@ class Deployment:
         self.settings = {
             **SETTINGS,
             "strategies_unknown_task_grace": 0,
+            "pool_under_test": pool,
             "broker_url": self.server.url,
             "result_backend": f"{base}/1",
         }
@@ -228,12 +230,9 @@ class Deployment:
 
     def eventually(self, condition: Callable[[], Any], timeout: float = 3) -> bool:
         """Return whether *condition* becomes true within *timeout* seconds."""
-        deadline = time.monotonic() + timeout
-        while not condition():
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.02)
-        return True
+        with suppress(AssertionError):
+            return bool(wait_until(condition, timeout=timeout, interval=POLL_INTERVAL))
+        return False
 
     def get_output(self, task_id: str) -> list[Any]:
         """Return the values that a task has recorded."""
@@ -308,15 +307,18 @@ class Deployment:
         def are_finished() -> bool:
             return all(map(self._is_finished, self._get_related_ids(*results)))
 
-        # Events that are still in transit may announce retries or child tasks, so check again once they have arrived.
-        wait_until(
-            lambda: are_finished() and self._sync_events() and are_finished(),
-            "the tasks finish",
-            30,
-        )
-        # Some tasks never send a final event, on either kind of worker.
-        self.eventually(lambda: all(map(self._is_fully_reported, self._get_related_ids(*results))))
-        wait_until(are_finished, "the tasks finish", 30)
+        def are_fully_reported() -> bool:
+            return all(map(self._is_fully_reported, self._get_related_ids(*results)))
+
+        def are_finished_after_events() -> bool:
+            # Events that are still in transit may announce retries or child tasks.
+            return are_finished() and self._sync_events() and are_finished()
+
+        wait_until(are_finished_after_events, "the tasks finish", 60, POLL_INTERVAL)
+        # A stock worker briefly holds a requeued message in memory only, which makes the task look finished.
+        if not self.eventually(lambda: are_finished() and are_fully_reported() and are_finished()):
+            # Some tasks never send a final event, on either kind of worker.
+            wait_until(are_finished_after_events, "the tasks finish", 60, POLL_INTERVAL)
         outcomes = {
             task_id: self.get_outcome(task_id) for task_id in self._get_related_ids(*results)
         }
@@ -357,7 +359,7 @@ class Deployment:
         retries = int(meta.get("retries") or 0)
         # At a hard time limit, prefork terminates the child, and both on_failure() and on_timeout() send an event.
         timed_out = self.pool == "prefork" and isinstance(meta["result"], TimeLimitExceeded)
-        terminated = timed_out or TERMINATED in signals
+        terminated = TERMINATED in signals
         return (
             FINAL_EVENTS.get(meta["status"], "task-rejected") in event_types
             and event_types.count("task-sent") > retries
@@ -377,6 +379,9 @@ class Deployment:
             self.get_event_types(task_id),
             self.get_signals(task_id),
         )
+        if self.pool == "prefork" and "failure TimeLimitExceeded" in signals:
+            # Both workers send SIGKILL 0.1 s after SIGTERM, whether or not the child has been scheduled in between.
+            signals = [signal for signal in signals if signal != "postrun None"]
         if signals.count("prerun") > 1 or {"postrun None", TERMINATED} & {*signals}:
             # Events and signals from different processes arrive in any order.
             events, signals = sorted(events), sorted(signals)

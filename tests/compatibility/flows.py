@@ -13,6 +13,7 @@ from celery import chain, chord, current_app, group
 from celery.canvas import StampingVisitor
 
 from tests.compatibility.deployment import s
+from tests.compatibility.project import TIME_LIMIT
 
 PROCESSES = ("prefork",)
 
@@ -141,13 +142,13 @@ FLOWS: dict[str, Callable[[], Any]] = {
     "a countdown in a chain": lambda: chain(plus(1, 1), plus(1, countdown=0.3)),
     "an ETA in the past": lambda: s("get_request", eta=get_eta(-3600)),
     "an ETA of another time zone": lambda: s("noop", eta=get_eta(0.4, hours=5)),
-    "a soft limit that is caught": lambda: s("soft_caught", 0.6),
-    "a soft limit that is not caught": lambda: s("soft_uncaught", 0.6),
-    "a soft limit that is not reached": lambda: s("soft_uncaught", 0.0),
-    "a soft limit of the call": lambda: s("sleep", 0.6, soft_time_limit=0.3),
-    "a hard limit": lambda: s("hard_limited", 1.2),
-    "a hard limit of the call": lambda: s("sleep", 1.2, time_limit=0.3),
-    "a hard limit and a late acknowledgement": lambda: s("hard_limited_late", 1.5),
+    "a soft limit that is caught": lambda: s("soft_caught"),
+    "a soft limit that is not caught": lambda: s("soft_uncaught"),
+    "a soft limit that is not reached": lambda: s("noop", soft_time_limit=30),
+    "a soft limit of the call": lambda: s("exceed", "soft", soft_time_limit=TIME_LIMIT),
+    "a hard limit": lambda: s("hard_limited"),
+    "a hard limit of the call": lambda: s("exceed", "hard", time_limit=TIME_LIMIT),
+    "a hard limit and a late acknowledgement": lambda: s("hard_limited_late"),
 }
 
 #: Flows that apply only to the prefork pool.

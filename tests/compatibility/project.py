@@ -21,9 +21,13 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.worker.request import Request
 
 from tests.support.project import make_app as make_common_app
+from tests.support.waiting import wait_until
 
-#: Retry countdown in seconds. Without one, the retry could start before the first attempt's state is stored.
+#: In seconds.
 RETRY_DELAY = 0.15
+TIME_LIMIT = 1.5
+#: The pools that enforce each kind of time limit.
+ENFORCING_POOLS = {"soft": ("prefork",), "hard": ("prefork", "gevent")}
 WORKER_SIGNALS = (
     *("celeryd_init", "celeryd_after_setup", "worker_init", "worker_ready"),
     *("worker_shutting_down", "worker_shutdown"),
@@ -58,6 +62,12 @@ def make_app(  # noqa: C901  # Each nested task counts as a branch.
             assert time.monotonic() < deadline, f"{gate} was never opened"
             time.sleep(0.02)
         return "held"
+
+    def exceed_time_limit(kind: str) -> str:
+        """Sleep past ``TIME_LIMIT``. A pool that should interrupt the task gets ample time to do so."""
+        is_enforced = settings["pool_under_test"] in ENFORCING_POOLS[kind]
+        time.sleep(30 if is_enforced else TIME_LIMIT + 0.3)
+        return "not limited"
 
     # Plain
 
@@ -132,14 +142,14 @@ def make_app(  # noqa: C901  # Each nested task counts as a branch.
             record(self.id, "success")
             super().on_success(*args, **options)
 
-    @task(Request=RecordingRequest, time_limit=0.3)
-    def custom_request(self: Task, seconds: float) -> None:
-        time.sleep(seconds)
+    @task(Request=RecordingRequest)
+    def custom_request(self: Task) -> None:
+        if any(self.request.timelimit):
+            exceed_time_limit("hard")
 
     @task()
-    def sleep(self: Task, seconds: float) -> str:
-        time.sleep(seconds)
-        return "not limited"
+    def exceed(self: Task, kind: str) -> str:
+        return exceed_time_limit(kind)
 
     @task()
     def sleep_by_command(self: Task, seconds: float) -> str:
@@ -282,30 +292,28 @@ def make_app(  # noqa: C901  # Each nested task counts as a branch.
 
     # Limits
 
-    @task(soft_time_limit=0.3)
-    def soft_caught(self: Task, seconds: float) -> str:
+    @task(soft_time_limit=TIME_LIMIT)
+    def soft_caught(self: Task) -> str:
         try:
-            time.sleep(seconds)
+            return exceed_time_limit("soft")
         except SoftTimeLimitExceeded:
             return "caught"
-        return "not limited"
 
-    @task(soft_time_limit=0.3)
-    def soft_uncaught(self: Task, seconds: float) -> str:
-        time.sleep(seconds)
-        return "not limited"
+    @task(soft_time_limit=TIME_LIMIT)
+    def soft_uncaught(self: Task) -> str:
+        return exceed_time_limit("soft")
 
-    @task(time_limit=0.3)
-    def hard_limited(self: Task, seconds: float) -> str:
-        time.sleep(seconds)
-        return "not limited"
+    @task(time_limit=TIME_LIMIT)
+    def hard_limited(self: Task) -> str:
+        return exceed_time_limit("hard")
 
-    @task(time_limit=0.8, acks_late=True, acks_on_failure_or_timeout=False)
-    def hard_limited_late(self: Task, seconds: float) -> str:
-        if count_attempt(self) > 1:
-            return "second time"
-        time.sleep(seconds)
-        return "not limited"
+    @task(time_limit=TIME_LIMIT, acks_late=True, acks_on_failure_or_timeout=False)
+    def hard_limited_late(self: Task) -> str:
+        if count_attempt(self) == 1:
+            return exceed_time_limit("hard")
+        # Celery requeues the job before it stores the first attempt's failure.
+        wait_until(lambda: self.backend.get_state(self.request.id) == "FAILURE")
+        return "second time"
 
     @task()
     def rated_by_command(self: Task, name: str, value: Any) -> None:
@@ -368,6 +376,15 @@ def record_signals(log_url: str) -> None:
 
     def connect(name: str, describe: Callable[..., tuple[str, str | None]]) -> None:
         getattr(signals, name).connect(lambda **kwargs: write(*describe(**kwargs)), weak=False)
+
+    @signals.task_prerun.connect(weak=False)
+    def wait_for_earlier_attempts(task: Task, task_id: str, **_: Any) -> None:
+        """Keep a retry from finishing first, in which case the earlier attempt would overwrite its state."""
+
+        def count_finished() -> int:
+            return sum("postrun" in name for name in client.lrange(f"signals:{task_id}", 0, -1))
+
+        wait_until(lambda: not task.request.retries or count_finished() >= task.request.retries)
 
     connect("task_received", lambda request, **_: ("received", request.id))
     connect("task_prerun", lambda task_id, **_: ("prerun", task_id))

@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.compatibility.deployment import Deployment, normalize, s
 from tests.compatibility.flows import plus, stamped
+from tests.compatibility.project import TIME_LIMIT
 from tests.support.waiting import wait_until
 
 #: A solo worker cannot handle remote control while it runs a task.
@@ -137,7 +138,8 @@ def pool_grow_and_shrink(deployment: Deployment) -> Any:
         gate = deployment.create_gate()
         results = [deployment.send("hold", gate) for _ in range(count)]
         all_started = deployment.eventually(
-            lambda: all(deployment.get_output(result.id) for result in results)
+            lambda: all(deployment.get_output(result.id) for result in results),
+            0 if deployment.stock else 20,
         )
         deployment.open_gate(gate)
         deployment.wait_for_outcome(*results)
@@ -162,7 +164,7 @@ def a_pool_restart(deployment: Deployment) -> Any:
     before = processes()
     observed = [get_reply(deployment, "pool_restart"), deployment.run("plus", 1, 1)]
     is_new = deployment.pool == "prefork" and deployment.eventually(
-        lambda: not before & processes(), 5
+        lambda: not before & processes(), 20
     )
     return [*observed, is_new, deployment.run("plus", 1, 1)]
 
@@ -181,15 +183,11 @@ def rate_limits_by_command(deployment: Deployment) -> Any:
     task, notes = {"task_name": "rated_by_command"}, deployment.create_gate()
     observed = [get_reply(deployment, "rate_limit", **task, rate_limit="often")]
     observed += [get_reply(deployment, "rate_limit", task_name="no.such.task", rate_limit="1/s")]
-    observed += [get_reply(deployment, "rate_limit", **task, rate_limit="2/s")]
+    observed += [get_reply(deployment, "rate_limit", **task, rate_limit="1/s")]
     results = [deployment.send("rated_by_command", notes, number) for number in range(4)]
-    deployment.wait_for_state(results[0].id, "SUCCESS")
+    results += [deployment.send("note", notes, "unlimited")]
     # The rate limit must not delay other tasks.
-    observed += [
-        deployment.run("noop"),
-        deployment.get_state(results[-1].id),
-        deployment.wait_for_outcome(*results),
-    ]
+    observed += [deployment.wait_for_outcome(*results), deployment.db.lindex(notes, -1)]
     return [*observed, get_reply(deployment, "rate_limit", **task, rate_limit=None)]
 
 
@@ -245,7 +243,7 @@ def revoked_while_it_waits(deployment: Deployment) -> Any:
 
 @scenario()
 def revoked_before_its_eta(deployment: Deployment) -> Any:
-    result = deployment.send("noop", countdown=1)
+    result = deployment.send("noop", countdown=3)
     wait_until(lambda: deployment.control("scheduled"), "the task is scheduled")
     result.revoke()
     return deployment.wait_for_outcome(result)
@@ -305,10 +303,12 @@ def terminated_by_a_stamp(deployment: Deployment) -> Any:
 @scenario(NOT_SOLO)
 def acknowledged_early_or_late(deployment: Deployment) -> Any:
     observed = []
-    for task in ("hold", "hold_late"):
+    for task, timeout in (("hold", 20), ("hold_late", 0.5)):
         gate, result = deployment.start_blocked_task(task)
         observed += [
-            deployment.eventually(lambda result=result: not deployment.is_unacked(result.id), 0.5)
+            deployment.eventually(
+                lambda result=result: not deployment.is_unacked(result.id), timeout
+            )
         ]
         deployment.open_gate(gate)
         observed += [deployment.wait_for_outcome(result)]
@@ -418,5 +418,8 @@ def child_recycling(deployment: Deployment) -> Any:
 
 @scenario()
 def custom_request_class(deployment: Deployment) -> Any:
-    observed = [deployment.run("custom_request", 0), deployment.run("custom_request", 0.6)]
+    observed = [
+        deployment.run("custom_request"),
+        deployment.run("custom_request", time_limit=TIME_LIMIT),
+    ]
     return [[outcome.pop("output"), outcome] for outcome in observed]

@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
-from tests.support.worker import ROOT
+from tests.support.worker import ROOT, STARTUP_TIMEOUT
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
@@ -182,7 +182,7 @@ class PageRunner:
                 and matches_output(expected or "...", text)
             )
 
-        timeout = 20 if is_server or READ_ONLY_COMMAND.search(command) else 0
+        timeout = STARTUP_TIMEOUT if is_server or READ_ONLY_COMMAND.search(command) else 0
         try:
             # Matching a long log is expensive, so frequent polls would take CPU from the worker.
             wait_until(has_expected_output, timeout=timeout, interval=0.25)

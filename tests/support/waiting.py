@@ -8,21 +8,28 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+#: In seconds.
+MAX_INTERVAL = 0.5
+
 
 def wait_until(
     condition: Callable[[], T], description: str = "", timeout: float = 20, interval: float = 0.01
 ) -> T:
-    """Poll *condition* every *interval* seconds and return its first truthy result.
+    """Poll *condition* and return its first truthy result.
+
+    Polls are at least *interval* seconds apart. An expensive condition is polled less often, so that it
+    does not starve the processes that it waits for.
 
     Raises:
         AssertionError: *timeout* seconds passed. The message includes *description*.
     """
     deadline = time.monotonic() + timeout
     while True:
+        cpu_before = time.thread_time()
         value = condition()
         if value:
             return value
         assert time.monotonic() < deadline, (
             f"timed out after {timeout} s: {description or condition}"
         )
-        time.sleep(interval)
+        time.sleep(max(interval, min(20 * (time.thread_time() - cpu_before), MAX_INTERVAL)))

@@ -17,6 +17,8 @@ from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 GREEN_POOLS = ("gevent", "eventlet")
+#: In seconds. A start takes several seconds of CPU time, and a dozen workers may start on two CPUs at once.
+STARTUP_TIMEOUT = 90
 
 
 def project_environment(
@@ -94,7 +96,7 @@ class Worker:
             )
         if wait:
             try:
-                wait_until(self.is_ready, f"worker {self.name} is ready")
+                wait_until(self.is_ready, f"worker {self.name} is ready", STARTUP_TIMEOUT)
             except BaseException:
                 self.close()  # The caller never gets this object, so it cannot clean up.
                 raise
