@@ -86,6 +86,11 @@ class DaemonExecutor:
 sync_task_executor = DaemonExecutor()
 
 
+def is_in_slot() -> bool:
+    """Return whether the caller runs in a slot's greenlet, rather than in a coroutine or in another thread."""
+    return getcurrent().parent is not None and coroutines.event_loop.is_current()
+
+
 def wait_for_task(task: asyncio.Task[object], deadline: float) -> bool:
     """Suspend the slot until an asyncio task is done or a monotonic time has passed. Return whether it is done."""
     if deadline == math.inf:
@@ -124,6 +129,13 @@ class AsyncSlot(CancellableSlot):
             return None
         finally:
             self.coroutine_job = self.thread_job = None
+
+    def publish_retry(self, publish: Callable[[], object]) -> object:
+        """Publish in a thread, since an outage of Redis would otherwise block the event loop."""
+        publish = partial(super().publish_retry, publish)
+        if not is_in_slot():
+            return publish()
+        return await_result(asyncio.to_thread(coroutines.bind_to_slot(publish)))
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""
@@ -171,8 +183,9 @@ class AsyncPool(CancellablePool):
 
         def call_without_blocking_loop(*args: object, **kwargs: object) -> object:
             call = partial(function, *args, **kwargs)
-            in_slot = getcurrent().parent is not None
-            return await_result(self.loop.run_in_executor(executor, call)) if in_slot else call()
+            return (
+                await_result(self.loop.run_in_executor(executor, call)) if is_in_slot() else call()
+            )
 
         return call_without_blocking_loop
 

@@ -16,12 +16,13 @@ import time
 import traceback
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from contextvars import ContextVar
-from functools import wraps
+from contextvars import ContextVar, copy_context
+from functools import partial, wraps
 from inspect import iscoroutinefunction
 from typing import TypeVar
 
 from celery import Task
+from celery.exceptions import Reject
 from celery.utils.log import get_logger
 from celery.utils.threads import get_ident
 
@@ -29,6 +30,7 @@ from celery_strategies.pools import upstream
 
 logger = get_logger(__name__)
 
+T = TypeVar("T")
 Lifespan = TypeVar("Lifespan", bound=Callable[[], AsyncGenerator[None, None]])
 
 #: Seconds that lifespans have to finish when the process stops.
@@ -38,6 +40,7 @@ BLOCKING_THRESHOLD = 0.5
 
 #: Inside a coroutine, the id of the slot's thread or greenlet, under which Celery stores the current task and request.
 _slot_ident: ContextVar[object] = ContextVar("slot_ident", default=None)
+_current_job: ContextVar[CoroutineJob | None] = ContextVar("current_job", default=None)
 
 
 class CoroutineJob:
@@ -48,6 +51,8 @@ class CoroutineJob:
         self._coroutine = coroutine
         self._name = name
         self._cancel_reason: BaseException | None = None
+        #: Functions that publish the coroutine's retries. None once the slot has stopped waiting for the coroutine.
+        self.deferred_retries: list[Callable[[], object]] | None = []
 
     def start(self) -> asyncio.Task[object]:
         """Schedule the coroutine. Must be called in the event loop's thread."""
@@ -56,6 +61,7 @@ class CoroutineJob:
 
     async def _run(self) -> object:
         """Await the coroutine, turning the exceptions that would stop the event loop into a cancellation."""
+        _current_job.set(self)
         try:
             return await self._coroutine
         except (SystemExit, KeyboardInterrupt) as error:
@@ -76,6 +82,31 @@ class CoroutineJob:
             default = concurrent.futures.CancelledError("the coroutine was cancelled")
             raise self._cancel_reason or default
         return self._task.result()
+
+    def publish_retries(self) -> None:
+        """Publish the deferred retries. If that fails, raise Reject, as ``Task.retry()`` does."""
+        retries, self.deferred_retries = self.deferred_retries or [], None
+        try:
+            for publish in retries:
+                publish()
+        except Exception as error:
+            raise Reject(error, requeue=False) from error  # type: ignore[arg-type]  # Wrong stub.
+
+
+def defer_retry(publish: Callable[[], object]) -> bool:
+    """Inside a job's coroutine, leave *publish* to the slot and return True. Publishing would block the event loop."""
+    job = _current_job.get()
+    if job is None or job.deferred_retries is None:
+        return False
+    job.deferred_retries.append(publish)
+    return True
+
+
+def bind_to_slot(function: Callable[[], T]) -> Callable[[], T]:
+    """Wrap a function so that it sees the calling slot's current task and request in any thread."""
+    context = copy_context()
+    context.run(_slot_ident.set, get_ident())
+    return partial(context.run, function)
 
 
 def run_blocking(job: CoroutineJob) -> object:
@@ -112,11 +143,13 @@ def wrap_async_task(task: Task) -> None:
         coroutine = function(*args, **kwargs)
         if task.request.called_directly or _slot_ident.get() is not None:
             return coroutine
+        job = CoroutineJob(coroutine, f"{task.name}[{task.request.id}]")
         token = _slot_ident.set(get_ident())
         try:
-            return job_runner.get()(CoroutineJob(coroutine, f"{task.name}[{task.request.id}]"))
+            return job_runner.get()(job)
         finally:
             _slot_ident.reset(token)
+            job.publish_retries()
 
     vars(task).update({attribute: run, "strategies_async": True})
 
@@ -186,6 +219,10 @@ class EventLoopThread:
                     raise
                 self._loop, self._probe_sent_at = loop, None
             return self._loop
+
+    def is_current(self) -> bool:
+        """Return whether the caller runs in the event loop's thread."""
+        return self._loop is not None and threading.current_thread() is self._thread
 
     async def _run_lifespans(self, entered: concurrent.futures.Future[None]) -> None:
         """Enter all lifespans, resolve *entered*, and exit them on stop. Libraries require one task for both."""

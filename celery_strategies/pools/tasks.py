@@ -152,6 +152,12 @@ class TaskSlot(MessageSlot):
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
         return trace()
 
+    def publish_retry(self, publish: Callable[[], object]) -> object:
+        """Call a blocking function that publishes the current job's retry, and return its result."""
+        result = publish()
+        self.has_retried = True  # With retry(throw=False), the outcome does not show it.
+        return result
+
     def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
         """Ack a job unless it has ``acks_late``, run it, and report the outcome to its request."""
         self.table.set_label(self.index, f"{request.type}[{request.id}]")

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 
 from celery import Celery
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from celery_strategies.pools.coroutines import defer_retry
 from celery_strategies.pools.running import running_slots
 
 logger = get_logger(__name__)
@@ -40,9 +41,11 @@ def wrap_retry_publishing(app: Celery) -> None:
     def send_task_and_record_retry(name: str, *args: object, **options: object) -> object:
         # Before the publish, after which another slot may run the retry under the same id.
         slot = running_slots.get(str(options.get("task_id"))) if options.get("retries") else None
-        result = send_task_persistently(name, *args, **options)
-        if slot:
-            slot.has_retried = True  # With retry(throw=False), the outcome does not show it.
-        return result
+        publish = partial(send_task_persistently, name, *args, **options)
+        if slot is None:
+            return publish()
+        if defer_retry(partial(slot.publish_retry, publish)):
+            return None  # Task.retry() ignores the result.
+        return slot.publish_retry(publish)
 
     vars(app)["send_task"] = send_task_and_record_retry

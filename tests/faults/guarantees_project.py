@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import redis
 
+from celery_strategies.pools import threads
 from tests.support.project import app, write
 from tests.support.waiting import wait_until
 
@@ -87,5 +90,35 @@ def hang_with_slow_revoke(self):
 
     self.backend = self.backend  # The app's backend is local to each greenlet.
     self.backend.mark_as_revoked = mark_slowly
+    write("started")
+    time.sleep(100)
+
+
+@app.task(name="hang_async", ignore_result=False)
+async def hang_async():
+    write("hanging")
+    await asyncio.sleep(100)
+
+
+@app.task(name="retry_async", bind=True, autoretry_for=(KeyError,), default_retry_delay=0)
+async def retry_async(self, marker, is_automatic):
+    write(f"attempt {self.request.retries}")
+    if not self.request.retries:
+        await asyncio.to_thread(wait_until, Path(marker).exists)
+        raise KeyError if is_automatic else self.retry()
+
+
+@app.task(name="retry_when_full_async", bind=True)
+async def retry_when_full_async(self):
+    redis.Redis.from_url(app.conf.broker_url).config_set("maxmemory", 1)
+    raise self.retry(countdown=0)
+
+
+@app.task(name="hang_with_failing_revoke", bind=True, ignore_result=False)
+def hang_with_failing_revoke(self):
+    """Hang, with a result backend that cannot store the outcome of the termination."""
+    threads.TERMINATION_TIMEOUT = 0.5
+    self.backend = self.backend
+    self.backend.mark_as_revoked = Mock(side_effect=OSError)
     write("started")
     time.sleep(100)

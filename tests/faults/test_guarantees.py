@@ -82,10 +82,13 @@ def test_a_poison_job_fails_its_chord_and_runs_the_errback(app, start, log):
     assert isinstance(result.parent.results[1].result, WorkerLostError)
 
 
-@pytest.mark.parametrize("acks_late", [False, True])
-def test_a_job_whose_retry_a_full_redis_refuses_is_kept(app, broker, start, acks_late):
+@pytest.mark.parametrize(
+    ("task", "acks_late"),
+    [("retry_when_full", False), ("retry_when_full", True), ("retry_when_full_async", False)],
+)
+def test_a_job_whose_retry_a_full_redis_refuses_is_kept(app, broker, start, task, acks_late):
     start(task_acks_late=acks_late, task_publish_retry=False)
-    app.send_task("retry_when_full")
+    app.send_task(task)
     [reason] = wait_until(lambda: get_dead_letter_reasons(broker), "the job is a dead letter")
     assert "maxmemory" in reason
 
@@ -131,13 +134,24 @@ def test_a_job_whose_retry_is_published_does_not_fail_with_the_result_backend(
 def test_a_terminated_job_keeps_its_slot_until_its_outcome_is_stored(
     redis, app, start, send, log, acks_late
 ):
-    start(pool="gevent", task_acks_late=acks_late)
+    worker = start(pool="gevent", task_acks_late=acks_late)
+    wait_until(lambda: app.control.ping([worker.name]), "remote control is ready")
     job = app.send_task("hang_with_slow_revoke")
     log.wait(1)
     send("next")
     app.control.revoke(job.id, terminate=True)
     assert log.wait(3) == ["started", "stored", "next"]
     assert not get_dead_letter_reasons(redis)
+
+
+def test_a_terminated_job_whose_outcome_cannot_be_stored_is_kept(redis, app, start, log):
+    worker = start(pool="gevent")
+    wait_until(lambda: app.control.ping([worker.name]), "remote control is ready")
+    job = app.send_task("hang_with_failing_revoke")
+    log.wait(1)
+    app.control.revoke(job.id, terminate=True)
+    reasons = wait_until(lambda: get_dead_letter_reasons(redis), "the job is a dead letter")
+    assert reasons == ["cannot record the outcome: terminated"]
 
 
 # G2
@@ -194,6 +208,21 @@ def test_a_hard_time_limit_fires_without_redis(app, broker, start, log, signum):
     broker.process.send_signal(signum)
     wait_until(lambda: pid not in worker.processes(), "the child is killed")
     wait_until(lambda: result.state == "FAILURE", "the failure is stored")
+
+
+def test_retrying_coroutines_do_not_delay_time_limits_during_an_outage(
+    app, broker, start, log, tmp_path
+):
+    start(pool="asyncio", slots=3, strategies_stale_after=60)
+    for is_automatic in (False, True):
+        app.send_task("retry_async", (str(tmp_path / "down"), is_automatic))
+    result = app.send_task("hang_async", time_limit=3)
+    log.wait(3)
+    broker.stop()
+    (tmp_path / "down").touch()
+    wait_until(lambda: result.state == "FAILURE", "the time limit ends the job")
+    broker.start()
+    assert log.wait(5)[3:] == ["attempt 1", "attempt 1"]
 
 
 def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, start, log):
