@@ -23,7 +23,6 @@ from greenlet import GreenletExit, getcurrent, greenlet
 from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.pools import coroutines
-from celery_strategies.pools.base import MIN_CAPACITY
 from celery_strategies.pools.greenlet_bridge import (
     AsyncConnection,
     AsyncQueue,
@@ -164,9 +163,7 @@ class AsyncPool(CancellablePool):
         """Start the event loop, then the slots."""
         self.loop = coroutines.event_loop.start()
         # Every slot's task may call asyncio.to_thread() at the same time.
-        self.loop.set_default_executor(
-            ThreadPoolExecutor(max(MIN_CAPACITY, 2 * self.limit), "Task")
-        )
+        self.loop.set_default_executor(ThreadPoolExecutor(self.get_capacity(), "Task"))
         super().on_start()
 
     def create_store_pool(self) -> StorePool:

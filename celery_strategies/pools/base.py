@@ -28,7 +28,7 @@ from celery_strategies.pools.runner import TaskRunner
 from celery_strategies.pools.tasks import TimeLimits
 from celery_strategies.settings import Settings
 
-#: A pool can grow to this many slots, or to twice its initial size if that is more.
+#: A pool can grow to this many slots, or to twice its initial size or the autoscaler's maximum if that is more.
 MIN_CAPACITY = 256
 #: Seconds for which a cold shutdown waits for supervision or a call to Redis that is in progress.
 COLD_SHUTDOWN_LOCK_TIMEOUT = 1
@@ -52,6 +52,8 @@ class SlotPool(BasePool, Generic[Handle]):
     app: Celery
     #: The target number of slots.
     limit: int
+    #: The maximum of ``--autoscale``.
+    autoscale_max = 0
     #: Set on a subclass by ``worker.boot``, because Celery constructs the pool.
     settings: Settings
     #: The event dispatcher of the main process.
@@ -67,7 +69,7 @@ class SlotPool(BasePool, Generic[Handle]):
             self.app.connection_for_read(),
             self.settings,
             name=self.options["initargs"][1],
-            max_slots=max(MIN_CAPACITY, 2 * self.limit),
+            max_slots=self.get_capacity(),
             pool=self.settings.pool,
             task_names=tuple(self.app.tasks),
         )
@@ -76,6 +78,10 @@ class SlotPool(BasePool, Generic[Handle]):
         self.start_missing_slots()
         self._supervised_at = time.monotonic()
         self.context.run_in_background(self._supervise_if_overdue, "Watchdog")
+
+    def get_capacity(self) -> int:
+        """Return the number of slots for which a starting pool makes room."""
+        return max(MIN_CAPACITY, 2 * self.limit, self.autoscale_max)
 
     @cached_property
     def runner(self) -> TaskRunner:

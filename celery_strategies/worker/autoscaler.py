@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from celery.worker.autoscale import Autoscaler
 
 from celery_strategies.broker.connection import REDIS_ERRORS
@@ -10,10 +12,14 @@ from celery_strategies.broker.connection import REDIS_ERRORS
 class BacklogAutoscaler(Autoscaler):
     """Scale toward one slot for each running or waiting job."""
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.pool.autoscale_max = self.max_concurrency  # Celery starts the pool after this.
+
     @property
     def qty(self) -> int:
         """The number of slots for which there is work, or the current number while Redis is unreachable."""
         try:
-            return self.pool.get_demand()
+            return min(self.pool.get_demand(), self.pool.table.capacity)
         except REDIS_ERRORS:  # In a green worker, Celery exits on any error of the autoscaler.
             return self.pool.num_processes

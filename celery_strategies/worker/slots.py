@@ -74,7 +74,8 @@ class SlotsStep(bootsteps.StartStopStep):
             timer.cancel()
         self.timers = (consumer.timer.call_repeatedly(SUPERVISE_INTERVAL, consumer.pool.supervise),)
         autoscaler = consumer.controller.autoscaler
-        if autoscaler is not None:
+        # Without a hub, the autoscaler has its own thread. Two concurrent runs would both add the missing slots.
+        if autoscaler is not None and consumer.hub is not None:
             self.timers += (
                 consumer.timer.call_repeatedly(AUTOSCALE_INTERVAL, autoscaler.maybe_scale),
             )

@@ -18,3 +18,9 @@ def test_a_green_worker_with_an_autoscaler_survives_an_outage(broker, start, sen
     log.wait(1)
     broker.stop()
     assert log.wait(2) == ["job", "job done"]
+
+
+def test_the_autoscaler_reaches_a_maximum_far_above_its_minimum(start, send, log):
+    send("job " * 300, "jobs", "work", 100)
+    start("jobs", "--autoscale=300,1", pool="gevent")
+    log.wait(300)
