@@ -73,8 +73,8 @@ class CancellableSlot(TaskSlot):
 
     @property
     def pid(self) -> int:
-        """A number that distinguishes this slot from the others in the process."""
-        return id(self)
+        """A number that identifies the current job, so that terminating an earlier job cannot hit this one."""
+        return id(self.request)
 
     @abstractmethod
     def cancel_job(self) -> None:
@@ -87,9 +87,9 @@ class CancellablePool(ThreadPool):
     task_join_will_block = False
 
     def terminate_job(self, pid: int, signum: int | None = None) -> None:
-        """Cancel the running job of the slot with this ``pid``."""
+        """Cancel the job with this ``pid``, if it is still running."""
         for index, slot in cast("dict[int, CancellableSlot]", self.slots.copy()).items():
-            if slot.pid == pid and self.table.phases[index] == Phase.RUNNING:
+            if self.table.phases[index] == Phase.RUNNING and slot.pid == pid:
                 slot.interrupted = (
                     self.table.worker.stopping and slot.request.id not in state.revoked
                 )

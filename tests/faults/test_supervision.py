@@ -6,6 +6,8 @@ from functools import partial
 
 import pytest
 
+from tests.support.waiting import wait_until
+
 
 @pytest.fixture
 def start(start_worker):
@@ -24,3 +26,17 @@ def test_the_autoscaler_reaches_a_maximum_far_above_its_minimum(start, send, log
     send("job " * 300, "jobs", "work", 100)
     start("jobs", "--autoscale=300,1", pool="gevent")
     log.wait(300)
+
+
+def test_terminating_a_finished_job_spares_the_next_job_of_its_slot(app, start, send, log):
+    worker = start(pool="gevent", slots=2)
+    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
+    for _ in range(2):
+        job = app.signature("end_at_first_revoke")
+        job.stamp(batch="old")
+        job.delay()
+    log.wait(2)
+    send("innocent", "jobs", "late", 4)
+    send("innocent", "jobs", "late", 4)
+    app.control.revoke_by_stamped_headers({"batch": "old"}, terminate=True)
+    assert log.wait(6).count("innocent done") == 2
