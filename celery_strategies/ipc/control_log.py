@@ -91,7 +91,7 @@ class ControlLog:
             self._compact()
 
     def replay(self, apply: Callable[[ControlCommand], None]) -> None:
-        """Call *apply* with each command that this process has not seen. Other threads wait until that is done."""
+        """Call *apply* with each command that is new here and not superseded. Other threads wait until that is done."""
         worker = self._worker
         if self._offset == worker.control_log_size and self._version == worker.control_log_version:
             return
@@ -105,7 +105,7 @@ class ControlLog:
             self._entries = _apply_queue_commands(self._entries if offset else [], commands)
             self.options = {entry.queue.name: entry.options for entry in self._entries}
             self.queues = tuple(entry.queue for entry in self._entries)
-            for command in commands:
+            for command in _drop_superseded(commands):
                 apply(command)
             self._offset, self._version = offset + len(data), version
 
@@ -113,24 +113,37 @@ class ControlLog:
         """Rewrite the log in place, keeping the current queues and settings and the last ``MAX_REVOKED`` revokes."""
         commands, _ = decode_frames(os.pread(self.fd, self._worker.control_log_size, 0))
         revoked: list[str] = []
-        latest: dict[object, ControlCommand] = {}
-        for command in commands:
+        settings: list[ControlCommand] = []
+        for command in _drop_superseded(commands):
             if isinstance(command, RevokeTasks):
                 revoked += command.task_ids
             elif not isinstance(command, (AddQueue, RemoveQueue)):
-                latest[command.name if isinstance(command, UpdateTask) else type(command)] = command
+                settings.append(command)
         queues = [
             entry._replace(position=position)
             for position, entry in enumerate(_apply_queue_commands([], commands))
         ]
         data = b"".join(
-            map(encode_frame, [*queues, *latest.values(), RevokeTasks(revoked[-MAX_REVOKED:])])
+            map(encode_frame, [*queues, *settings, RevokeTasks(revoked[-MAX_REVOKED:])])
         )
         self._worker.control_log_version += 1
         os.pwrite(self.fd, data, 0)
         self._worker.control_log_size = len(data)
         self._worker.control_log_version += 1
         self._compact_at = len(data) + COMPACTION_INTERVAL
+
+
+def _drop_superseded(commands: list[ControlCommand]) -> list[ControlCommand]:
+    """Keep only the last value of each setting. Applying one is slow, and Flower sends one every five seconds."""
+    latest: dict[object, ControlCommand] = {}
+    for position, command in enumerate(commands):
+        if isinstance(command, UpdateTask):
+            latest[command.name] = command
+        elif isinstance(command, (RevokeStamps, SetEvents)):
+            latest[type(command)] = command
+        else:
+            latest[position] = command
+    return list(latest.values())
 
 
 def _apply_queue_commands(

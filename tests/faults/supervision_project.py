@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 
@@ -21,3 +22,7 @@ def end_at_first_revoke():
 def announce_slowly(**_):
     Path("revoked").touch()
     time.sleep(2)
+
+
+for number in range(int(os.environ.get("EXTRA_TASKS", "0"))):
+    app.task(name=f"extra{number}")(write)

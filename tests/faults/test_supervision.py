@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from functools import partial
 
 import pytest
 
+from tests.faults.conftest import get_child_pids
 from tests.support.waiting import wait_until
 
 
@@ -40,3 +43,17 @@ def test_terminating_a_finished_job_spares_the_next_job_of_its_slot(app, start, 
     send("innocent", "jobs", "late", 4)
     app.control.revoke_by_stamped_headers({"batch": "old"}, terminate=True)
     assert log.wait(6).count("innocent done") == 2
+
+
+def test_a_new_child_starts_promptly_after_hours_of_flower(app, start, send, log):
+    """Flower sends ``enable_events`` every five seconds."""
+    worker = start(env={"EXTRA_TASKS": "300"})
+    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
+    send("busy", "jobs", "work", 100)
+    log.wait(1)
+    for _ in range(3000):
+        app.control.enable_events()
+    assert app.control.ping([worker.name], timeout=60)
+    os.kill(*get_child_pids(worker), signal.SIGKILL)
+    send("next")
+    assert log.wait(2) == ["busy", "next"]
