@@ -24,6 +24,8 @@ logger = logging.getLogger(__name__)
 RESTART_INTERVAL = 1
 #: Seconds after which a sidecar that does not exit, because Redis is not responding, is killed.
 EXIT_TIMEOUT = 2
+#: Like ``python -m``, but searches the working directory last: a project's ``email.py`` must not hide the library.
+PROGRAM = "import sys; sys.path.sort(key=lambda path: not path); import celery_strategies.sidecar.__main__"
 
 
 class SidecarProcess:
@@ -74,7 +76,7 @@ class SidecarProcess:
         read_fd, write_fd = os.pipe()
         try:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "celery_strategies.sidecar"],
+                [sys.executable, "-c", PROGRAM],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 pass_fds=(*self._config.inherited_fds, write_fd),

@@ -57,3 +57,10 @@ def test_a_new_child_starts_promptly_after_hours_of_flower(app, start, send, log
     os.kill(*get_child_pids(worker), signal.SIGKILL)
     send("next")
     assert log.wait(2) == ["busy", "next"]
+
+
+def test_a_module_in_the_working_directory_does_not_break_the_sidecar(start, send, log, tmp_path):
+    (tmp_path / "email.py").touch()
+    start(script=True)
+    send("later", countdown=3)
+    assert log.wait(1) == ["later"]

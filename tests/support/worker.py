@@ -46,6 +46,7 @@ class Worker:
         pool: The value of ``strategies_pool``, or of ``-P`` for a stock worker.
         slots: The value of ``-c``.
         stock: Run a plain Celery worker.
+        script: Run the ``celery`` script, which unlike ``python -m`` leaves *folder* out of ``sys.path``.
         project: The value of ``-A``.
         env: Extra environment variables.
         wait: Block until the worker is ready.
@@ -61,6 +62,7 @@ class Worker:
         pool: str = "prefork",
         slots: int = 1,
         stock: bool = False,
+        script: bool = False,
         project: str = "tests.support.project",
         env: Mapping[str, str] | None = None,
         wait: bool = True,
@@ -71,8 +73,9 @@ class Worker:
         if not stock:
             settings = {"strategies_pool": pool, **settings}
             pool = pool if pool in GREEN_POOLS else "strategies"
+        program = [str(Path(sys.executable).with_name("celery"))] if script else ["-m", "celery"]
         command = [
-            *(sys.executable, "-m", "celery", "-A", project, "worker", "-n", self.name),
+            *(sys.executable, *program, "-A", project, "worker", "-n", self.name),
             *("-P", pool, "-c", str(slots), "-l", "INFO"),
             *(("-Q", queues) if queues else ()),
             # These steps would add a second to every start.
