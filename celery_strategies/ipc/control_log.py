@@ -119,6 +119,7 @@ class ControlLog:
                 revoked += command.task_ids
             elif not isinstance(command, (AddQueue, RemoveQueue)):
                 settings.append(command)
+        revoked = list(dict.fromkeys(revoked))  # An id is sent before and after Celery handles it.
         queues = [
             entry._replace(position=position)
             for position, entry in enumerate(_apply_queue_commands([], commands))

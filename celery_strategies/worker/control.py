@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from celery.utils.collections import AttributeDict
+from celery.utils.functional import maybe_list
 from celery.worker import state
 from celery.worker.consumer import Consumer
 from celery.worker.control import Panel, control_command, nok, ok
@@ -71,6 +72,10 @@ class ControlHandlers:
         **arguments: object,
     ) -> object:
         """Refresh the main process's view of the slots, run Celery's handler, and send the changes to the slots."""
+        if command in ("revoke", "terminate"):
+            # Slots keep fetching while the handler calls the result backend for each id, and the handler may raise.
+            task_ids = set(maybe_list(arguments.get("task_id")) or ())
+            self.context.control_log.broadcast(RevokeTasks(list(task_ids)))
         self.pool.sync_worker_state()
         if command in ("scheduled", "dump_schedule"):
             return self.list_scheduled()

@@ -64,3 +64,16 @@ def test_a_module_in_the_working_directory_does_not_break_the_sidecar(start, sen
     start(script=True)
     send("later", countdown=3)
     assert log.wait(1) == ["later"]
+
+
+def test_a_revoked_job_does_not_start_while_the_revoke_is_being_handled(app, start, send, log):
+    worker = start(slots=2)
+    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
+    running = app.send_task("work", ("running", 100))
+    app.send_task("end_at_first_revoke")
+    log.wait(2)
+    waiting = app.send_task("work", ("revoked",))
+    send("next")
+    app.control.revoke([running.id, waiting.id], terminate=True)
+    wait_until(lambda: "next" in log.read(), "the next job starts")
+    assert "revoked" not in log.read()
