@@ -90,7 +90,7 @@ class CoroutineJob:
             for publish in retries:
                 publish()
         except Exception as error:
-            raise Reject(error, requeue=False) from error  # type: ignore[arg-type]  # Wrong stub.
+            raise Reject(error, requeue=False) from error
 
 
 def defer_retry(publish: Callable[[], object]) -> bool:
