@@ -46,8 +46,9 @@ def test_explain_reports_a_rate_limit(app, run_cli, start_worker, log):
     rated = app.tasks["rated"]
     rated.rate_limit = "1/h"
     app.control.rate_limit("rated", "1/h", reply=True)
-    first, second = (rated.delay(name) for name in "ab")
-    log.wait(1)
+    first = rated.delay("a")
+    log.wait(1)  # Jobs that two slots fetch at the same moment reach the limit in either order.
+    second = rated.delay("b")
     output = wait_until(
         lambda: found if "limits:" in (found := run_cli(f"explain {second.id}")) else ""
     )
