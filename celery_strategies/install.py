@@ -5,7 +5,8 @@ All process-wide changes are made here:
 * the ``strategies`` pool alias and the additional options of ``celery worker``;
 * the ``valkey://`` scheme for brokers and result backends;
 * a ``worker_init`` receiver, which sets up workers that use the pool;
-* the wrapper around Celery's task sender.
+* the wrapper around Celery's task sender;
+* the extension of Kombu's ``queue_purge``, which Celery's ways to purge a queue all call.
 
 Every ``celery`` command loads this package through its entry point, so none of these changes may
 affect an app without ``strategies_*`` settings.
@@ -14,12 +15,12 @@ affect an app without ``strategies_*`` settings.
 from __future__ import annotations
 
 import sys
-from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from celery import concurrency, signals
 from celery.app.backends import BACKEND_ALIASES
-from kombu.transport import TRANSPORT_ALIASES
+from kombu.transport import TRANSPORT_ALIASES, virtual
 
 from celery_strategies.errors import unsupported_broker
 from celery_strategies.publishing.sender import wrap_task_sender
@@ -47,6 +48,7 @@ def install() -> None:
         add_worker_options()
     signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid="celery_strategies")
     patch_task_sender(wrap_task_sender)
+    _extend_queue_purge()
 
 
 def add_worker_options() -> None:
@@ -80,6 +82,23 @@ def add_worker_options() -> None:
             "Overrides strategies_consumer_priority.",
         ),
     ]
+
+
+def _extend_queue_purge() -> None:
+    """Make Kombu's ``queue_purge`` also delete the jobs that workers have moved out of Kombu's lists."""
+    channel_class: Any = virtual.Channel
+    queue_purge = channel_class.queue_purge
+
+    @wraps(queue_purge)
+    def purge_all_jobs(channel: Any, queue: str, **options: object) -> int:
+        deleted: int = queue_purge(channel, queue, **options)
+        if channel.connection.driver_type != "redis":
+            return deleted
+        from celery_strategies.broker.purge import purge_hidden_jobs  # Imports redis-py.
+
+        return deleted + purge_hidden_jobs(channel, queue)
+
+    channel_class.queue_purge = purge_all_jobs
 
 
 def _reject_valkeys_scheme() -> NoReturn:

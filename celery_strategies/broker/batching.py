@@ -57,7 +57,7 @@ def scan_items(
 
 def with_deadline(store: Store, timeout: float) -> Store:
     """Return a store for queries that shares the connection, and raises TimeoutError *timeout* seconds from now."""
-    return Store(_DeadlineConnection(store.connection, timeout), store.keys.prefix)
+    return Store(_DeadlineConnection(store.connection, timeout), store.keys.names)
 
 
 class _DeadlineConnection(RedisConnection):

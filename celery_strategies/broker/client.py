@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from redis.exceptions import NoScriptError, ResponseError
+from redis.exceptions import NoScriptError
 
 from celery_strategies.broker.connection import Argument, RedisConnection, Reply
-from celery_strategies.broker.keys import Keys
-from celery_strategies.broker.models import (
-    QueueSpec,
-)
+from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
+from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.scripts import load_script
 
 #: The number of members of a sorted set that one call reads or writes.
@@ -20,13 +18,13 @@ PAGE_SIZE = 100
 class ScriptClient:
     """Run scripts and commands with a key prefix. ``Store`` documents the arguments."""
 
-    def __init__(self, connection: RedisConnection, prefix: str = "") -> None:
+    def __init__(self, connection: RedisConnection, names: KombuNames = DEFAULT_NAMES) -> None:
         self.connection = connection
-        self.keys = Keys(prefix)
+        self.keys = Keys(names)
 
     def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
         """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
-        script = load_script(name)
+        script = load_script(name, self.keys.names)
         argv = ["" if argument is None else argument for argument in arguments]
         command = ("EVALSHA", script.sha1, len(keys), *keys, self.keys.prefix, *argv)
         try:
@@ -39,8 +37,8 @@ class ScriptClient:
         """Disconnect. The next call reconnects."""
         self.connection.close()
 
-    def describe_error(self, error: ResponseError, queues: Iterable[QueueSpec]) -> str:
-        """Return a readable cause of a refused call. For WRONGTYPE, find the offending key among those of *queues*."""
+    def describe_error(self, error: Exception, queues: Iterable[QueueSpec]) -> str:
+        """Return a readable cause of a failed call. For WRONGTYPE, find the offending key among those of *queues*."""
         if "WRONGTYPE" in str(error):
             expected_types = dict.fromkeys(self.keys.kombu_lists(queues), "list")
             expected_types |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from kombu import Connection
+from kombu.exceptions import OperationalError
+from kombu.transport.redis import Channel, SentinelTransport
 from redis.connection import AbstractConnection
-from redis.exceptions import ClusterCrossSlotError, MovedError
+from redis.exceptions import AuthenticationError, ClusterCrossSlotError, MovedError, ResponseError
 
+from celery_strategies.broker import upstream
 from celery_strategies.broker.connection import RedisConnection
+from celery_strategies.broker.events import EventBuffer
+from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import invalid_setting, unsupported_broker
-
-if TYPE_CHECKING:
-    from kombu.transport.redis import Channel
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
@@ -26,18 +27,14 @@ MAX_POOL_SIZE = 32
 
 
 def validate_broker(connection: Connection) -> None:
-    """Check the broker URL and transport options, without connecting.
+    """Check the broker URL, without connecting.
 
     Raises:
-        ImproperlyConfigured: The broker is not Redis, or an option renames Kombu's keys.
+        ImproperlyConfigured: The broker is not Redis.
     """
-    if connection.transport.driver_type != "redis" or "cluster" in connection.transport_cls:
-        raise unsupported_broker(connection.transport_cls)
-    options = connection.transport_options or {}
-    for option in ("sep", "unacked_key", "unacked_index_key"):
-        if option in options:
-            setting = f"broker_transport_options[{option!r}]"
-            raise invalid_setting(setting, options[option], "is not supported by celery-strategies")
+    name = str(connection.transport_cls)
+    if connection.transport.driver_type != "redis" or "cluster" in name:
+        raise unsupported_broker(name)
 
 
 def validate_server(store: Store) -> None:
@@ -56,51 +53,164 @@ def validate_server(store: Store) -> None:
         )
 
 
-@contextmanager
-def open_channel(connection: Connection, timeout: float = REPLY_TIMEOUT) -> Iterator[Channel]:
-    """Open a Kombu channel on a new connection whose socket operations time out after *timeout* seconds."""
-    # The user's own timeouts are meant for blocking commands.
-    options = {
-        **(connection.transport_options or {}),
-        "socket_timeout": timeout,
-        "socket_connect_timeout": timeout,
-    }
-    with connection.clone(transport_options=options) as clone:
-        clone.ensure_connection(max_retries=max(1, len(clone.alt) - 1), interval_start=0)
-        yield cast("Channel", clone.default_channel)
+def get_kombu_names(connection: Connection) -> KombuNames:
+    """Return the names that a connection's channels use: the transport options, or else the channel's defaults."""
+    transport: Any = connection.transport
+    options = connection.transport_options or {}
+    return KombuNames._make(
+        str(getattr(transport.Channel, name) if options.get(name) is None else options[name])
+        for name in KombuNames._fields
+    )
 
 
-def open_store(
-    connection: Connection,
-    connection_class: type[RedisConnection] = RedisConnection,
-    timeout: float = REPLY_TIMEOUT,
-) -> Store:
-    """Return a store that connects on first use.
+def split_failover_list(connection: Connection) -> list[Connection]:
+    """Return a connection for each server in a broker URL. A list of Sentinels counts as one: they choose."""
+    connection = connection.clone(
+        failover_strategy=None
+    )  # It may be a function that cannot be pickled.
+    if not connection.alt or isinstance(connection.transport, SentinelTransport):
+        return [connection]
+    servers = [connection.clone(alternates=None) for _ in connection.alt]
+    for server, url in zip(servers, connection.alt, strict=True):
+        server.switch(url)
+    return servers
+
+
+class Credentials(NamedTuple):
+    """What a credential provider returns."""
+
+    username: str | None
+    password: str | None
+
+
+class ServerSelection(Protocol):
+    """Holds the choice of a server, in memory that the processes of a worker share."""
+
+    server_index: int
+
+
+class Broker:
+    """The servers of a failover list, of which all parts of a worker use the same one.
 
     Args:
-        connection: Provides the server's address, the credentials and the key prefix.
-        connection_class: The kind of connection that the store uses.
+        servers: The result of :func:`split_failover_list`.
+        selection: Without one, each new connection goes to the first server that responds.
+        get_credentials: Called for each new connection, in place of the URL's credential provider.
+    """
+
+    def __init__(
+        self,
+        servers: Sequence[Connection],
+        selection: ServerSelection | None = None,
+        get_credentials: Callable[[], Credentials] | None = None,
+    ) -> None:
+        self.servers = servers
+        self._selection = selection
+        self._get_credentials = get_credentials
+
+    @property
+    def server_index(self) -> int:
+        """The position of the selected server."""
+        return self._selection.server_index if self._selection else 0
+
+    def follow(self, connection: Connection) -> None:
+        """Select the server to which Kombu has connected. Open connections to another one fail at their next call."""
+        for index, server in enumerate(self.servers):
+            if self._selection and _get_address(server) == _get_address(connection):
+                self._selection.server_index = index
+
+    def open_store(
+        self,
+        connection_class: type[RedisConnection] = RedisConnection,
+        timeout: float = REPLY_TIMEOUT,
+    ) -> Store:
+        """Return a store that connects on first use, with a socket timeout in seconds."""
+        return Store(connection_class(self, timeout), get_kombu_names(self.servers[0]))
+
+    def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
+        """Open a redis-py connection with Kombu's address, credentials and certificates."""
+        with self._open_channel(timeout) as channel:
+            pool = channel.client.connection_pool
+            # Maintenance notifications need RESP3, and the health check would read the reply to another command.
+            options = {
+                name: value for name, value in pool.connection_kwargs.items() if "maint" not in name
+            }
+            options["health_check_interval"] = 0
+            raw: AbstractConnection
+            if prefer_resp3:
+                raw = pool.connection_class(
+                    **{**options, "protocol": 3, "parser_class": upstream.PUSH_PARSER}
+                )
+                try:
+                    raw.connect()
+                    return raw
+                except (
+                    ResponseError,
+                    AuthenticationError,
+                ):  # Redis asks for a password before it refuses HELLO.
+                    raw.disconnect()
+            raw = pool.connection_class(**{**options, "protocol": 2})
+            raw.connect()
+            return raw
+
+    def restore_stock_messages(self, timeout: float) -> None:
+        """Run Kombu's recovery of messages whose visibility timeout has passed, as a stock worker does."""
+        with self._open_channel(timeout) as channel:
+            channel.qos.restore_visible(num=100)
+
+    def ask_credential_provider(self) -> Credentials:
+        """Return the current credentials of the selected server. Raise whatever its provider raises."""
+        server = self.servers[self.server_index].clone()
+        options = upstream.open_offline_channel(server, EventBuffer()).pool.connection_kwargs
+        if provider := options.get("credential_provider"):
+            *username, password = provider.get_credentials()
+            return Credentials(username[0] if username else None, password)
+        return Credentials(options.get("username"), options.get("password"))
+
+    @contextmanager
+    def _open_channel(self, timeout: float) -> Iterator[Channel]:
+        """Open a Kombu channel on a new connection whose socket operations time out after *timeout* seconds."""
+        *others, last = [self.servers[self.server_index]] if self._selection else self.servers
+        for server in others:
+            with suppress(OperationalError):
+                connection = self._connect_kombu(server, timeout)
+                break
+        else:
+            connection = self._connect_kombu(last, timeout)
+        with connection:
+            yield cast("Channel", connection.default_channel)
+
+    def _connect_kombu(self, server: Connection, timeout: float) -> Connection:
+        """Return a new, open Kombu connection to a server. Raise OperationalError if that fails."""
+        # The user's own timeouts are meant for blocking commands.
+        timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
+        overrides: dict[str, Any] = {
+            "transport_options": {**(server.transport_options or {}), **timeouts}
+        }
+        if self._get_credentials:
+            overrides["userid"], overrides["password"] = self._get_credentials()
+        return server.clone(**overrides).ensure_connection(max_retries=0)
+
+
+def _get_address(connection: Connection) -> tuple[object, ...]:
+    """Return what tells the servers of a failover list apart."""
+    info = connection.info()
+    return info["hostname"], info["port"], info["virtual_host"]
+
+
+def open_store(connection: Connection, timeout: float = REPLY_TIMEOUT) -> Store:
+    """Return a store outside a worker, which connects on first use.
+
+    Args:
+        connection: Provides the servers' addresses, the credentials and the key names.
         timeout: The socket timeout, in seconds.
     """
-    prefix = (connection.transport_options or {}).get("global_keyprefix", "")
-    return Store(connection_class(partial(_connect, connection, timeout)), prefix)
-
-
-def restore_stock_messages(connection: Connection, timeout: float) -> None:
-    """Run Kombu's recovery of messages whose visibility timeout has passed, as a stock worker does."""
-    with open_channel(connection, timeout) as channel:
-        channel.qos.restore_visible(num=100)
-
-
-def _connect(connection: Connection, timeout: float) -> AbstractConnection:
-    """Open a RESP3 connection to the server that Kombu selects, through Sentinel or a failover list."""
-    with open_channel(connection, timeout) as channel:
-        pool = channel.client.connection_pool
-        # redis-py's health check would read the pending reply of another command.
-        options = {**pool.connection_kwargs, "health_check_interval": 0, "protocol": 3}
-        raw = pool.connection_class(**options)
-        raw.connect()
-        return raw
+    # A connection that has failed over stays with its server.
+    servers = sorted(
+        split_failover_list(connection),
+        key=lambda each: _get_address(each) != _get_address(connection),
+    )
+    return Broker(servers).open_store(timeout=timeout)
 
 
 class StoreQueue(Protocol):
@@ -117,7 +227,7 @@ class StorePool:
     """A connection pool for the slots of one process.
 
     Args:
-        connection: Provides the server's address, the credentials and the key prefix.
+        broker: The worker's broker.
         size: The number of connections, capped at ``MAX_POOL_SIZE``.
         connection_class: The kind of connection to open.
         idle: An empty queue on which this kind of slot can block. The default suits threads.
@@ -125,14 +235,14 @@ class StorePool:
 
     def __init__(
         self,
-        connection: Connection,
+        broker: Broker,
         size: int,
         connection_class: type[RedisConnection] = RedisConnection,
         idle: StoreQueue | None = None,
     ) -> None:
         self._idle: StoreQueue = idle or SimpleQueue[Store]()
         for _ in range(min(size, MAX_POOL_SIZE)):
-            self._idle.put(open_store(connection, connection_class))
+            self._idle.put(broker.open_store(connection_class))
 
     @contextmanager
     def acquire(self) -> Iterator[Store]:
@@ -142,3 +252,15 @@ class StorePool:
             yield store
         finally:
             self._idle.put(store)
+
+
+def close_idle_connections(task_channel: Channel, event_connection: Any) -> None:
+    """Close the two connections that Kombu would leave idle in a worker's main process. Kombu reopens them if needed.
+
+    Args:
+        task_channel: Has declared the queues, and will send no further commands.
+        event_connection: A Kombu connection that only publishes, or None.
+    """
+    task_channel.pool.disconnect()
+    if event_connection is not None:
+        event_connection.default_channel.async_pool.disconnect()

@@ -6,11 +6,10 @@ layer below the client: a redis-py connection and its parser.
 
 from __future__ import annotations
 
-import select
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from hiredis import pack_command
 from redis.connection import AbstractConnection as AbstractConnection
@@ -19,16 +18,31 @@ from redis.exceptions import ReadOnlyError as ReadOnlyError
 from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream
+from celery_strategies.system import wait_readable
 
 Argument: TypeAlias = str | bytes | int | float
 Command: TypeAlias = tuple[Argument, ...]
-#: A RESP3 reply. The shape depends on the command.
+#: A RESP2 reply, which every server and proxy supports. The shape depends on the command.
 Reply: TypeAlias = Any
-Connector: TypeAlias = Callable[[], AbstractConnection]
+
+
+class Connector(Protocol):
+    """Opens connections to the server that is currently selected."""
+
+    @property
+    def server_index(self) -> int:
+        """The position of the selected server in the broker URL."""
+
+    def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
+        """Return a new, open redis-py connection whose socket operations time out after *timeout* seconds."""
 
 
 class ConnectionLost(ConnectionError):  # noqa: N818  # Named like Kombu's and Celery's errors.
     """The connection to Redis failed. The command may or may not have run."""
+
+
+class ConnectFailed(ConnectionLost):
+    """No connection could be opened. The command has not run."""
 
 
 #: What any call to Redis may raise.
@@ -39,11 +53,14 @@ class RedisConnection:
     """A thread-safe connection that connects on first use, and again after a failure.
 
     Args:
-        connect: Returns a new, open redis-py connection. Called for each attempt, so that a failover is followed.
+        connector: Asked for each attempt, so that a failover is followed.
+        timeout: The socket timeout, in seconds.
     """
 
-    def __init__(self, connect: Connector) -> None:
-        self._connect = connect
+    def __init__(self, connector: Connector, timeout: float) -> None:
+        self._connector = connector
+        self._timeout = timeout
+        self._server_index = 0
         self._raw: AbstractConnection | None = None
         self._pending_replies = 0
         self._lock = threading.Lock()
@@ -123,17 +140,24 @@ class RedisConnection:
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""
         data = b"".join([pack_command(command) for command in commands])  # type: ignore[arg-type]  # Wrong stub.
+        if self._raw is None:
+            self._server_index = self._connector.server_index
+            try:
+                self._raw = self._open()
+            except Exception as error:  # Also from a credential provider.
+                raise ConnectFailed(str(error) or type(error).__name__) from error
         try:
-            raw = self._raw = self._raw or self._open()
+            if self._server_index != self._connector.server_index:
+                raise ConnectionError("the worker has switched to another server")
             self._pending_replies += len(commands)
-            raw.send_packed_command([data], check_health=False)
+            self._raw.send_packed_command([data], check_health=False)
         except Exception as error:
             raise self._close_after(error) from error
-        return raw
+        return self._raw
 
     def _open(self) -> AbstractConnection:
         """Return a new redis-py connection that is ready for use."""
-        return self._connect()
+        return self._connector.connect(self._timeout)
 
     def _close_after(self, error: Exception) -> ConnectionLost:
         """Disconnect after an I/O error, and return the exception to raise."""
@@ -142,12 +166,18 @@ class RedisConnection:
 
 
 class TrackingConnection(RedisConnection):
-    """A connection that Redis notifies when tracked keys change (``CLIENT TRACKING``)."""
+    """A connection that Redis notifies when tracked keys change (``CLIENT TRACKING``).
 
-    _invalidated = False
+    Notifications need RESP3, so callers may use only commands whose replies are alike in both protocols.
+    """
+
+    _invalidated = _has_resp3 = False
 
     def enable_tracking(self) -> bool:
-        """Turn on tracking until the next reconnect. Return False if refused, as by some proxies."""
+        """Turn on tracking until the next reconnect. Return False if that or RESP3 is refused, as by some proxies."""
+        self.pipeline(("PING",))  # Connects.
+        if not self._has_resp3:
+            return False
         [reply] = self.pipeline(("CLIENT", "TRACKING", "ON", "OPTIN"))
         return not isinstance(reply, ResponseError)
 
@@ -189,21 +219,19 @@ class TrackingConnection(RedisConnection):
         try:
             # An invalidation may have arrived with the last reply, and be in the parser's buffer.
             if not self._invalidated and not raw.can_read(0):
-                poll = select.poll()
-                for fd in (upstream.get_fileno(raw), *interrupt_fds):
-                    poll.register(fd, select.POLLIN)
-                poll.poll(max(0, timeout * 1000))
+                wait_readable((upstream.get_fileno(raw), *interrupt_fds), timeout)
             while raw.can_read(0):
-                raw.read_response(push_request=True)
+                upstream.read_push(raw)
         except Exception as error:
             raise self._close_after(error) from error
         invalidated, self._invalidated = self._invalidated, False
         return invalidated
 
     def _open(self) -> AbstractConnection:
-        raw = super()._open()
-        self._invalidated = False
-        upstream.set_invalidation_handler(raw, self._on_invalidation)
+        raw = self._connector.connect(self._timeout, prefer_resp3=True)
+        self._invalidated, self._has_resp3 = False, raw.protocol == 3
+        if self._has_resp3:
+            upstream.set_invalidation_handler(raw, self._on_invalidation)
         return raw
 
     def _on_invalidation(self, push: object) -> None:

@@ -77,10 +77,11 @@ def probe_worker_commands(store: Store) -> None:
 
 
 def probe_client_tracking(store: Store) -> None:
-    """Turn ``CLIENT TRACKING`` on and off again.
+    """Check that the server has ``HELLO``, for RESP3, and turn ``CLIENT TRACKING`` on and off again.
 
     Raises:
-        ResponseError: The server or a proxy does not allow tracking.
+        ResponseError: The server or a proxy refuses one of them.
     """
+    store.connection.execute("HELLO")
     store.connection.execute("CLIENT", "TRACKING", "ON", "OPTIN")
     store.connection.execute("CLIENT", "TRACKING", "OFF")

@@ -4,25 +4,37 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from celery_strategies.broker.models import LimitId, QueueSpec, SubqueueId
 
-#: Kombu's separator between a queue name and a priority, and between the parts of a binding.
-SEPARATOR = "\x06\x16"
+
+class KombuNames(NamedTuple):
+    """The transport options with which Kombu names its keys, and their usual values."""
+
+    global_keyprefix: str = ""
+    #: Separates a queue name from a priority, and the parts of a binding.
+    sep: str = "\x06\x16"
+    unacked_key: str = "unacked"
+    unacked_index_key: str = "unacked_index"
+
+
+DEFAULT_NAMES = KombuNames()
 
 
 class Keys:
     """Build key names.
 
     Args:
-        prefix: Kombu's ``global_keyprefix`` transport option.
+        names: How Kombu names its own keys. The prefix applies to all keys.
     """
 
-    def __init__(self, prefix: str = "") -> None:
-        self.prefix = prefix
+    def __init__(self, names: KombuNames = DEFAULT_NAMES) -> None:
+        self.names = names
+        self.prefix = prefix = names.global_keyprefix
         self.root = f"{prefix}strategies:"
-        self.unacked = f"{prefix}unacked"
-        self.unacked_index = f"{prefix}unacked_index"
+        self.unacked = prefix + names.unacked_key
+        self.unacked_index = prefix + names.unacked_index_key
         self.queues = f"{self.root}queues"
         self.workers = f"{self.root}workers"
         self.running = f"{self.root}running"
@@ -31,7 +43,7 @@ class Keys:
 
     def kombu_list(self, queue: str, priority: int = 0) -> str:
         """Return the key of the list to which Kombu publishes messages of a priority."""
-        return f"{self.prefix}{queue}{SEPARATOR}{priority}" if priority else self.prefix + queue
+        return self.prefix + queue + (f"{self.names.sep}{priority}" if priority else "")
 
     def kombu_lists(self, queues: Iterable[QueueSpec]) -> list[str]:
         """Return the keys of Kombu's lists, queue by queue, highest priority first."""
@@ -44,6 +56,13 @@ class Keys:
     def kombu_bindings(self, exchange: str) -> str:
         """Return the key of the set in which Kombu stores an exchange's bindings."""
         return f"{self.prefix}_kombu.binding.{exchange}"
+
+    def parse_kombu_binding(self, binding: str) -> str | None:
+        """Return the queue in a member of :meth:`kombu_bindings`, or None if the member is malformed."""
+        # Routing key, pattern and queue. The names may contain a custom separator; a pattern is empty or ^...$.
+        separator = re.escape(self.names.sep)
+        match = re.fullmatch(rf".*?{separator}(?:\^.*?\$)?{separator}(.+)", binding, re.DOTALL)
+        return match[1] if match else None
 
     def worker(self, worker_id: str) -> str:
         """Return the key of the hash with a worker's description and reservations."""
@@ -91,6 +110,10 @@ class Keys:
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of messages that wait for their ETA."""
         return self._queue_key(queue, "scheduled")
+
+    def consumers(self, queue: str) -> str:
+        """Return the key of the sorted set of a queue's workers."""
+        return self._queue_key(queue, "consumers")
 
     def dead(self, queue: str) -> str:
         """Return the key of a queue's dead letter stream."""

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from enum import Enum
 from typing import Any, Literal, NamedTuple, TypeAlias, cast
@@ -30,6 +30,11 @@ class QueueSpec(NamedTuple):
 
     name: str
     priorities: tuple[int, ...] = DEFAULT_PRIORITY_STEPS
+
+
+def get_broadcast_queue(worker_id: str) -> QueueSpec:
+    """Return the queue that holds one worker's copies of broadcast messages."""
+    return QueueSpec(f"broadcast@{worker_id}", (0,))
 
 
 class DeliveryTag(NamedTuple):
@@ -238,6 +243,17 @@ class RequeueReason(Enum):
     CRASHED = "crashed"
 
 
+class Placement(Enum):
+    """Where a scheduled job goes when it is due."""
+
+    #: Before the backlog of its tenant, or to the end of its ordered sequence.
+    FRONT = "front"
+    #: Like ``FRONT``, but a job in an ordered sequence stays first in it, and blocks it meanwhile.
+    KEEP_POSITION = "keep_position"
+    #: To the back of Kombu's list, where stock workers see it.
+    KOMBU_LIST = "kombu_list"
+
+
 class JobProgress(Enum):
     """How far a slot got with a reserved job."""
 
@@ -305,6 +321,8 @@ class HeartbeatReply(NamedTuple):
     has_unreported_failures: bool
     #: Log lines about damaged and foreign keys that scripts have recently met.
     problems: list[str]
+    #: The queues whose options have changed, and for which the worker must call ``unblock_tenants``.
+    changed_limits: list[str]
 
 
 class FailureCause(Enum):
@@ -337,6 +355,13 @@ class RecoveredJobs(NamedTuple):
 
     requeued: int
     dead_letters: int
+
+    @classmethod
+    def add_up(cls, batches: Sequence[RecoveredJobs]) -> RecoveredJobs:
+        """Return the total of several batches."""
+        return cls(
+            sum(batch.requeued for batch in batches), sum(batch.dead_letters for batch in batches)
+        )
 
 
 def _parse_known_fields(cls: type[QueueOptions | WorkerInfo], text: str | bytes) -> dict[str, Any]:

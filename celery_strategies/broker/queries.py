@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched, scan_items, scan_keys
-from celery_strategies.broker.keys import SEPARATOR
+from celery_strategies.broker.connection import Argument
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     LimitId,
@@ -105,11 +105,9 @@ def get_time_ms(store: Store) -> int:
 def get_workers(store: Store, now_ms: int) -> list[WorkerRecord]:
     """Return all registered workers, including dead ones whose jobs are not yet recovered."""
     workers = []
-    for member, lease_expiry_ms in store.connection.execute(
-        "ZRANGE", store.keys.workers, 0, -1, "WITHSCORES"
-    ):
-        worker_id = member.decode()
-        fields = store.connection.execute("HGETALL", store.keys.worker(worker_id))
+    for member, score in _read_pairs(store, "ZRANGE", store.keys.workers, 0, -1, "WITHSCORES"):
+        worker_id, lease_expiry_ms = member.decode(), float(score)
+        fields = dict(_read_pairs(store, "HGETALL", store.keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
         reservations = [
             ReservationRecord.parse(value) for field, value in fields.items() if field.isdigit()
@@ -123,8 +121,8 @@ def get_workers(store: Store, now_ms: int) -> list[WorkerRecord]:
 
 def get_queue_options(store: Store) -> dict[str, QueueOptions]:
     """Return the stored options by queue name. A queue without an entry has no subqueues."""
-    stored = store.connection.execute("HGETALL", store.keys.queues)
-    return {name.decode(): QueueOptions.parse(options) for name, options in stored.items()}
+    stored = _read_pairs(store, "HGETALL", store.keys.queues)
+    return {name.decode(): QueueOptions.parse(options) for name, options in stored}
 
 
 def get_bound_queues(store: Store) -> set[str]:
@@ -135,10 +133,10 @@ def get_bound_queues(store: Store) -> set[str]:
         if not key.endswith("pidbox") and not key.startswith(store.keys.kombu_bindings("celeryev"))
     ]
     return {
-        # A binding consists of routing key, pattern and queue.
-        binding.decode(errors="replace").split(SEPARATOR)[2]
+        queue
         for bindings in execute_batched(store, [("SMEMBERS", key) for key in tables])
         for binding in bindings
+        if (queue := store.keys.parse_kombu_binding(binding.decode(errors="replace")))
     }
 
 
@@ -204,7 +202,7 @@ def get_subqueues(store: Store, queue: str) -> list[JobList]:
     unblocked_at = dict.fromkeys(finish_times, math.inf)
     for (priority, subqueue), score in zip(throttled, unblocked, strict=True):
         if score is not None:  # An unblocked subqueue is served in its tenant's turn.
-            unblocked_at[priority, subqueue] = score
+            unblocked_at[priority, subqueue] = float(score)
             finish_times[priority, subqueue] = finish_times.get(
                 (priority, SubqueueId(subqueue.tenant)), math.inf
             )
@@ -267,3 +265,9 @@ def _get_configured_rule(limit_id: LimitId, options: QueueOptions) -> LimitRule 
         return options.queue_limit
     default = options.tenant_default_override or options.tenant_default_limit
     return options.tenant_limits.get(limit_id.name, default)
+
+
+def _read_pairs(store: Store, *command: Argument) -> list[tuple[bytes, bytes]]:
+    """Run a command whose reply alternates between names and values, and return the pairs."""
+    flat = store.connection.execute(*command)
+    return list(zip(flat[::2], flat[1::2], strict=True))

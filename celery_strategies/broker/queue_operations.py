@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from redis.exceptions import ResponseError
 
@@ -46,10 +46,15 @@ class QueueOperations(ScriptClient):
 
     def unblock_tenants(self, queue: str) -> None:
         """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
+        for _ in self.unblock_tenants_in_batches(queue):
+            pass
+
+    def unblock_tenants_in_batches(self, queue: str) -> Iterator[None]:
+        """Do the work of :meth:`unblock_tenants`, yielding between the batches."""
         for priority in ALL_PRIORITIES:
             cursor = b"0"
             while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
-                pass
+                yield
 
     def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
         """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
@@ -69,10 +74,9 @@ class QueueOperations(ScriptClient):
         return [json.loads(parse_scheduled_entry(entry)) for entry in entries]
 
     def get_backlog(self, queue: QueueSpec) -> int:
-        """Return the number of waiting, scheduled, throttled and paused jobs in a queue."""
+        """Return the number of waiting, throttled and paused jobs in a queue."""
         counts = self.connection.pipeline(
             ("HGET", self.keys.state(queue.name), "size"),
-            ("ZCARD", self.keys.scheduled(queue.name)),
             *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
         )
         # The scripts report a key of the wrong type.

@@ -8,6 +8,8 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from celery_strategies.broker.keys import DEFAULT_NAMES, KombuNames
+
 LUA_DIRECTORY = Path(__file__).parent / "lua"
 SCRIPT_NAMES = tuple(sorted(path.stem for path in LUA_DIRECTORY.glob("*.lua")))
 
@@ -20,10 +22,10 @@ class Script(NamedTuple):
 
 
 @cache
-def load_script(name: str) -> Script:
+def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
     """Return ``lua/<name>.lua``, preceded by the prelude and by every module that it needs."""
     body = read_source(name)
-    modules: dict[str, str] = {}
+    modules = {"kombu_names": _generate_module(kombu_names)}
     _collect_modules(body, modules)
     loaders = [f"loaders.{module} = function()\n{text}end\n" for module, text in modules.items()]
     source = "".join([read_source("lib/prelude"), *loaders, body])
@@ -33,6 +35,16 @@ def load_script(name: str) -> Script:
 def read_source(name: str) -> str:
     """Return the text of ``lua/<name>.lua``."""
     return (LUA_DIRECTORY / f"{name}.lua").read_text(encoding="utf-8")
+
+
+def _generate_module(names: KombuNames) -> str:
+    """Return a Lua module with Kombu's names. As arguments, they would add to the cost of every call."""
+    fields = [
+        "{} = '{}'".format(field, "".join(f"\\{byte:03}" for byte in value.encode()))
+        for field, value in names._asdict().items()
+        if field != "global_keyprefix"
+    ]
+    return f"return {{ {', '.join(fields)} }}\n"
 
 
 def _collect_modules(source: str, modules: dict[str, str]) -> None:

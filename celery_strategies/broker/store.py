@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 
 from celery_strategies.broker.client import PAGE_SIZE
-from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
     Envelope,
@@ -19,6 +19,7 @@ from celery_strategies.broker.models import (
     JobProgress,
     LimitId,
     LockState,
+    Placement,
     QueueOptions,
     QueueSpec,
     RecoveredJobs,
@@ -27,6 +28,7 @@ from celery_strategies.broker.models import (
     SubqueueId,
     TaskLimit,
     WorkerInfo,
+    get_broadcast_queue,
     serialize_rule,
 )
 from celery_strategies.broker.queue_operations import QueueOperations
@@ -43,7 +45,7 @@ class Store(QueueOperations):
 
     Args:
         connection: The connection to use.
-        prefix: Kombu's ``global_keyprefix`` transport option.
+        names: How Kombu names its keys.
     """
 
     # Reservations
@@ -71,7 +73,7 @@ class Store(QueueOperations):
         Returns:
             The slot's reservation, or None if no job may run.
         """
-        lists, queue_arguments = _encode_queues(self.keys.prefix, tuple(queues))
+        lists, queue_arguments = _encode_queues(self.keys.names, tuple(queues))
         acked = ack.encode() if ack else None
         arguments = (worker_id, slot, acked, strategy, sequence)
         reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
@@ -150,17 +152,19 @@ class Store(QueueOperations):
         _log_dead_letter(reply)
         return bool(reply)
 
-    def schedule(self, tag: DeliveryTag, due_at: float, *, keep_position: bool = False) -> bool:
+    def schedule(
+        self, tag: DeliveryTag, due_at: float, placement: Placement = Placement.FRONT
+    ) -> bool:
         """End a reservation and make its message available again later.
 
         Args:
             tag: The reservation.
             due_at: Unix time in seconds, on this machine's clock.
-            keep_position: Whether the job blocks its ordered sequence meanwhile, if it is in one.
+            placement: Where the job waits, and where it returns.
         """
         delay_ms = max(0, due_at - time.time()) * 1000
         return bool(
-            self.run_script("schedule", tag.encode(), due_at * 1000, delay_ms, int(keep_position))
+            self.run_script("schedule", tag.encode(), due_at * 1000, delay_ms, placement.value)
         )
 
     def dead_letter(
@@ -236,8 +240,6 @@ class Store(QueueOperations):
         reply = json.loads(
             self.run_script("heartbeat", *arguments, None, *declared).decode(errors="replace")
         )
-        for queue in reply["changed_limits"]:
-            self.unblock_tenants(queue)
         if reply["needs_tasks"] and task_names:
             self.run_script("heartbeat", *arguments, json.dumps(task_names), *declared)
         held = {queue: int(token) for queue, token in reply["held"].items()}
@@ -248,6 +250,7 @@ class Store(QueueOperations):
             reply["has_classified_jobs"],
             reply["has_unreported_failures"],
             list(reply["problems"]),
+            list(reply["changed_limits"]),
         )
 
     def unregister(
@@ -270,38 +273,72 @@ class Store(QueueOperations):
         Returns:
             The number of recovered jobs, or None if the worker is unknown or has sent another heartbeat.
         """
+        batches = list(
+            self.unregister_in_batches(
+                worker_id,
+                only_if_stale=only_if_stale,
+                max_deliveries=max_deliveries,
+                progress=progress,
+            )
+        )
+        return RecoveredJobs.add_up(batches) if batches else None
+
+    def unregister_in_batches(
+        self,
+        worker_id: str,
+        *,
+        only_if_stale: bool = False,
+        max_deliveries: int | None = None,
+        progress: Mapping[DeliveryTag, JobProgress] | None = None,
+    ) -> Iterator[RecoveredJobs]:
+        """Do the work of :meth:`unregister`, yielding the result of each batch."""
         known = None
         if progress is not None:
             known = json.dumps({tag.encode(): state.value for tag, state in progress.items()})
-        batches = []
-        arguments = (worker_id, int(only_if_stale), max_deliveries, known)
-        while batch := self.run_script("unregister", *arguments):
-            batches.append(batch)
-        return RecoveredJobs(*map(sum, zip(*batches, strict=True))) if batches else None
+        while batch := self.run_script(
+            "unregister", worker_id, int(only_if_stale), max_deliveries, known
+        ):
+            yield RecoveredJobs(*batch)
 
     def release_locks(self, worker_id: str, queues: Iterable[str]) -> list[str]:
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""
         return [queue.decode() for queue in self.run_script("release_locks", worker_id, *queues)]
 
-    def add_revoked(self, task_ids: Sequence[str], ttl: int, max_records: int) -> None:
-        """Record revoked tasks for *ttl* seconds, for workers that connect later. The oldest records are dropped."""
+    def add_revoked(
+        self, task_ids: Sequence[str], ttl: int, max_records: int, queues: Sequence[str] = ()
+    ) -> None:
+        """Record revoked tasks, for workers that connect later.
+
+        Args:
+            task_ids: The tasks.
+            ttl: Seconds for which to keep a record.
+            max_records: Beyond this number, the records that expire first are dropped.
+            queues: The *ttl* begins when the last job that is now scheduled in these queues is due.
+        """
         for start in range(0, len(task_ids), PAGE_SIZE):
-            self.run_script("add_revoked", ttl, max_records, *task_ids[start : start + PAGE_SIZE])
+            self.run_script(
+                "add_revoked",
+                ttl,
+                max_records,
+                json.dumps(queues),
+                *task_ids[start : start + PAGE_SIZE],
+            )
 
     def get_revoked(self, ttl: int, max_records: int) -> list[str]:
         """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""
-        self.run_script("add_revoked", ttl, max_records)
+        self.run_script("add_revoked", ttl, max_records, "[]")
         return [task_id.decode() for task_id in self._read_sorted_set(self.keys.revoked)]
 
-    def publish_event(self, topic: str, message: str) -> None:
-        """Publish a Celery event to a Pub/Sub channel, without waiting for a reply."""
-        self.connection.send_nowait(("PUBLISH", topic, message))
+    def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
+        """Publish (topic, message) pairs with Pub/Sub, without waiting for a reply. Topics get the key prefix."""
+        self.connection.send_nowait(
+            *(("PUBLISH", self.keys.prefix + topic, message) for topic, message in events)
+        )
 
-    def enqueue_broadcast(self, queue: str, envelope: Envelope, ttl: int) -> None:
-        """Add a broadcast message to a worker's private queue, which expires after *ttl* seconds."""
-        key = self.keys.kombu_list(queue)
-        self.connection.execute("LPUSH", key, json.dumps(envelope))
-        self.connection.execute("EXPIRE", key, ttl)
+    def enqueue_broadcast(self, worker_id: str, message: str) -> None:
+        """Add a message to a worker's broadcast queue, which is deleted when the worker is unregistered."""
+        key = self.keys.kombu_list(get_broadcast_queue(worker_id).name)
+        self.connection.execute("LPUSH", key, message)
 
     # Periodic maintenance
 
@@ -323,12 +360,12 @@ class Store(QueueOperations):
 
 
 @lru_cache(maxsize=256)
-def _encode_queues(prefix: str, queues: tuple[QueueSpec, ...]) -> tuple[list[str], list[str]]:
+def _encode_queues(names: KombuNames, queues: tuple[QueueSpec, ...]) -> tuple[list[str], list[str]]:
     """Return the KEYS and the trailing ARGV that describe *queues* to ``fetch.lua``."""
     arguments: list[str] = []
     for queue in queues:
         arguments += (queue.name, "".join(map(str, queue.priorities)))
-    return Keys(prefix).kombu_lists(queues), arguments
+    return Keys(names).kombu_lists(queues), arguments
 
 
 def _log_dead_letter(reply: int | list[bytes]) -> None:

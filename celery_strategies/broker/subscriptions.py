@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from kombu import Producer
 from redis import Redis
 
-from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.errors import unsupported_broker
 
 
@@ -65,7 +65,7 @@ class SubscriptionStore:
             channel = producer.channel
             # Use a plain client, because Kombu's client adds the key prefix to only some commands.
             client = Redis(connection_pool=channel.client.connection_pool)
-            key = Keys(channel.global_keyprefix).subscriptions
+            key = Keys(KombuNames(channel.global_keyprefix)).subscriptions
             return client.execute_command(command, key, *arguments)
 
         return producer.connection.ensure(producer, attempt, **self._retry_policy)()

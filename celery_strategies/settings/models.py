@@ -109,7 +109,7 @@ class Settings:
     consumer_priority: int = 0
     max_deliveries: int = 5
     stale_after: float = 10.0
-    unknown_task_grace: float = 300.0
+    unknown_task_grace: float = 15.0
     fair_share: Callable[[Publication], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"
     fair_key_header: str = "fair_key"
@@ -164,7 +164,8 @@ class Settings:
         """
         levels = self.get_priority_levels(queue) or 0
         transport_steps = DEFAULT_PRIORITY_STEPS if steps is None else steps
-        return (*range(levels), *(step for step in sorted(transport_steps) if step >= levels))
+        used = (step for step in sorted(transport_steps) if levels <= step < MAX_PRIORITY_LEVELS)
+        return (*range(levels), *used)
 
 
 def _get_max_priority(queue: Queue) -> int | None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celery_strategies.broker import scripts
+from celery_strategies.broker.keys import KombuNames
 from tests.broker.fleet import Fleet
 from tests.support.redis_server import RedisServer
 
@@ -26,8 +27,8 @@ def set_clock(redis: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Callable[[
     shifted = f"{line}\ntime[1] = string.format('%d', time[1] + 60 * (redis.call('GET', 'clock shift') or 0))"
     assert line in scripts.read_source("lib/clock")
 
-    def load_shifted(name: str) -> scripts.Script:
-        source = scripts.load_script(name).source.replace(line, shifted)
+    def load_shifted(name: str, kombu_names: KombuNames) -> scripts.Script:
+        source = scripts.load_script(name, kombu_names).source.replace(line, shifted)
         return scripts.Script(source, hashlib.sha1(source.encode()).hexdigest())
 
     monkeypatch.setattr("celery_strategies.broker.client.load_script", load_shifted)

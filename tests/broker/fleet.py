@@ -18,6 +18,7 @@ from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     DeliveryTag,
     HeartbeatReply,
+    Placement,
     QueueOptions,
     QueueSpec,
     RequeueReason,
@@ -98,7 +99,9 @@ class Slot:
 
     def schedule(self, delay_ms: int, keep_position: bool = False) -> None:
         assert self.store.schedule(
-            self.pop_tag(), time.time() + delay_ms / 1000, keep_position=keep_position
+            self.pop_tag(),
+            time.time() + delay_ms / 1000,
+            Placement.KEEP_POSITION if keep_position else Placement.FRONT,
         )
 
     def start(self, *limits: TaskLimit) -> str | None:
@@ -129,6 +132,13 @@ class Fleet:
     def heartbeat(self, worker: str, renew_locks: bool = False, **info: Any) -> HeartbeatReply:
         """Send a heartbeat with these fields of ``WorkerInfo``."""
         return self.store.heartbeat(worker, WorkerInfo(worker, **info), renew_locks=renew_locks)
+
+    def declare(self, info: WorkerInfo, *options: QueueOptions) -> HeartbeatReply:
+        """Send a heartbeat with queue options, and unblock the tenants of changed queues, as a sidecar does."""
+        reply = self.store.heartbeat(info.name, info, options=options)
+        for queue in reply.changed_limits:
+            self.store.unblock_tenants(queue)
+        return reply
 
     def slot(
         self, queues: str = "jobs", strategy: Strategy = "priority", worker: str = "worker"

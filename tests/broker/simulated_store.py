@@ -9,6 +9,7 @@ from functools import cache
 from typing import NamedTuple
 
 from celery_strategies.broker.connection import Argument, RedisConnection, Reply
+from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.scripts import Script, load_script
 from celery_strategies.broker.store import Store
 
@@ -54,9 +55,9 @@ class Snapshot(NamedTuple):
 
 
 @cache
-def load_script_with_clock(name: str) -> Script:
+def load_script_with_clock(name: str, kombu_names: KombuNames) -> Script:
     """Return a script that takes the time, in microseconds, from an additional last argument."""
-    source = "local now_us = table.remove(ARGV)\n" + load_script(name).source.replace(
+    source = "local now_us = table.remove(ARGV)\n" + load_script(name, kombu_names).source.replace(
         "redis.call('TIME')", "{ now_us:sub(1, -7), now_us:sub(-6) }"
     )
     return Script(source, hashlib.sha1(source.encode()).hexdigest())

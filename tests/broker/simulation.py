@@ -10,11 +10,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 
-from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
     JobProgress,
     LimitId,
+    Placement,
     QueueOptions,
     QueueSpec,
     RequeueReason,
@@ -29,6 +30,7 @@ from tests.broker.simulated_store import SimulatedStore, Snapshot
 START_MS = 1_800_000_000_000
 LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
 MAX_CRASHES_AT_FRONT = 5
+KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
 PRIORITIES = (0, 3, 9)
 
 
@@ -72,7 +74,7 @@ class Simulation:
         workers: list[Worker],
     ) -> None:
         store.connection.execute("FLUSHALL")
-        store.keys, store.now_us = Keys(random.choice(["", "app:"])), START_MS * 1000
+        store.keys, store.now_us = Keys(random.choice(KEY_NAMES)), START_MS * 1000
         self.store, self.random, self.workers = store, random, workers
         self.model = Model(options, START_MS)
         self.queues = [QueueSpec(name, PRIORITIES) for name in options]
@@ -217,7 +219,8 @@ class Simulation:
 
     def schedule(self, worker: Worker, slot: int, due_at: int, *, keep_position: bool) -> None:
         is_ordered = worker.deliveries[slot].reservation.ordered
-        call = partial(self.store.schedule, due_at=due_at / 1000, keep_position=keep_position)
+        placement = Placement.KEEP_POSITION if keep_position else Placement.FRONT
+        call = partial(self.store.schedule, due_at=due_at / 1000, placement=placement)
         job = self._settle(worker, slot, call)
         if is_ordered and keep_position:
             limit = LimitId("retry", job.queue, f"{job.priority}:{job.tenant or ''}")
@@ -271,6 +274,8 @@ class Simulation:
             reply = self.store.heartbeat(
                 worker.id, info, options=options.values(), renew_locks=renew
             )
+            for queue in reply.changed_limits:
+                self.store.unblock_tenants(queue)
             held = {}
             for queue, lock in self.model.locks.items():
                 if lock.owner == worker.id and options[queue].single_active:

@@ -17,9 +17,7 @@ BY_TIME = replace(FAIR, share_by_time=True)
 
 def declare(fleet: Fleet, worker: str, started_at: int, options: QueueOptions) -> QueueOptions:
     """Send a heartbeat, and return the options that are stored afterwards."""
-    fleet.store.heartbeat(
-        worker, WorkerInfo(worker, started_at=started_at, queues=("jobs",)), options=[options]
-    )
+    fleet.declare(WorkerInfo(worker, started_at=started_at, queues=("jobs",)), options)
     return get_queue_options(fleet.store).get("jobs", QueueOptions())
 
 

@@ -23,7 +23,7 @@ def test_a_lifted_tenant_limit_unblocks_although_the_heartbeat_reply_is_lost(fle
     assert fleet.drain() == "a1"
     info = WorkerInfo("worker", queues=("jobs",))
     fleet.store.run_script("heartbeat", "worker", info.encode(), 0, None, FAIR.encode())
-    fleet.store.heartbeat("worker", info, options=[FAIR])
+    fleet.declare(info, FAIR)
     assert fleet.drain() == "a2"
 
 

@@ -181,7 +181,10 @@ class RandomRun(Simulation):
             jobs = (
                 self.model.select(state, queue.name) for state in (State.QUEUED, State.SCHEDULED)
             )
-            assert self.store.get_backlog(queue) == sum(map(len, jobs)), "wrong backlog size"
+            scheduled = self.store.get_scheduled(queue.name)
+            assert self.store.get_backlog(queue) + len(scheduled) == sum(map(len, jobs)), (
+                "wrong backlog size"
+            )
 
     def restart_worker(self) -> None:
         worker, crashed = self.random.choice(self.workers), self.chance(0.8)

@@ -10,7 +10,7 @@ import pytest
 from kombu import Connection
 from redis.exceptions import ResponseError
 
-from celery_strategies.broker.connect import open_channel
+from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.models import (
     QueueSpec,
     RequeueReason,
@@ -94,7 +94,7 @@ def test_identical_scheduled_messages_are_not_merged(fleet: Fleet) -> None:
     assert [slot.fetch() for slot in slots] == ["same"] * 3
     for slot in slots:
         slot.schedule(0)
-    assert fleet.store.get_backlog(JOBS[0]) == 3
+    assert len(fleet.store.get_scheduled("jobs")) == 3
     fleet.store.promote_scheduled(["jobs"])
     assert fleet.drain() == "same same same"
 
@@ -108,8 +108,7 @@ def test_kombu_publishes_and_restores_a_reserved_message(fleet: Fleet) -> None:
         assert slot.fetch() == "k1"
         assert slot.held
         fleet.client.zadd("unacked_index", {slot.held.tag.encode(): 1})
-        with open_channel(connection) as channel:
-            channel.qos.restore_visible(num=100)
+        Broker([connection]).restore_stock_messages(timeout=5)
         received = queue.get(timeout=5)
         assert (received.payload, received.headers["id"]) == ({"n": 1}, "k1")
         # The slot gets no message, and its ack changes nothing.
@@ -264,6 +263,6 @@ def test_unacked_records_have_kombus_format(fleet: Fleet) -> None:
     raw, exchange, key = json.loads(fleet.client.hget("unacked", slot.held.tag.encode()) or "")
     assert (raw["headers"]["id"], exchange, key) == ("a1", "", 'q/"x"')
     seconds, _ = fleet.client.time()
-    assert (
-        abs(float(fleet.client.zscore("unacked_index", slot.held.tag.encode()) or 0) - seconds) < 5
-    )
+    # The visibility timeout counts from the end of the worker's lease of 10 seconds.
+    score = fleet.client.zscore("unacked_index", slot.held.tag.encode())
+    assert abs(score - 10 - fleet.client.time()[0]) < 5

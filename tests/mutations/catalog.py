@@ -78,8 +78,8 @@ MUTATIONS = {
     ),
     "slot-lets-retry-be-overtaken": Mutation(
         "consumer/messages.py",
-        "keep_position=keep_position",
-        "keep_position=False",
+        "due_at, placement)",
+        "due_at, Placement.FRONT)",
         lambda config: config.sharing == "groups" and config.retry,
     ),
     "slot-forgets-ack-on-error": Mutation(

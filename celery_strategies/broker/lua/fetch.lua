@@ -19,8 +19,8 @@ local worker_id, slot, acked_tag, strategy, sequence = unpack(ARGV, 2, 6)
 local FIRST_QUEUE_ARGUMENT = 7
 
 local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
-local held, last_sequence, registered, last_position, standby =
-  unpack(call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby'))
+local held, last_sequence, registered, last_position, standby, lease_seconds =
+  unpack(call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby', 'lease_seconds'))
 if not registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
 elseif tonumber(sequence) < tonumber(last_sequence or 0) then
@@ -132,7 +132,7 @@ local function reserve_next()
     local message, reservation = pop_queue(position)
     if message then
       reservation.queue, reservation.tag = queue_names[position], reservations.build_tag(worker_id, slot)
-      reservations.store_message(reservation, message)
+      reservations.store_message(reservation, message, tonumber(lease_seconds) or 0)
       call('HSET', worker_key, slot, cjson.encode(reservation), sequence_field, sequence, 'round_robin', position)
       if reservation.fencing_token then
         require('locks').acquire(worker_id, reservation)

@@ -2,7 +2,7 @@
 -- ARGV: prefix, worker id, info (JSON; WorkerInfo in models.py), renew locks (0 or 1), task names (optional JSON
 --   array), then optionally the options (JSON) of each queue in the info
 -- Returns: a JSON object with the fields of HeartbeatReply in models.py, and also `needs_tasks` (the task names are not
---   stored) and `changed_limits` (the queues for which unblock_tenants.lua must run)
+--   stored)
 -- Safe to repeat: the call only overwrites state.
 local call = require('commands').call
 local clock = require('clock')
@@ -16,7 +16,7 @@ local workers = require('workers')
 local worker_id, encoded_info, renew_locks, task_names = ARGV[2], ARGV[3], ARGV[4] == '1', ARGV[5]
 local OPTIONS_OFFSET = 5
 local info, worker_key, now = cjson.decode(encoded_info), keys.worker(worker_id), clock.now_ms
-local lease_ms = math.floor(info.stale_after * 1000)
+local lease_ms, lease_seconds = math.floor(info.stale_after * 1000), math.ceil(info.stale_after)
 
 -- How long a new worker waits before it recovers others, in case it is the first to reach a server that was down.
 local STARTUP_GRACE_MS = 1000
@@ -60,8 +60,9 @@ local function renew_lease()
   end
   call('ZADD', keys.workers, now + lease_ms, worker_id)
   call('HSET', worker_key, 'registered', 1, 'info', encoded_info, 'heartbeat_at', now, 'grace_until', grace_until)
+  call('HSET', worker_key, 'lease_seconds', lease_seconds)
   for _, reservation in ipairs(reservations.list(worker_id)) do
-    reservations.extend_visibility(reservation.tag)
+    reservations.extend_visibility(reservation.tag, lease_seconds)
   end
   return now >= grace_until
 end

@@ -23,10 +23,10 @@ local remaining = 100
 -- Put a queue's due messages before their tenants' backlogs, or at the end of their ordered sequences. Returns the
 -- milliseconds until the next call is needed.
 local function promote_messages(queue)
-  local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, function(priority, message)
+  local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, function(priority, message, for_kombu)
     local options = queues.get_options(queue) or {}
     local tenant, weight = messages.read_headers(message, options)
-    if queues.keeps_order(options, tenant) then
+    if for_kombu or queues.keeps_order(options, tenant) then
       subqueues.push_to_kombu(queue, priority, message)
     else
       subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })

@@ -1,6 +1,7 @@
 -- End a reservation and hold its message back for some time. A job that keeps its position in an ordered sequence is
 -- throttled by a paused limit of its own, and so blocks the jobs behind it.
--- ARGV: prefix, delivery tag, due time (Unix ms on the worker's clock), delay until then (ms), keep position (0 or 1)
+-- ARGV: prefix, delivery tag, due time (Unix ms on the worker's clock), delay until then (ms), placement
+--   (Placement in models.py)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local clock = require('clock')
@@ -11,17 +12,17 @@ local reservations = require('reservations')
 local scheduled = require('scheduled')
 local settlement = require('settlement')
 
-local reservation, due_ms, delay_ms, keep_position = reservations.find(ARGV[2]), ARGV[3], ARGV[4], ARGV[5] == '1'
+local reservation, due_ms, delay_ms, placement = reservations.find(ARGV[2]), ARGV[3], ARGV[4], ARGV[5]
 if not reservation then
   return 0
 end
 local message = reservations.get_message(reservation)
-if message and keep_position and reservation.ordered then
+if message and placement == 'keep_position' and reservation.ordered then
   local limit_id = ids.retry_limit(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
   limit_rules.pause(limit_id, math.ceil(clock.precise_ms + delay_ms))
   settlement.throttle(reservation, message, limit_id)
 elseif message then
-  scheduled.add(reservation, message, due_ms)
+  scheduled.add(reservation, message, due_ms, placement == 'kombu_list')
 end
 settlement.release(reservation, false)
 limits.finish()

@@ -1,12 +1,14 @@
--- Settle a batch of a stopped or dead worker's jobs. With the last batch, remove the worker.
+-- Settle a batch of a stopped or dead worker's jobs. With the last batch, remove the worker and its broadcast queue.
 -- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, progress
 --   (JSON)
 -- Returns: {jobs requeued, dead letters}, or nil if the worker is unknown, or must be stale and is not
 -- Safe to repeat: call it until it returns nil.
+local backlog = require('backlog')
 local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
 local dead_letters = require('dead_letters')
+local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
 local messages = require('messages')
@@ -56,6 +58,21 @@ local function get_failure_reason(reservation, message)
   end
 end
 
+-- Delete a batch of the worker's broadcast queue, and return whether the queue is gone. Its dead letters stay.
+local function delete_broadcast_queue()
+  local queue = ids.broadcast_queue(worker_id)
+  if backlog.delete_batch(queue, BATCH_SIZE) > 0 then
+    return false
+  end
+  call('DEL', keys.state(queue), keys.wakeup(queue), keys.timers(queue), keys.unreported(queue))
+  if call('EXISTS', keys.dead(queue)) == 1 then
+    queues.enable_subqueues(queue) -- Commands list the queues that have options.
+  else
+    call('HDEL', keys.queues, queue)
+  end
+  return true
+end
+
 local settled, requeued, failed = 0, 0, 0
 while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
   settled = settled + 1
@@ -77,7 +94,9 @@ while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
   end
   settlement.release(reservation, progress ~= 'not_started')
 end
-if settled == #held then
+-- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
+limits.finish()
+if settled == #held and delete_broadcast_queue() then
   workers.set_queues(worker_id, {})
   call('DEL', worker_key)
   call('ZREM', keys.workers, worker_id)

@@ -56,4 +56,9 @@ function ids.parse_waiter(waiter)
   return waiter:sub(1, 1), waiter:sub(2)
 end
 
+-- Return the name of the queue that holds a worker's copies of broadcast messages.
+function ids.broadcast_queue(worker_id)
+  return 'broadcast@' .. worker_id
+end
+
 return ids

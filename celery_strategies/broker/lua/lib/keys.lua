@@ -1,10 +1,12 @@
 -- The Redis keys that scripts use. Those also in keys.py must match; docs/architecture.md describes their contents.
+local kombu_names = require('kombu_names') -- KombuNames in keys.py. scripts.py generates this module.
+
 local prefix = ARGV[1]
 local root = prefix .. 'strategies:'
 
 local keys = {
-  unacked = prefix .. 'unacked',
-  unacked_index = prefix .. 'unacked_index',
+  unacked = prefix .. kombu_names.unacked_key,
+  unacked_index = prefix .. kombu_names.unacked_index_key,
   workers = root .. 'workers',
   queues = root .. 'queues',
   running = root .. 'running',
@@ -66,7 +68,7 @@ end
 
 -- Return the key of the list to which Kombu publishes a priority of a queue. The next message is at the right end.
 function keys.kombu_list(queue, priority)
-  return prefix .. queue .. (tonumber(priority) == 0 and '' or '\6\22' .. priority)
+  return prefix .. queue .. (tonumber(priority) == 0 and '' or kombu_names.sep .. priority)
 end
 
 return keys

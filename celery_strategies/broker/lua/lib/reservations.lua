@@ -60,17 +60,18 @@ local function record_suffix(queue)
   return ',"",' .. cjson.encode(queue) .. ']'
 end
 
--- Add the message of a new reservation to Kombu's `unacked` hash and index.
-function reservations.store_message(reservation, message)
+-- Add the message of a new reservation to Kombu's `unacked` hash and index. Any Kombu client restores a message when
+-- its visibility timeout has passed. That timeout counts from the end of the worker's lease, and so cannot shorten it.
+function reservations.store_message(reservation, message, lease_seconds)
   redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
   -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
-  redis.call('ZADD', keys.unacked_index, clock.now_seconds, reservation.tag)
+  redis.call('ZADD', keys.unacked_index, clock.now_seconds + lease_seconds, reservation.tag)
 end
 
 -- Restart the visibility timeout after which stock workers would restore a reserved message, unless it is acked.
-function reservations.extend_visibility(tag)
+function reservations.extend_visibility(tag, lease_seconds)
   -- A foreign key stops fetches, which log it. It must not also cost the worker its lease.
-  redis.pcall('ZADD', keys.unacked_index, 'XX', clock.now_seconds, tag)
+  redis.pcall('ZADD', keys.unacked_index, 'XX', clock.now_seconds + lease_seconds, tag)
 end
 
 -- Return whether a reserved job was acked early, which removes it from Kombu's index.

@@ -1,0 +1,30 @@
+-- Delete the jobs of a queue that are not running.
+local commands = require('commands')
+local keys = require('keys')
+local subqueues = require('subqueues')
+
+local call = commands.call
+
+local backlog = {}
+
+-- Delete a queue's new and scheduled messages, and up to `batch_size` of its subqueues. Returns the number of messages
+-- deleted.
+function backlog.delete_batch(queue, batch_size)
+  local remaining, deleted = batch_size, call('ZCARD', keys.scheduled(queue))
+  call('UNLINK', keys.scheduled(queue))
+  for priority = 0, 9 do
+    local list, index = keys.kombu_list(queue, priority), keys.subqueues(queue, priority)
+    local length = commands.call_list('LLEN', list)
+    if length then
+      deleted = deleted + length
+      commands.call_list('UNLINK', list)
+    end
+    -- From the end, where the throttled subqueues are: a tenant stays listed while one of them is unblocked.
+    for _, subqueue in ipairs(remaining > 0 and call('ZREVRANGE', index, 0, remaining - 1) or {}) do
+      deleted, remaining = deleted + subqueues.delete(queue, priority, subqueue), remaining - 1
+    end
+  end
+  return deleted
+end
+
+return backlog
