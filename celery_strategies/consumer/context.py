@@ -13,16 +13,17 @@ from contextvars import copy_context
 
 from kombu import Connection
 
-from celery_strategies.broker.connect import open_store
+from celery_strategies.broker.connect import Broker, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
-from celery_strategies.ipc.control_log import AddQueue, ControlLog, RemoveQueue
-from celery_strategies.ipc.table import SlotTable
-from celery_strategies.ipc.wakeup import WakeupPipe
+from celery_strategies.ipc.control_log import AddQueue, RemoveQueue
+from celery_strategies.ipc.credentials import CredentialRelay
+from celery_strategies.ipc.shared import SharedState, WorkerConfig
 from celery_strategies.settings import Settings
 from celery_strategies.sidecar.context import SidecarConfig
 from celery_strategies.sidecar.heartbeat import HEARTBEAT_INTERVAL, send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
+from celery_strategies.system import create_anonymous_file
 
 logger = logging.getLogger(__name__)
 
@@ -30,36 +31,48 @@ logger = logging.getLogger(__name__)
 BACKGROUND_INTERVAL = 0.1
 
 
-class WorkerContext:
-    """Register a worker in Redis and start its sidecar. Child processes inherit the context by forking.
+class SlotContext(SharedState):
+    """What the slots of one process need.
 
     Args:
-        broker: The Kombu connection whose Redis server has the queues.
+        config: The worker to which the process belongs.
+        connection: The Kombu connection whose Redis server has the queues.
+        settings: The worker's validated settings.
+    """
+
+    def __init__(self, config: WorkerConfig, connection: Connection, settings: Settings) -> None:
+        super().__init__(config)
+        self.broker = Broker(split_failover_list(connection), self.table.worker)
+        self.settings = settings
+
+
+class WorkerContext(SlotContext):
+    """The main process's context, which registers the worker in Redis and starts its sidecar.
+
+    Args:
+        connection: The Kombu connection whose Redis server has the queues.
         settings: The worker's validated settings.
         name: The worker's name in ``celery strategies status``.
         max_slots: The largest number of slots that the worker can grow to.
+        target_slots: The number of slots that the worker starts with.
         pool: The name of the Celery pool, if any.
         task_names: The tasks that the worker knows.
     """
 
     def __init__(
         self,
-        broker: Connection,
+        connection: Connection,
         settings: Settings,
         *,
         name: str,
         max_slots: int,
+        target_slots: int = 1,
         pool: str | None = None,
         task_names: tuple[str, ...] = (),
     ) -> None:
-        self.broker = broker
-        self.settings = settings
-        #: New for each start, so that a restarted worker does not inherit its predecessor's reservations.
-        self.worker_id = uuid.uuid4().hex[:12]
-        self.main_pid = os.getpid()
-        self.info = WorkerInfo(
+        info = WorkerInfo(
             name=name,
-            pid=self.main_pid,
+            pid=os.getpid(),
             started_at=time.time(),
             pool=pool,
             strategy=settings.strategy,
@@ -67,35 +80,35 @@ class WorkerContext:
             stale_after=settings.stale_after,
             polling_interval=settings.polling_interval,
         )
-        self.table = SlotTable(max_slots, task_names)
-        self.control_log = ControlLog(self.table)
-        self.slot_wakeup = WakeupPipe()
-        self.sidecar_wakeup = WakeupPipe()
-        #: The queues that the worker consumes, in rank order. Current in the main process only.
+        config = WorkerConfig(uuid.uuid4().hex[:12], info, task_names, max_slots)
+        super().__init__(config, connection, settings)
+        self.table.worker.target_slots = target_slots
+        #: The queues that the worker consumes, in rank order.
         self.queues: dict[QueueSpec, QueueOptions] = {}
         #: The connection of the main process.
-        self.store = open_store(broker)
+        self.store = self.broker.open_store()
         self.store.connection.retry_stale = True
         self._next_heartbeat = 0.0
-        self._config = SidecarConfig(
-            broker=broker,
-            worker_id=self.worker_id,
-            info=self.info,
-            task_names=task_names,
-            max_deliveries=settings.max_deliveries,
-            table_capacity=max_slots,
-            table_fd=self.table.fd,
-            control_log_fd=self.control_log.fd,
-            slot_wakeup_fds=self.slot_wakeup.fds,
-            sidecar_wakeup_fds=self.sidecar_wakeup.fds,
-        )
-
-        self.sidecar = SidecarProcess(self._config, self.table.worker)
+        self._credentials: CredentialRelay | None = None
+        self.sidecar = self._start_sidecar()
         self.supervise_sidecar()
+
+    def _start_sidecar(self) -> SidecarProcess:
+        """Start the sidecar. If the broker has a credential provider, the sidecar gets a relay to this process."""
+        servers, credentials_fd = list(self.broker.servers), None
+        # Kombu has credential providers from version 5.6 on.
+        if any(getattr(server, "credential_provider", None) for server in servers):
+            servers = [server.clone(credential_provider=None) for server in servers]
+            credentials_fd = create_anonymous_file()
+            self._credentials = CredentialRelay(self.table.worker, credentials_fd)
+        config = SidecarConfig(self.config, servers, credentials_fd, self.settings.max_deliveries)
+        return SidecarProcess(config, self.table.worker)
 
     def supervise_sidecar(self) -> None:
         """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place."""
         self.sidecar.supervise()
+        if self._credentials is not None:
+            self._credentials.answer(self.broker.ask_credential_provider)
         worker = self.table.worker
         if worker.sidecar_started or worker.stopped:
             return
@@ -109,7 +122,7 @@ class WorkerContext:
         """Send a heartbeat from the main process that declares these queues."""
         self._next_heartbeat = time.monotonic() + HEARTBEAT_INTERVAL
         options = {queue.name: queue_options for queue, queue_options in queues.items()}
-        send_heartbeat(self.store, self._config, self.table, options)
+        send_heartbeat(self.store, self.config, self.table, options)
 
     def set_queues(self, queues: Mapping[QueueSpec, QueueOptions]) -> None:
         """Make all slots consume exactly these queues, in this order, once Redis has their options."""
@@ -152,7 +165,7 @@ class WorkerContext:
         self.sidecar.stop(self._mark_stopped)
         try:
             # A cold shutdown calls this from a signal handler, which may have interrupted a call on self.store.
-            with closing(open_store(self.broker)) as store:
+            with closing(self.broker.open_store()) as store:
                 store.unregister(
                     self.worker_id, progress=self.table.get_all_progress(self.worker_id)
                 )

@@ -12,7 +12,13 @@ from typing import Any, Protocol, cast
 
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.models import Envelope, FailureCause, RequeueReason, Reservation
+from celery_strategies.broker.models import (
+    Envelope,
+    FailureCause,
+    Placement,
+    RequeueReason,
+    Reservation,
+)
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.ipc.table import Phase
@@ -157,16 +163,14 @@ class MessageSlot(Slot):
         max_deliveries = self.context.settings.max_deliveries
         self._release(lambda store: store.requeue(self.reservation.tag, reason, max_deliveries))
 
-    def schedule(self, due_at: float, *, keep_position: bool) -> None:
+    def schedule(self, due_at: float, placement: Placement) -> None:
         """Hold the current message back in Redis, with the arguments of ``Store.schedule``."""
-        self._release(
-            lambda store: store.schedule(self.reservation.tag, due_at, keep_position=keep_position)
-        )
+        self._release(lambda store: store.schedule(self.reservation.tag, due_at, placement))
         self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
 
     def postpone(self, delay: float) -> None:
         """Offer the current job to all workers again after about *delay* seconds, without losing its order."""
-        self.schedule(time.time() + delay * random.uniform(0.5, 1.5), keep_position=True)
+        self.schedule(time.time() + delay * random.uniform(0.5, 1.5), Placement.KEEP_POSITION)
 
     def dead_letter(self, reason: str, cause: FailureCause) -> None:
         """Keep the current message as a dead letter."""

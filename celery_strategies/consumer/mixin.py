@@ -21,10 +21,11 @@ from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import MessageSlot, get_owner
-from celery_strategies.consumer.queues import resolve_queues
+from celery_strategies.consumer.queues import is_broadcast, resolve_queues, validate_queue_names
 from celery_strategies.errors import invalid_setting, truncate_line
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
+from celery_strategies.system import validate_platform
 
 #: The settings that a consumer may define as attributes, without their ``strategies_`` prefix.
 SETTING_ATTRIBUTES = (
@@ -36,6 +37,8 @@ SETTING_ATTRIBUTES = (
 
 class ConsumerSlot(MessageSlot):
     """A slot that passes each message to the Kombu consumer of its queue."""
+
+    context: WorkerContext
 
     def __init__(self, context: WorkerContext, stores: StorePool) -> None:
         super().__init__(context, 0, stores)
@@ -117,8 +120,10 @@ class StrategyConsumerMixin(ConsumerMixin):
             **options: Passed to `consume()`.
 
         Raises:
-            ImproperlyConfigured: An attribute is invalid, the broker is not Redis, or an exchange is a fanout.
+            ImproperlyConfigured: An attribute is invalid, the broker is not Redis, an exchange is a fanout, or the
+                platform is Windows.
         """
+        validate_platform()
         validate_broker(self.connection)
         settings = load_settings(
             {f"strategies_{name}": getattr(self, name, None) for name in SETTING_ATTRIBUTES}
@@ -126,7 +131,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
-        self._slot = ConsumerSlot(context, StorePool(self.connection, 1))
+        self._slot = ConsumerSlot(context, StorePool(context.broker, 1))
         try:
             super().run(_tokens, **options)
         except OperationalError:
@@ -155,15 +160,17 @@ class StrategyConsumerMixin(ConsumerMixin):
         slot = self._slot
         assert slot is not None, "call run(), not consume()"
         consumer_context: Any = self.consumer_context(**options)
-        with consumer_context as (_, channel, consumers):
+        with consumer_context as (connection, channel, consumers):
             queues = [queue for consumer in consumers for queue in consumer.queues]
             for queue in queues:
-                if queue.exchange.type == "fanout":
+                if is_broadcast(queue):
                     rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
+            validate_queue_names({queue.name for queue in queues}, connection)
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
             context = slot.context
+            context.broker.follow(connection)
             context.set_queues(resolve_queues(queues, context.settings, channel.priority_steps))
             while not self.should_stop:
                 self.on_iteration()

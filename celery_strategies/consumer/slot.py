@@ -12,10 +12,10 @@ from contextlib import suppress
 from typing import TypeVar
 
 from celery_strategies.broker.connect import StorePool
-from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost, ResponseError
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.models import DeliveryTag, Failure, Reservation
 from celery_strategies.broker.store import Store
-from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.context import SlotContext
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
 
@@ -43,13 +43,13 @@ class Slot(ABC):
     #: The result of the last successful fetch.
     reservation: Reservation
 
-    def __init__(self, context: WorkerContext, index: int, stores: StorePool) -> None:
+    def __init__(self, context: SlotContext, index: int, stores: StorePool) -> None:
         self.context = context
         self.index = index
         self.stores = stores
         self.table = context.table
         self.state = context.table.slots[index]
-        self.is_child_process = os.getpid() != context.main_pid
+        self.is_child_process = os.getpid() != context.info.pid
         #: The delivery that the next fetch acks.
         self.pending_ack: DeliveryTag | None = None
         self._last_ack: DeliveryTag | None = None
@@ -89,7 +89,7 @@ class Slot(ABC):
 
     def _is_orphan(self) -> bool:
         """Return whether this is a child process whose main process has died."""
-        return self.is_child_process and os.getppid() != self.context.main_pid
+        return self.is_child_process and os.getppid() != self.context.info.pid
 
     def ack(self) -> None:
         """Mark the current message to be acked by the next fetch."""
@@ -213,8 +213,8 @@ class Slot(ABC):
         time.sleep(seconds)
 
     def log_redis_error(self, error: Exception) -> None:
-        """Log why Redis refused a call, at most once a minute for each worker. Celery logs lost connections."""
-        if isinstance(error, ResponseError) and self.table.should_log_error():
+        """Log why Redis refused a call or a connection, at most once a minute for each worker."""
+        if self.table.should_log_error(error):
             with suppress(*REDIS_ERRORS), self.stores.acquire() as store:
                 cause = store.describe_error(error, self.context.control_log.queues)
                 logger.warning("Cannot fetch jobs: %s", cause)

@@ -8,8 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple, TypeAlias
 
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.ipc.files import create_anonymous_file, decode_frames, encode_frame
+from celery_strategies.ipc.files import decode_frames, encode_frame
 from celery_strategies.ipc.table import SlotTable
+from celery_strategies.system import create_anonymous_file
 
 #: The log is compacted whenever it has grown by this many bytes.
 COMPACTION_INTERVAL = 1 << 22

@@ -5,18 +5,9 @@ from __future__ import annotations
 import os
 import pickle
 import struct
-import tempfile
 from typing import Any
 
 _LENGTH = struct.Struct("I")
-
-
-def create_anonymous_file() -> int:
-    """Return the descriptor of an unnamed file, in memory where possible, that other processes can inherit."""
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("strategies", 0)
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
 
 
 def read_nowait(fd: int, max_bytes: int) -> bytes:

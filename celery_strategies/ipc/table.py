@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import ClassVar
 
+from celery_strategies.broker.connection import ConnectFailed, ResponseError
 from celery_strategies.broker.models import DeliveryTag, JobProgress
-from celery_strategies.ipc.files import create_anonymous_file
+from celery_strategies.system import create_anonymous_file
 
 #: The shortest time between two log lines of one worker about Redis errors, in seconds.
 ERROR_LOG_INTERVAL = 60
@@ -60,6 +61,17 @@ class WorkerState(SharedStruct):
     #: From the last heartbeat: see ``HeartbeatReply``.
     lease_id: int
     has_unreported_failures: bool
+    #: The server of the broker URL's failover list to which the main process has connected.
+    server_index: int
+    #: Set by the sidecar, and cleared by the main process when it has answered.
+    needs_credentials: bool
+    #: The highest Lamport clock of the events that the worker's processes have sent.
+    event_clock: int
+    #: The number of slots that the pool is meant to have, and the highest number that it has ever had.
+    target_slots: int
+    peak_slots: int
+    #: Whether a slot has logged that a producer has not loaded the package.
+    warned_about_producer: bool
     #: When the sidecar last reached Redis.
     heartbeat_at: float
     #: Whether the current sidecar process has finished loading.
@@ -72,12 +84,16 @@ class WorkerState(SharedStruct):
     stopping: bool
     #: Whether all slots have stopped, so that the sidecar may exit.
     stopped: bool
+    #: For refused calls, and for failed attempts to connect.
     next_error_log_at: float
+    next_connect_log_at: float
 
 
 class SlotState(SharedStruct):
     """The state of one slot, which outlives the slot's process."""
 
+    #: The slot's child process, once that has initialized. 0 in other pools.
+    pid: int
     #: The sequence number of the last fetch.
     sequence: int
     #: Identifies the current or last job: the ``fetched_at_us`` of its delivery tag.
@@ -109,7 +125,7 @@ class SlotTable:
     Args:
         capacity: The largest number of slots.
         task_names: The tasks whose starts are counted.
-        fd: The file of an existing table. By default a new table is created.
+        fd: The table's file, which is empty for a new table. By default a new file is created.
     """
 
     def __init__(
@@ -121,10 +137,9 @@ class SlotTable:
         phases_offset = slots_offset + ctypes.sizeof(SlotState) * capacity
         counts_offset = phases_offset + 8 * (capacity // 8 + 1)
         size = counts_offset + 8 * capacity * len(self._task_columns)
-        if fd is None:
-            fd = create_anonymous_file()
+        self.fd = fd = create_anonymous_file() if fd is None else fd
+        if os.fstat(fd).st_size < size:
             os.truncate(fd, size)
-        self.fd = fd
         memory = mmap.mmap(fd, size)
         self.worker = WorkerState.from_buffer(memory)
         self.slots: list[SlotState] = list((SlotState * capacity).from_buffer(memory, slots_offset))
@@ -132,11 +147,17 @@ class SlotTable:
         self.phases = memoryview(memory)[phases_offset : phases_offset + capacity]
         self._start_counts = memoryview(memory)[counts_offset:].cast("Q")
 
-    def should_log_error(self) -> bool:
-        """Return True once in each ``ERROR_LOG_INTERVAL``, across all processes of the worker."""
-        is_due = time.monotonic() > self.worker.next_error_log_at
+    def should_log_error(self, error: Exception) -> bool:
+        """Return whether to log a Redis error: once in ``ERROR_LOG_INTERVAL`` for each kind, across all processes.
+
+        The loss of a connection is not logged unless the attempt to reconnect fails too.
+        """
+        if not isinstance(error, (ResponseError, ConnectFailed)):
+            return False
+        field = "next_connect_log_at" if isinstance(error, ConnectFailed) else "next_error_log_at"
+        is_due = time.monotonic() > getattr(self.worker, field)
         if is_due:
-            self.worker.next_error_log_at = time.monotonic() + ERROR_LOG_INTERVAL
+            setattr(self.worker, field, time.monotonic() + ERROR_LOG_INTERVAL)
         return is_due
 
     def has_idle_slot(self) -> bool:
@@ -168,10 +189,8 @@ class SlotTable:
         self.slots[slot].label = label.encode(errors="replace")[-MAX_LABEL_SIZE:]
 
     def is_ready(self) -> bool:
-        """Return whether a slot has fetched, or none was ever started. False while slots crash at startup."""
-        return max(self.phases) > Phase.STARTING or not (
-            self.count_slots() or self.slots[0].sequence
-        )
+        """Return whether a slot has fetched, or the pool is meant to have none. False while slots crash at startup."""
+        return max(self.phases) > Phase.STARTING or not self.worker.target_slots
 
     def record_start(self, slot: int, task_name: str) -> None:
         """Count that a slot has started a job of a task."""
@@ -181,7 +200,8 @@ class SlotTable:
 
     def get_start_counts(self) -> dict[str, int]:
         """Return the number of started jobs by task name, over all slots."""
-        counts, width = self._start_counts.tolist(), len(self._task_columns)
+        width = len(self._task_columns)
+        counts = self._start_counts[: width * self.worker.peak_slots].tolist()
         return {name: sum(counts[column::width]) for name, column in self._task_columns.items()}
 
     def get_progress(self, tag: DeliveryTag) -> JobProgress:

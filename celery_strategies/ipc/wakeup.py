@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import os
-import select
 import threading
 import time
 from contextlib import suppress
 
 from celery_strategies.ipc.files import read_nowait
-
-#: ``select.EPOLLEXCLUSIVE``, which Python builds for old systems, such as conda-forge's, lack.
-EPOLLEXCLUSIVE = 1 << 28
+from celery_strategies.system import ExclusiveWaiter, wait_readable
 
 
 class WakeupPipe:
     """Wake one waiter for each notification. A notification without a waiter ends the next wait at once.
 
     A notification is one byte. Only one thread of a process polls the pipe, so a thousand greenlets do not all wake for
-    one byte. On Linux the kernel wakes only one of several processes.
+    one byte. On Linux the kernel wakes only one of several processes. Each process needs an instance of its own.
 
     Args:
         fds: The read and write ends of an inherited pipe. By default a new pipe is created.
@@ -29,7 +26,7 @@ class WakeupPipe:
         for fd in self.fds:
             os.set_blocking(fd, False)
         self._poll_lock = threading.Lock()
-        self._epoll_pid = 0
+        self._waiter = ExclusiveWaiter(self.reader)
 
     def notify(self, count: int = 1) -> None:
         """Wake up to *count* waiters."""
@@ -44,7 +41,7 @@ class WakeupPipe:
         if not self._poll_lock.acquire(timeout=timeout):
             return False
         try:
-            self._poll(max(0.0, deadline - time.monotonic()))
+            self._waiter.wait(max(0.0, deadline - time.monotonic()))
             return self.drain()
         finally:
             self._poll_lock.release()
@@ -55,16 +52,4 @@ class WakeupPipe:
 
     def is_pending(self) -> bool:
         """Return whether a notification is unread, without consuming it."""
-        poll = select.poll()
-        poll.register(self.reader, select.POLLIN)
-        return bool(poll.poll(0))
-
-    def _poll(self, timeout: float) -> None:
-        """Block until the pipe is readable, for up to *timeout* seconds."""
-        if not hasattr(select, "epoll"):  # macOS, gevent and eventlet have no epoll.
-            select.select([self.reader], [], [], timeout)
-            return
-        if self._epoll_pid != os.getpid():  # A forked child must not share its parent's instance.
-            self._epoll, self._epoll_pid = select.epoll(), os.getpid()
-            self._epoll.register(self.reader, select.EPOLLIN | EPOLLEXCLUSIVE)
-        self._epoll.poll(timeout)
+        return wait_readable([self.reader], 0)

@@ -27,5 +27,5 @@ class Classifier:
 
     def run_if_due(self) -> None:
         """Classify one batch of each pending queue, and drop the queues that had nothing to do."""
-        store, worker_id = self._context.store, self._context.config.worker_id
+        store, worker_id = self._context.store, self._context.worker_id
         self._pending = [queue for queue in self._pending if store.classify(worker_id, queue)]

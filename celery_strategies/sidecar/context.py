@@ -7,49 +7,45 @@ from typing import cast
 
 from kombu import Connection
 
-from celery_strategies.broker.connect import open_store
+from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import TrackingConnection
-from celery_strategies.broker.models import WorkerInfo
-from celery_strategies.ipc.control_log import ControlLog
+from celery_strategies.ipc.credentials import CredentialRelay
 from celery_strategies.ipc.reports import ReportWriter
-from celery_strategies.ipc.table import SlotTable
-from celery_strategies.ipc.wakeup import WakeupPipe
+from celery_strategies.ipc.shared import SharedState, WorkerConfig
 
 
 @dataclass(frozen=True)
 class SidecarConfig:
     """The arguments of a sidecar, pickled to its standard input."""
 
-    broker: Connection
-    worker_id: str
-    info: WorkerInfo
-    task_names: tuple[str, ...]
+    worker: WorkerConfig
+    #: The broker's failover list, without credential providers.
+    servers: list[Connection]
+    #: The file of a ``CredentialRelay``, if the broker has a credential provider.
+    credentials_fd: int | None
     max_deliveries: int
-    table_capacity: int
-    table_fd: int
-    control_log_fd: int
-    slot_wakeup_fds: tuple[int, int]
-    sidecar_wakeup_fds: tuple[int, int]
 
     @property
     def inherited_fds(self) -> tuple[int, ...]:
         """The file descriptors that the sidecar must inherit."""
-        return self.table_fd, self.control_log_fd, *self.slot_wakeup_fds, *self.sidecar_wakeup_fds
+        relay = () if self.credentials_fd is None else (self.credentials_fd,)
+        return *self.worker.inherited_fds, *relay
 
 
-class SidecarContext:
+class SidecarContext(SharedState):
     """The sidecar's handles on the worker's shared state, and its one Redis connection."""
 
     def __init__(self, config: SidecarConfig, reports: ReportWriter) -> None:
-        self.config = config
+        super().__init__(config.worker)
+        self.max_deliveries = config.max_deliveries
         self.reports = reports
-        self.table = SlotTable(config.table_capacity, fd=config.table_fd)
-        self.control_log = ControlLog(self.table, config.control_log_fd)
-        self.slot_wakeup = WakeupPipe(config.slot_wakeup_fds)
-        self.sidecar_wakeup = WakeupPipe(config.sidecar_wakeup_fds)
+        get_credentials = None
+        if config.credentials_fd is not None:
+            get_credentials = CredentialRelay(self.table.worker, config.credentials_fd).request
+        self.broker = Broker(config.servers, self.table.worker, get_credentials)
         #: Short enough to renew the lease over a new connection after one has gone silent.
-        self.socket_timeout = config.info.stale_after / 3
-        self.store = open_store(config.broker, TrackingConnection, self.socket_timeout)
+        self.socket_timeout = self.info.stale_after / 3
+        self.store = self.broker.open_store(TrackingConnection, self.socket_timeout)
         self.connection = cast("TrackingConnection", self.store.connection)
 
     @property

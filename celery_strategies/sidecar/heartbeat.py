@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from pathlib import Path
 
 from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOptions
 from celery_strategies.broker.store import Store
+from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.ipc.table import ERROR_LOG_INTERVAL, SlotTable
-from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
+from celery_strategies.sidecar.context import SidecarContext
+from celery_strategies.system import get_process_state
 
 logger = logging.getLogger(__name__)
 
@@ -20,7 +21,7 @@ HEARTBEAT_INTERVAL = 0.5
 
 def send_heartbeat(
     store: Store,
-    config: SidecarConfig,
+    config: WorkerConfig,
     table: SlotTable,
     queues: Mapping[str, QueueOptions],
     *,
@@ -52,16 +53,6 @@ def send_heartbeat(
     return reply
 
 
-def is_suspended(pid: int) -> bool:
-    """Return whether a process is stopped by a signal such as SIGSTOP. Always False without Linux's ``/proc``."""
-    try:
-        status = Path(f"/proc/{pid}/stat").read_bytes()
-    except OSError:
-        return False
-    # The state follows the command name, which is in parentheses and may contain any character.
-    return status.rpartition(b")")[2].split()[:1] == [b"T"]
-
-
 class Heartbeat:
     """Send the periodic heartbeats of a worker that is not suspended."""
 
@@ -79,13 +70,13 @@ class Heartbeat:
             now >= self.next_run or self._context.table.worker.stopping != self._reported_stopping
         )
 
-    def send(self, now: float) -> Mapping[str, str]:
-        """Send a heartbeat, and return the names, by id, of the workers whose jobs should be recovered."""
+    def send(self, now: float) -> HeartbeatReply | None:
+        """Send a heartbeat and return the reply, or None while the main process is suspended."""
         context, table = self._context, self._context.table
         self.next_run = now + HEARTBEAT_INTERVAL
         self._reported_stopping = table.worker.stopping
-        if is_suspended(context.config.info.pid):
-            return {}
+        if get_process_state(context.info.pid) == "T":
+            return None
         can_fetch = self._has_responsive_idle_slot()
         # A worker that cannot fetch lets its locks expire, so that another worker can take over.
         reply = send_heartbeat(
@@ -101,7 +92,7 @@ class Heartbeat:
         if can_fetch and (reply.has_classified_jobs or reply.has_unreported_failures):
             context.slot_wakeup.notify()
         self._log_problems(reply.problems, now)
-        return reply.stale_workers
+        return reply
 
     def _has_responsive_idle_slot(self) -> bool:
         """Return whether a slot is idle, unless a wakeup is unread and no slot has fetched since the last call."""

@@ -10,15 +10,18 @@ import sys
 import time
 from contextlib import suppress
 
-from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
+from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.models import HeartbeatReply
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
 from celery_strategies.ipc.reports import LogReport, ReportWriter
+from celery_strategies.sidecar.batches import BatchRunner
 from celery_strategies.sidecar.classifier import Classifier
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.promoter import Promoter
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
+from celery_strategies.system import open_exit_notifier
 
 logger = logging.getLogger(__name__)
 
@@ -36,10 +39,11 @@ class Sidecar:
         self.promoter = Promoter(context)
         self.classifier = Classifier(context)
         self.recoverer = Recoverer(context)
+        self.batches = BatchRunner()
         self._interrupt_fds = [context.sidecar_wakeup.reader]
-        # A pidfd becomes readable when its process exits. Without one, the next heartbeat notices the exit.
-        with suppress(AttributeError, OSError):
-            self._interrupt_fds.append(os.pidfd_open(context.config.info.pid))
+        # Without a notifier, the sidecar notices the main process's exit at the next heartbeat.
+        if (notifier := open_exit_notifier(context.info.pid)) is not None:
+            self._interrupt_fds.append(notifier)
 
     def run(self) -> None:
         """Run until the worker stops, reconnecting as needed. If the main process died, recover its jobs."""
@@ -57,9 +61,7 @@ class Sidecar:
 
     def _is_worker_running(self) -> bool:
         """Return whether the main process is alive and has not finished its shutdown."""
-        return (
-            os.getppid() == self.context.config.info.pid and not self.context.table.worker.stopped
-        )
+        return os.getppid() == self.context.info.pid and not self.context.table.worker.stopped
 
     def _connect(self) -> None:
         """Connect, and make a heartbeat due at once."""
@@ -77,17 +79,31 @@ class Sidecar:
         self.context.control_log.replay(self._apply)
         now = time.monotonic()
         if self.heartbeat.is_due(now):
-            self.recoverer.run(self.heartbeat.send(now), now)
+            if reply := self.heartbeat.send(now):
+                self._start_requested_work(reply)
+            self.recoverer.run_periodic_repairs(now)
             self.promoter.run_soon()  # The worker that scheduled a job may be gone.
             self.classifier.run_soon()
         self.promoter.run_if_due(now)
         self.classifier.run_if_due()
+        self.batches.run_if_due()
         self.waker.run_if_due(now)
         self.context.reports.flush()
 
+    def _start_requested_work(self, reply: HeartbeatReply) -> None:
+        """Start to recover the dead workers, and to re-evaluate the changed queues, that a heartbeat has named."""
+        for worker_id, name in reply.stale_workers.items():
+            self.batches.add(
+                ("recover", worker_id), self.recoverer.recover_stale_worker(worker_id, name)
+            )
+        for queue in reply.changed_limits:
+            self.batches.add(
+                ("unblock", queue), self.context.store.unblock_tenants_in_batches(queue)
+            )
+
     def _wait(self) -> None:
         """Sleep until a duty is due, a tracked key changes, a slot sends a notification, or the worker exits."""
-        duties = (self.heartbeat, self.promoter, self.classifier, self.waker)
+        duties = (self.heartbeat, self.promoter, self.classifier, self.batches, self.waker)
         timeout = min(duty.next_run for duty in duties) - time.monotonic()
         if self.context.connection.wait_for_invalidation(timeout, self._interrupt_fds):
             self.waker.on_invalidation()
@@ -97,9 +113,9 @@ class Sidecar:
             self.waker.on_slot_idle()
 
     def _on_redis_error(self, error: Exception) -> None:
-        """Log a refused call, disconnect, and wait before the next attempt. Celery logs lost connections."""
+        """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
-        if isinstance(error, ResponseError) and context.table.should_log_error():
+        if context.table.should_log_error(error):
             with suppress(*REDIS_ERRORS):
                 cause = context.store.describe_error(error, context.control_log.queues)
                 logger.warning("Cannot fetch jobs: %s", cause)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
+import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 
-from celery_strategies.broker.connect import restore_stock_messages
 from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.models import RecoveredJobs
 from celery_strategies.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)
@@ -26,42 +28,49 @@ class Recoverer:
         self._context = context
         self._next_stock_restore = time.monotonic() + STOCK_RESTORE_INTERVAL
 
-    def run(self, stale_workers: Mapping[str, str], now: float) -> None:
-        """Unregister stale workers, given as names by id, and run the periodic repairs that are due."""
-        for worker_id, name in stale_workers.items():
-            self._recover(worker_id, name)
+    def run_periodic_repairs(self, now: float) -> None:
+        """Reconcile the running counts, and restore the jobs of dead stock workers, if that is due."""
         self._context.store.reconcile_running()
         if now >= self._next_stock_restore:
             self._next_stock_restore = now + STOCK_RESTORE_INTERVAL
             try:
-                restore_stock_messages(self._context.config.broker, self._context.socket_timeout)
+                self._context.broker.restore_stock_messages(self._context.socket_timeout)
             except Exception as error:  # One malformed record makes Kombu raise any exception.
                 logger.warning("Cannot restore the jobs of dead stock workers: %r", error)
 
     def recover_own_worker(self) -> None:
-        """Requeue the jobs of this sidecar's dead main process, whose children the kernel has killed."""
-        context, config = self._context, self._context.config
-        deadline = (
-            time.monotonic() + config.info.stale_after
-        )  # From then on, other workers recover the jobs.
+        """Kill the children of this sidecar's dead main process, and requeue their jobs."""
+        context = self._context
+        # Only Linux kills them by itself, and not if a task has changed its process's user.
+        for slot in context.table.slots:
+            if slot.pid:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(slot.pid, signal.SIGKILL)
+        # From then on, other workers recover the jobs.
+        deadline = time.monotonic() + context.info.stale_after
         while time.monotonic() < deadline:
             with suppress(*REDIS_ERRORS):
                 context.store.unregister(
-                    config.worker_id,
-                    max_deliveries=None if context.table.worker.stopping else config.max_deliveries,
-                    progress=context.table.get_all_progress(config.worker_id),
+                    context.worker_id,
+                    max_deliveries=None
+                    if context.table.worker.stopping
+                    else context.max_deliveries,
+                    progress=context.table.get_all_progress(context.worker_id),
                 )
                 return
             time.sleep(RETRY_DELAY)
 
-    def _recover(self, worker_id: str, name: str) -> None:
-        """Unregister a stale worker and log the result, unless the worker has sent another heartbeat."""
-        jobs = self._context.store.unregister(
-            worker_id,
-            only_if_stale=True,
-            max_deliveries=self._context.config.max_deliveries,
-        )
-        if jobs is not None:
+    def recover_stale_worker(self, worker_id: str, name: str) -> Iterator[None]:
+        """Unregister a worker, unless it has sent another heartbeat, and log the result. Yields between batches."""
+        context, batches = self._context, []
+        for batch in context.store.unregister_in_batches(
+            worker_id, only_if_stale=True, max_deliveries=context.max_deliveries
+        ):
+            batches.append(batch)
+            yield
+        if batches:
             logger.warning(
-                "Worker %s has died. Jobs requeued: %s; new dead letters: %s", name, *jobs
+                "Worker %s has died. Jobs requeued: %s; new dead letters: %s",
+                name,
+                *RecoveredJobs.add_up(batches),
             )

@@ -79,7 +79,7 @@ class Waker:
             self._wake_slot()
         elif not self._can_track:
             self._worker.tracking = False
-            self._resume_at = time.monotonic() + context.config.info.polling_interval
+            self._resume_at = time.monotonic() + context.info.polling_interval
         # A changed counter may refer to a job that a slot has already fetched.
         self._expects_job = has_messages
 
