@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+import celery
 import kombu
 from celery import Celery
 
@@ -22,9 +23,22 @@ from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import build_queue_options
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
+from celery_strategies.worker.differences import find_differences
+
+#: The package, the first version without the bug, and the bug. Stock workers have these bugs too.
+KNOWN_BUGS = (
+    (
+        celery,
+        (5, 5),
+        "has no soft shutdown, and can stop answering remote control after a reconnect",
+    ),
+    (kombu, (5, 7), "does not notice a silent remote control connection, so revokes can be missed"),
+)
 
 Check = Literal[
     "settings",
+    "compatibility",
+    "versions",
     "broker",
     "server",
     "memory",
@@ -62,6 +76,10 @@ def run_checks(app: Celery) -> Iterator[Finding]:
     settings, errors = read_settings(app.conf)
     for invalid in errors:
         yield Finding("settings", invalid.message, "correct the setting")
+    app.loader.import_default_modules()
+    for difference in find_differences(app, settings):
+        yield Finding("compatibility", *difference, is_error=False)
+    yield from _check_versions()
     try:
         with connect(app) as store:
             yield from _check_server(store)
@@ -75,6 +93,19 @@ def run_checks(app: Celery) -> Iterator[Finding]:
                 yield from _check_queue(settings, queue)
     except (StrategiesError, ImproperlyConfigured) as error:
         yield Finding("broker", str(error), "check broker_url and the server")
+
+
+def _check_versions() -> Iterator[Finding]:
+    """Recommend newer versions of Celery and Kombu, where the installed ones have a bug that affects workers."""
+    for package, fixed_in, problem in KNOWN_BUGS:
+        if package.VERSION[:2] < fixed_in:
+            name, version = package.__name__, ".".join(map(str, fixed_in))
+            yield Finding(
+                "versions",
+                f"{name} {package.__version__} {problem}",
+                f"upgrade to {name} {version}",
+                is_error=False,
+            )
 
 
 def _check_server(store: Store) -> Iterator[Finding]:
@@ -105,7 +136,7 @@ def _check_permissions(store: Store) -> Iterator[Finding]:
         diagnostics.probe_client_tracking(store)
     except ResponseError as error:
         message = f"idle workers must poll: {error}"
-        yield Finding("permissions", message, "allow CLIENT TRACKING", is_error=False)
+        yield Finding("permissions", message, "allow HELLO and CLIENT TRACKING", is_error=False)
 
 
 def _check_consumers(app: Celery, snapshot: Snapshot) -> Iterator[Finding]:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -107,6 +107,8 @@ class AsyncSlot(CancellableSlot):
     coroutine_job: coroutines.CoroutineJob | None = None
     #: The running job, if its task is synchronous.
     thread_job: TraceFuture | None = None
+    #: Whether a cold shutdown has given up waiting for that job.
+    is_abandoned = False
 
     def run(self) -> None:
         """Run the slot loop, waiting for coroutines without blocking the thread."""
@@ -149,11 +151,11 @@ class AsyncSlot(CancellableSlot):
 
     def cancel_job(self) -> None:
         """Cancel the running coroutine. A thread cannot be cancelled, but a stopping worker abandons it."""
-        coroutine_job, thread_job = self.coroutine_job, self.thread_job
+        coroutine_job = self.coroutine_job
         if coroutine_job is not None:
             coroutine_job.cancel(GreenletExit())
-        elif thread_job is not None and self.table.worker.stopping:
-            thread_job.get_loop().call_soon_threadsafe(resolve, thread_job, None)
+        elif self.thread_job is not None and self.table.worker.stopping:
+            self.is_abandoned, self.interrupted = True, False
 
 
 class AsyncPool(CancellablePool):
@@ -191,6 +193,10 @@ class AsyncPool(CancellablePool):
         slot = AsyncSlot(self.runner, index)
         self.loop.call_soon_threadsafe(lambda: greenlet(slot.run).switch())
         return slot
+
+    def is_worth_waiting_for(self, slot: TaskSlot) -> bool:
+        """Return False for a slot whose thread a cold shutdown has abandoned."""
+        return not cast("AsyncSlot", slot).is_abandoned
 
     def supervise(self) -> None:
         """Supervise the slots, and warn if a task blocks the event loop."""

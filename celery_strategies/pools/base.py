@@ -7,7 +7,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from typing import Generic, Protocol, TypeVar
 
@@ -15,6 +15,7 @@ from celery import Celery, signals
 from celery.concurrency.base import BasePool
 from celery.events.dispatcher import EventDispatcher
 from celery.worker import state as worker_state
+from celery.worker.consumer import Consumer
 from kombu.asynchronous import get_event_loop
 
 from celery_strategies.broker.connect import StorePool
@@ -24,14 +25,16 @@ from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import coroutines
+from celery_strategies.pools.events import SharedClock
+from celery_strategies.pools.overrides import override_app
 from celery_strategies.pools.runner import TaskRunner
 from celery_strategies.pools.tasks import TimeLimits
 from celery_strategies.settings import Settings
 
 #: A pool can grow to this many slots, or to twice its initial size or the autoscaler's maximum if that is more.
 MIN_CAPACITY = 256
-#: Seconds for which a cold shutdown waits for supervision or a call to Redis that is in progress.
-COLD_SHUTDOWN_LOCK_TIMEOUT = 1
+#: Seconds for which a cold shutdown waits for idle slots, for supervision, or for a call to Redis that is in progress.
+COLD_SHUTDOWN_TIMEOUT = 1
 #: Seconds for which Celery's event loop may fail to supervise before the watchdog thread takes over.
 WATCHDOG_DELAY = 0.3
 
@@ -56,6 +59,7 @@ class SlotPool(BasePool, Generic[Handle]):
     autoscale_max = 0
     #: Set on a subclass by ``worker.boot``, because Celery constructs the pool.
     settings: Settings
+    consumer_class: type[Consumer]
     #: The event dispatcher of the main process.
     event_dispatcher: EventDispatcher | None = None
 
@@ -65,16 +69,20 @@ class SlotPool(BasePool, Generic[Handle]):
         #: By slot index.
         self.slots: dict[int, Handle] = {}
         self._supervise_lock = threading.Lock()
+        self._cleanup = ExitStack()
+        self._cleanup.enter_context(override_app(self.app))
         self.context = WorkerContext(
             self.app.connection_for_read(),
             self.settings,
             name=self.options["initargs"][1],
             max_slots=self.get_capacity(),
+            target_slots=self.limit,
             pool=self.settings.pool,
             task_names=tuple(self.app.tasks),
         )
         self.table = self.context.table
         signals.worker_shutting_down.connect(self.on_close)
+        self._cleanup.callback(signals.worker_shutting_down.disconnect, self.on_close)
         self.start_missing_slots()
         self._supervised_at = time.monotonic()
         self.context.run_in_background(self._supervise_if_overdue, "Watchdog")
@@ -86,7 +94,8 @@ class SlotPool(BasePool, Generic[Handle]):
     @cached_property
     def runner(self) -> TaskRunner:
         """The task runner of the current process."""
-        return TaskRunner(self.app, self.context, self.create_store_pool(), self.time_limits)
+        runner_class = TaskRunner.extending(self.consumer_class)
+        return runner_class(self.app, self.context, self.create_store_pool(), self.time_limits)
 
     def create_store_pool(self) -> StorePool:
         """Return the connection pool for the slots of the current process."""
@@ -100,9 +109,12 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def start_missing_slots(self) -> None:
         """Start slots until the pool has its target size, unless the worker is stopping."""
+        worker = self.table.worker
+        worker.target_slots = self.limit
         unused = (index for index in range(self.table.capacity) if index not in self.slots)
-        while len(self.slots) < self.limit and not self.table.worker.stopping:
+        while len(self.slots) < self.limit and not worker.stopping:
             index = next(unused)
+            worker.peak_slots = max(worker.peak_slots, index + 1)
             self.table.slots[index].should_stop = False
             self.table.phases[index] = Phase.STARTING
             self.slots[index] = self.start_slot(index)
@@ -163,12 +175,13 @@ class SlotPool(BasePool, Generic[Handle]):
         self.context.wake_all()
 
     def sync_worker_state(self) -> None:
-        """Update ``celery.worker.state`` with the running jobs. Slots in the main process do that themselves."""
+        """Update the main process's view of the slots. Its own slots update ``celery.worker.state`` directly."""
+        SharedClock(self.table.worker).merge(vars(self.app)["clock"])
 
     def get_demand(self) -> int:
-        """Return the number of this worker's running jobs plus the backlog of its queues."""
+        """Return the number of this worker's running jobs plus its queues' backlog, and one to report failures."""
         backlog = sum(self.context.store.get_backlog(queue) for queue in self.context.queues)
-        return self.table.count_busy() + backlog
+        return self.table.count_busy() + backlog + self.table.worker.has_unreported_failures
 
     # Celery's pool interface
 
@@ -185,14 +198,17 @@ class SlotPool(BasePool, Generic[Handle]):
         self.supervise()
 
     def shrink(self, n: int = 1) -> None:
-        """Stop *n* slots after their current job, idle slots first, but keep at least one."""
+        """Stop *n* slots after their current job, idle slots first."""
         active = [index for index in list(self.slots) if not self.table.slots[index].should_stop]
-        n = max(0, min(n, len(active) - 1))
+        n = max(0, min(n, self.limit))
         self.limit -= n
-        self.stop_slots(sorted(active, key=lambda index: (self.table.phases[index], -index))[:n])
+        active.sort(key=lambda index: (self.table.phases[index], -index))
+        self.stop_slots(active[: max(0, len(active) - self.limit)])
 
     def restart(self) -> None:
-        """Replace every slot after its current job."""
+        """Replace every slot after its current job. Celery calls this after it has reloaded the task modules."""
+        if "runner" in vars(self):
+            self.runner.rebuild_handlers()
         self.stop_slots(list(self.slots))
 
     def on_close(self, **_: object) -> None:
@@ -204,7 +220,7 @@ class SlotPool(BasePool, Generic[Handle]):
         """Wait for the running jobs, then unregister the worker."""
         self.on_close()
         # A cold shutdown calls this from a signal handler, and the interrupted code cannot release its locks.
-        deadline = time.monotonic() + COLD_SHUTDOWN_LOCK_TIMEOUT
+        deadline = time.monotonic() + COLD_SHUTDOWN_TIMEOUT
         while worker_state.should_terminate and (
             self._supervise_lock.locked() or self.context.store.connection.is_busy()
         ):
@@ -213,17 +229,30 @@ class SlotPool(BasePool, Generic[Handle]):
             time.sleep(0.02)
         self.finish_shutdown()
 
-    def finish_shutdown(self) -> None:
-        """Reap the slots as they exit, then unregister the worker."""
-        hub, deadline = get_event_loop(), math.inf
-        while self.slots and time.monotonic() < deadline:
+    def on_terminate(self) -> None:
+        """Unregister the worker without waiting for running jobs (cold shutdown)."""
+        self.on_close()
+        if not self.table.worker.stopped:
+            self.finish_shutdown(timeout=COLD_SHUTDOWN_TIMEOUT)
+
+    def is_worth_waiting_for(self, slot: Handle) -> bool:
+        """Return whether a shutdown waits for a slot to exit."""
+        return True
+
+    def finish_shutdown(self, timeout: float = math.inf) -> None:
+        """Reap slots for up to *timeout* seconds, then unregister the worker, unless a slot is still running."""
+        hub, deadline = get_event_loop(), time.monotonic() + timeout
+        while time.monotonic() < deadline and (
+            awaited := list(filter(self.is_worth_waiting_for, list(self.slots.values())))
+        ):
             self.supervise()
-            if deadline == math.inf and not any(
-                slot.is_alive() for slot in list(self.slots.values())
-            ):
+            if deadline == math.inf and not any(slot.is_alive() for slot in awaited):
                 deadline = time.monotonic() + FINAL_ACK_TIMEOUT
             if hub is not None:
                 hub.fire_timers()  # Keeps Celery's heartbeat events going.
             time.sleep(0.02)
         coroutines.event_loop.stop()
-        self.context.close()
+        # Requeuing a job that still runs would double it. The sidecar does that when the process has exited.
+        if not any(slot.is_alive() for slot in list(self.slots.values())):
+            self.context.close()
+        self._cleanup.close()

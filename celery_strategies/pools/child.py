@@ -9,13 +9,20 @@ import threading
 import time
 from io import FileIO
 
+from billiard.common import TERM_SIGNAL
 from billiard.process import BaseProcess
+from celery.utils.log import get_logger
 
 from celery_strategies.ipc.table import Phase, SlotTable
 from celery_strategies.pools.requests import DetachedJob
+from celery_strategies.system import get_process_state
+
+logger = get_logger(__name__)
 
 #: Seconds between SIGTERM and SIGKILL after a hard time limit.
 KILL_GRACE_PERIOD = 0.1
+#: Seconds to wait for SIGSTOP to take effect. A process that is blocked in the kernel starts no job either.
+SUSPEND_TIMEOUT = 1
 
 
 class Child:
@@ -26,9 +33,17 @@ class Child:
         table: The worker's slot table.
         index: The child's row in the table.
         message_fd: The file to which the child writes the message of each job that it starts.
+        startup_timeout: Seconds in which the child must initialize.
     """
 
-    def __init__(self, process: BaseProcess, table: SlotTable, index: int, message_fd: int) -> None:
+    def __init__(
+        self,
+        process: BaseProcess,
+        table: SlotTable,
+        index: int,
+        message_fd: int,
+        startup_timeout: float,
+    ) -> None:
         self.process = process
         self.state = table.slots[index]
         self._table = table
@@ -37,6 +52,7 @@ class Child:
         #: Reentrant, because Celery's signal handlers terminate jobs.
         self._lock = threading.RLock()
         self._kill_at = math.inf
+        self._startup_deadline = time.monotonic() + startup_timeout
         #: The main process's request for the job ``job_id``.
         self.job: DetachedJob | None = None
         self.job_id = 0
@@ -71,58 +87,71 @@ class Child:
         # The child may have overwritten the file during the read.
         return message if self.is_running(job_id) else None
 
-    def signal_job(self, job_id: int, signum: int) -> bool:
-        """Send a signal if the child is still running this job, and return whether it was."""
+    def signal_job(self, job_id: int, signum: int, *, to_group: bool = False) -> bool:
+        """Send a signal as :meth:`send_signal` does if the child is still running this job. Return whether it was."""
         with self._lock:
             if not self.is_alive():
                 return False
             pid = self.process.pid
             # Suspend the child, so that it cannot move on to the next job between the check and the signal.
             os.kill(pid, signal.SIGSTOP)
-            os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            deadline = time.monotonic() + SUSPEND_TIMEOUT
+            while get_process_state(pid) not in ("T", "Z", None) and time.monotonic() < deadline:
+                time.sleep(0.001)
             is_running = self.is_running(job_id)
             if is_running:
                 self.sent_signal = {job_id: signum}
                 if signum == signal.SIGUSR1:
                     self.state.soft_timeout_job = job_id
-                os.kill(pid, signum)
-            os.kill(pid, signal.SIGCONT)
+                self.send_signal(signum, to_group=to_group)
+            if self.is_alive():
+                os.kill(pid, signal.SIGCONT)
             return is_running
 
     def enforce_time_limits(self) -> None:
         """Send SIGUSR1 after the job's soft time limit. After the hard one, send SIGTERM and then SIGKILL."""
         state, job_id, now = self.state, self.state.job, time.monotonic()
         with self._lock:
-            if now > self._kill_at:
-                self.send_signal(signal.SIGKILL)
+            if now > self._startup_deadline:
+                self._startup_deadline = math.inf
+                self._kill_unless_initialized()
+            elif now > self._kill_at:
+                self.send_signal(signal.SIGKILL, to_group=True)
             elif self.exceeded_time_limit is not None or not self.is_running(job_id):
                 return
             elif now > state.hard_deadline:
-                state.should_stop = (
-                    True  # Even if the task survives SIGTERM, no other job may meet the SIGKILL.
-                )
-                if self.signal_job(job_id, signal.SIGTERM):
-                    self.exceeded_time_limit, self._kill_at = (
-                        state.time_limit,
-                        now + KILL_GRACE_PERIOD,
-                    )
+                # Even if the task survives SIGTERM, no other job may meet the SIGKILL.
+                state.should_stop = True
+                if self.signal_job(job_id, TERM_SIGNAL, to_group=True):
+                    self.exceeded_time_limit = state.time_limit
+                    self._kill_at = time.monotonic() + KILL_GRACE_PERIOD
             elif now > state.soft_deadline and state.soft_timeout_job != job_id:
                 state.soft_timeout_job = job_id
                 self.send_signal(signal.SIGUSR1)
 
-    def send_signal(self, signum: int) -> None:
-        """Signal the process, unless it has exited."""
+    def _kill_unless_initialized(self) -> None:
+        """Kill a child that is still initializing. It may wait for a lock that was held during the fork."""
+        if not self.state.pid and self.is_alive():
+            logger.error(
+                "Killing %s, which has not started within worker_proc_alive_timeout",
+                self.process.name,
+            )
+            self.send_signal(signal.SIGKILL)
+
+    def send_signal(self, signum: int, *, to_group: bool = False) -> None:
+        """Signal the process, unless it has exited. *to_group* includes its process group, if a task has made one."""
         with self._lock:
             if self.is_alive():
-                os.kill(self.process.pid, signum)
+                pid = self.process.pid
+                (os.killpg if to_group and os.getpgid(pid) == pid else os.kill)(pid, signum)
 
     def close(self) -> None:
         """Wait for the process to exit, and free its message file."""
         with self._lock:
             self.process.join()
+            self.state.pid = 0
             if self._message_fd is not None:
-                os.truncate(
-                    self._message_fd, 0
-                )  # Children that were forked later keep the file open.
+                # Children that were forked later keep the file open.
+                os.truncate(self._message_fd, 0)
                 os.close(self._message_fd)
                 self._message_fd = None

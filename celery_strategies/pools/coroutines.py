@@ -189,7 +189,8 @@ class EventLoopThread:
     def __init__(self) -> None:
         self.lifespans: list[Callable[[], AbstractAsyncContextManager[None]]] = []
         self._reset()
-        os.register_at_fork(after_in_child=self._reset)
+        if hasattr(os, "register_at_fork"):  # On Windows, stock workers import this module too.
+            os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
         """Return to the state before the first start. A forked child does not inherit the loop's thread."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import eventlet
+from celery import signals
 from celery.concurrency.eventlet import Timer
 from greenlet import GreenletExit
 
@@ -15,6 +16,7 @@ class EventletSlot(CancellableSlot):
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Run the tracer in a new greenlet. Return None if the job was cancelled."""
+        signals.eventlet_pool_apply.send(sender=self.runner, target=trace, args=(), kwargs={})
         self.greenlet = eventlet.spawn(trace_in_greenlet, trace)
         try:
             return self.greenlet.wait()
@@ -32,3 +34,14 @@ class EventletPool(GreenPool):
     slot_class = EventletSlot
     Timer = Timer
     spawn_n = staticmethod(eventlet.spawn_n)
+
+    def on_start(self) -> None:
+        """Start the slots, and send the signal of Celery's eventlet pool."""
+        super().on_start()
+        signals.eventlet_pool_started.send(sender=self)
+
+    def on_stop(self) -> None:
+        """Wait for the running jobs, between the signals of Celery's eventlet pool."""
+        signals.eventlet_pool_preshutdown.send(sender=self)
+        super().on_stop()
+        signals.eventlet_pool_postshutdown.send(sender=self)

@@ -15,10 +15,8 @@ from typing import Generic, TypeVar, cast
 from greenlet import getcurrent
 
 from celery_strategies.broker import upstream
-from celery_strategies.broker.connect import REPLY_TIMEOUT
 from celery_strategies.broker.connection import (
     AbstractConnection,
-    Connector,
     RedisConnection,
     Reply,
 )
@@ -96,8 +94,8 @@ class AsyncQueue(Generic[T]):
 class AsyncConnection(RedisConnection):
     """A Redis connection that yields to the event loop while it connects or waits for a reply."""
 
-    def __init__(self, connect: Connector) -> None:
-        super().__init__(lambda: await_result(asyncio.to_thread(connect)))
+    def _open(self) -> AbstractConnection:
+        return await_result(asyncio.to_thread(super()._open))
 
     def _read_reply(self, raw: AbstractConnection) -> Reply:
         """Yield to the event loop until the start of a reply has arrived, then read the whole reply."""
@@ -107,7 +105,7 @@ class AsyncConnection(RedisConnection):
             readable: Future[bool | None] = loop.create_future()
             loop.add_reader(fd, resolve, readable, True)
             try:
-                if not await_with_timeout(readable, REPLY_TIMEOUT):
+                if not await_with_timeout(readable, self._timeout):
                     raise TimeoutError("Timeout reading from Redis")
             finally:
                 loop.remove_reader(fd)

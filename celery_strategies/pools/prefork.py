@@ -6,109 +6,46 @@ pools, which all children would otherwise share.
 
 from __future__ import annotations
 
+import gc
 import json
 import os
-import resource
 import signal
-import sys
 import threading
 import time
 from contextlib import suppress
 from io import FileIO
-from signal import SIGTERM
-from types import FrameType
 
-from billiard import get_context
-from billiard.common import clear_terminate_handler_fired, human_status, reset_signals
-from billiard.exceptions import (
-    SoftTimeLimitExceeded,
-    Terminated,
-    TimeLimitExceeded,
-    WorkerLostError,
-)
-from celery.concurrency.prefork import process_destructor, process_initializer
+import billiard
+from billiard.common import TERM_SIGNAL, human_status
+from billiard.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
+from billiard.pool import EX_OK, EX_RECYCLE
+from celery import signals
 from celery.utils.log import get_logger
 from celery.worker import state as worker_state
 from celery.worker.request import Request
-from kombu.asynchronous import Hub, set_event_loop
+from kombu.asynchronous import Hub
 
 from celery_strategies.broker.models import DeliveryTag, FailureCause
 from celery_strategies.errors import truncate_line
-from celery_strategies.ipc.files import create_anonymous_file
 from celery_strategies.ipc.table import Phase
-from celery_strategies.pools import coroutines
 from celery_strategies.pools.base import SlotPool
 from celery_strategies.pools.child import Child
 from celery_strategies.pools.failures import capture_exception
+from celery_strategies.pools.process_slot import ChildConfig, SlotWorker
 from celery_strategies.pools.requests import DetachedJob
-from celery_strategies.pools.tasks import TaskSlot, TimeLimits, Trace, TraceResult
+from celery_strategies.system import create_anonymous_file
 
 logger = get_logger(__name__)
 
 #: The bounds of the exponential backoff after a child has crashed at startup, in seconds.
 MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF = 1, 30
+#: Seconds that children have to run their exit hooks in a cold shutdown, before they are killed.
+TERMINATE_TIMEOUT = 2
 
 
-class ProcessSlot(TaskSlot):
-    """A slot in a child process."""
-
-    def __init__(self, pool: ProcessPool, index: int, message_fd: int) -> None:
-        super().__init__(pool.runner, index)
-        self.max_tasks: int | None = pool.options["maxtasksperchild"]
-        self.max_memory_kib: int | None = pool.options["max_memory_per_child"]
-        self.message_fd = message_fd
-        self.completed = 0
-        self._is_tracing = False
-
-    def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
-        """Run a job, then stop the slot if the child has reached its task or memory limit."""
-        # The main process reads this copy to supervise the job, so that it does not depend on Redis.
-        self.state.message_size = os.pwrite(self.message_fd, self.reservation.message or b"", 0)
-        super().run_task(request, trace, time_limits)
-        self.completed += 1
-        over_memory = self.max_memory_kib and get_peak_memory_kib() > self.max_memory_kib
-        if self.completed == self.max_tasks or over_memory:
-            self.state.should_stop = True
-
-    def execute(self, trace: Trace) -> TraceResult:
-        """Call the tracer, which ``revoke(terminate=True, signal="SIGUSR1")`` may interrupt."""
-        try:
-            self._is_tracing = True
-            return trace()
-        finally:
-            self._is_tracing = False
-
-    def on_soft_timeout(self, signum: int, frame: FrameType | None) -> None:
-        """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job."""
-        is_overdue = self.state.soft_deadline <= time.monotonic()
-        if (is_overdue or self._is_tracing) and self.state.soft_timeout_job == self.state.job:
-            if is_overdue:
-                self.request.on_timeout(True, self.time_limits.soft)
-            raise SoftTimeLimitExceeded
-
-
-def run_child(pool: ProcessPool, index: int, message_fd: int) -> None:
-    """Initialize a forked child as Celery does, and run its slot until the slot stops."""
-    set_event_loop(None)
-    # Tasks that create a consumer need a real one, not the main process's QueueDeclarer.
-    vars(pool.app.amqp).pop("Consumer", None)
-    process_initializer(pool.app, pool.context.info.name)
-    clear_terminate_handler_fired()
-    reset_signals()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    slot = ProcessSlot(pool, index, message_fd)
-    signal.signal(signal.SIGUSR1, slot.on_soft_timeout)
-    try:
-        slot.run()
-    finally:
-        coroutines.event_loop.stop()
-        process_destructor(os.getpid(), 0)
-
-
-def get_peak_memory_kib() -> int:
-    """Return the peak resident memory of this process."""
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return peak // 1024 if sys.platform == "darwin" else peak
+def uses_spawn(start_method: str) -> bool:
+    """Return whether Celery's own pool would spawn its children. On macOS, billiard does so by default."""
+    return start_method != "fork" or billiard.get_start_method() != "fork"
 
 
 class ProcessPool(SlotPool[Child]):
@@ -122,22 +59,44 @@ class ProcessPool(SlotPool[Child]):
         """Start the children, and a thread for time limits, which no call to Redis or to user code can delay."""
         #: The sentinels that the event loop polls.
         self._sentinels: set[FileIO] = set()
+        self._start_method = (
+            "spawn" if uses_spawn("fork" if self.forking_enable else "spawn") else "fork"
+        )
+        if self._start_method == "spawn":
+            os.environ["FORKED_BY_MULTIPROCESSING"] = (
+                "1"  # Celery's sign of a child with a new interpreter.
+            )
         super().on_start()
         self.context.run_in_background(self.enforce_time_limits, "Time limits")
 
     def start_slot(self, index: int) -> Child:
-        """Fork a child that runs the slot with this index."""
-        message_fd = create_anonymous_file()
-        process = get_context("fork").Process(
-            target=run_child, args=(self, index, message_fd), name=f"Slot-{index + 1}"
+        """Start a child that runs the slot with this index, in the way of Celery's own pool."""
+        signals.worker_before_create_process.send(sender=self)
+        gc.collect()  # Garbage that the child collected would close the main process's connections.
+        config = ChildConfig(
+            app=self.app,
+            worker=self.context.config,
+            slot_index=index,
+            message_fd=create_anonymous_file(),
+            consumer_class=self.consumer_class,
+            time_limits=self.time_limits,
+            max_tasks=self.options["maxtasksperchild"],
+            max_memory_kib=self.options["max_memory_per_child"],
+            protect_signals=self.options["threads"],
         )
-        process.daemon = True
+        process = billiard.get_context(self._start_method).Process(
+            target=SlotWorker(config), daemon=True
+        )
+        process.name = process.name.replace("Process", "PoolWorker")
+        process.index = index
         try:
             process.start()
-        except OSError:
-            os.close(message_fd)
+        except BaseException:
+            os.close(config.message_fd)
             raise
-        child = Child(process, self.table, index, message_fd)
+        child = Child(
+            process, self.table, index, config.message_fd, self.app.conf.worker_proc_alive_timeout
+        )
         # The hub is not thread-safe. Periodic supervision notices the exit of a child that the watchdog has forked.
         if self.hub is not None and threading.get_ident() == self._hub_thread:
             self._watch_exit(self.hub, child)
@@ -160,9 +119,8 @@ class ProcessPool(SlotPool[Child]):
         """Make the event loop call :meth:`supervise` when a child exits."""
 
         def on_readable(sentinel: FileIO) -> None:
-            if (
-                not child.is_alive()
-            ):  # The sentinel becomes readable a moment before the process can be reaped.
+            # The sentinel becomes readable a moment before the process can be reaped.
+            if not child.is_alive():
                 self._unwatch_exit(hub, sentinel)
                 self.supervise()
 
@@ -193,10 +151,16 @@ class ProcessPool(SlotPool[Child]):
             job.request.worker_pid = child.process.pid
             job.request.acknowledged = not job.request.task.acks_late
             child.job, child.job_id = job, job_id
-        return child.job if child.is_running(child.job_id) else None
+        if child.job is None or not child.is_running(child.job_id):
+            return None
+        child.job.request.eventer = (
+            self.event_dispatcher
+        )  # Celery replaces it after each reconnect.
+        return child.job
 
     def sync_worker_state(self) -> None:
-        """Copy the children's running jobs and counters to ``celery.worker.state``, which remote control reads."""
+        """Copy the children's running jobs and counters to ``celery.worker.state``."""
+        super().sync_worker_state()
         jobs = filter(None, map(self.get_running_job, list(self.slots.values())))
         active = {job.request.id: job.request for job in jobs}
         worker_state.requests.clear()
@@ -210,17 +174,17 @@ class ProcessPool(SlotPool[Child]):
         worker_state.all_total_count[0] = sum(totals.values())
 
     def enforce_time_limits(self) -> None:
-        """Signal the children whose job has passed its soft or hard time limit."""
+        """Signal the children whose job has passed its soft or hard time limit, or that are slow to start."""
         for child in list(self.slots.values()):
             # Starting a process makes billiard reap any child that has exited, at any moment.
-            with suppress(ProcessLookupError, ChildProcessError):
+            with suppress(ProcessLookupError):
                 child.enforce_time_limits()
 
     def terminate_job(self, pid: int, signal: int | None = None) -> None:
         """Send a signal, SIGTERM by default, to a child if it still runs the job that Celery last saw it run."""
         for child in list(self.slots.values()):
             if child.process.pid == pid:
-                child.signal_job(child.job_id, signal or SIGTERM)
+                child.signal_job(child.job_id, signal or TERM_SIGNAL)
 
     # Exited children
 
@@ -229,7 +193,16 @@ class ProcessPool(SlotPool[Child]):
         child = self.slots[index]
         if child.exit_reported:
             return
-        child.exit_reported = True
+        child.exit_reported, child.state.pid = True, 0
+        process = child.process
+        if process.exitcode not in (EX_OK, EX_RECYCLE) and child.job_id not in child.sent_signal:
+            logger.error(
+                "Child process %s (pid %s) exited with %s",
+                process.name,
+                process.pid,
+                human_status(process.exitcode),
+            )
+        super().sync_worker_state()  # The event about the job must have a later clock than the child's events.
         try:
             if job := self.get_running_job(child):
                 self._fail_request(child, job.request)
@@ -300,10 +273,16 @@ class ProcessPool(SlotPool[Child]):
         )
 
     def on_terminate(self) -> None:
-        """Kill all children (cold shutdown). Their unacked jobs are requeued, and do not count as failed."""
+        """End all children (cold shutdown). Their unacked jobs are requeued, and do not count as failed."""
         self.on_close()
-        children, self.slots = self.slots, {}
-        for child in children.values():
+        children, self.slots = list(self.slots.values()), {}
+        for child in children:
+            if child.job_id not in child.sent_signal:  # A second signal would skip the exit hooks.
+                child.signal_job(child.state.job, TERM_SIGNAL)
+        deadline = time.monotonic() + TERMINATE_TIMEOUT
+        while time.monotonic() < deadline and any(child.is_alive() for child in children):
+            time.sleep(0.02)
+        for child in children:
             child.send_signal(signal.SIGKILL)
             child.close()
         self.finish_shutdown()

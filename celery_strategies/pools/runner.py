@@ -16,7 +16,9 @@ from typing import Any, TypeAlias, cast
 from celery import Celery, Task
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import TaskRevokedError
-from celery.worker import state
+from celery.utils.imports import symbol_by_name
+from celery.utils.log import get_logger
+from celery.worker import state, strategy
 from celery.worker.consumer import Consumer
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
@@ -25,7 +27,7 @@ from kombu.transport.virtual.base import Message
 from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause
-from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.messages import get_owner
 from celery_strategies.ipc.control_log import (
     ControlCommand,
@@ -35,8 +37,13 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.pools import coroutines, upstream
+from celery_strategies.pools.events import SlotEvents
 from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
+from celery_strategies.publishing.sender import SENT_AT_HEADER
+from celery_strategies.settings import Settings
+
+logger = get_logger(__name__)
 
 #: What Celery calls a task's strategy: the function that turns a message into a request and submits it.
 MessageHandler: TypeAlias = Callable[..., object]
@@ -79,7 +86,7 @@ class TaskRunner(Consumer):
     """
 
     def __init__(
-        self, app: Celery, context: WorkerContext, stores: StorePool, time_limits: TimeLimits
+        self, app: Celery, context: SlotContext, stores: StorePool, time_limits: TimeLimits
     ) -> None:
         # Consumer.__init__ is skipped, because it builds the blueprint that connects and consumes.
         self.app = app
@@ -99,7 +106,13 @@ class TaskRunner(Consumer):
         self.disable_rate_limits = True  # Redis enforces rate limits, for all workers together.
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
+        self._header_from_producers = get_header_from_producers(context.settings)
         self.rebuild_handlers()
+
+    @classmethod
+    def extending(cls, consumer_class: type[Consumer]) -> type[TaskRunner]:
+        """Return a runner class that calls the message hooks of an app's ``worker_consumer``."""
+        return cls if consumer_class is Consumer else type(cls.__name__, (cls, consumer_class), {})
 
     def rebuild_handlers(self) -> None:
         """Rebuild the message handlers, which cache task options. Other threads use the old ones until this is done."""
@@ -108,7 +121,12 @@ class TaskRunner(Consumer):
             coroutines.wrap_async_task(task)
         self.update_strategies()
         for name, handler in self.strategies.items():
-            self.strategies[name] = self._add_admission_checks(self.app.tasks[name], handler)
+            task = self.app.tasks[name]
+            self.strategies[name] = (
+                leave_to_stock_workers
+                if has_custom_strategy(task)
+                else self._add_admission_checks(task, handler)
+            )
         self.handle_message = self.create_task_handler()
 
     def _add_admission_checks(self, task: Task, handler: MessageHandler) -> MessageHandler:
@@ -119,6 +137,8 @@ class TaskRunner(Consumer):
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
             slot, fields = get_slot(message), protocol1_body or message.headers
+            if self._header_from_producers:
+                self._check_producer(message.headers, fields)
             if is_discarded(fields):
                 handler(message, protocol1_body, *rest)
                 return
@@ -139,6 +159,22 @@ class TaskRunner(Consumer):
 
         return admit
 
+    def _check_producer(self, headers: TaskFields, fields: TaskFields) -> None:
+        """Warn, once for each worker, about a job whose producer has not set the tenant or the group."""
+        worker = self.context.table.worker
+        if (
+            SENT_AT_HEADER in headers
+            or self._header_from_producers in headers
+            or worker.warned_about_producer
+        ):
+            return
+        worker.warned_about_producer = True
+        logger.warning(
+            "Task %s[%s] has no tenant or group, because its producer %s has not loaded celery_strategies or its "
+            "settings. Add `import celery_strategies` where the app is created: producers do not load `imports`",
+            *(fields["task"], fields.get("id"), fields.get("origin", "(unknown)")),
+        )
+
     def apply(self, command: ControlCommand) -> None:
         """Apply a remote control command, which the main process has received, to this process."""
         match command:
@@ -150,29 +186,20 @@ class TaskRunner(Consumer):
                 vars(self.app.tasks[command.name]).update(command._asdict())
                 self.rebuild_handlers()
             case SetEvents():
-                self.event_dispatcher = self._dispatcher if command.enabled else None
+                self.event_dispatcher = self._events.dispatcher if command.enabled else None
                 self.rebuild_handlers()
 
     # Events
 
     @cached_property
-    def _dispatcher(self) -> EventDispatcher:
-        """The event dispatcher. Created once, because running jobs keep it while events are turned off and on."""
-        channel = self.app.connection_for_write().default_channel
-        upstream.redirect_fanout(channel, self._publish_event)
-        return self.app.events.Dispatcher(
-            channel=channel, hostname=self.hostname, enabled=True, buffer_group=["task"]
-        )
-
-    def _publish_event(self, topic: str, message: str) -> None:
-        """Publish an event over a slot's connection, without waiting for Redis."""
-        with self.stores.acquire() as store:
-            store.publish_event(topic, message)
+    def _events(self) -> SlotEvents:
+        """Created once, because running jobs keep their dispatcher while events are turned off and on."""
+        return SlotEvents(self.app, self.context, self.stores)
 
     def flush_events(self) -> None:
         """Send buffered task events."""
         if self.event_dispatcher:
-            self.event_dispatcher.flush()
+            self._events.flush()
 
     # Celery's consumer interface
 
@@ -233,6 +260,23 @@ class TaskRunner(Consumer):
             partial(target, name, task_id, fields, body, content_type, encoding),
             TimeLimits(soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard),
         )
+
+
+def get_header_from_producers(settings: Settings) -> str | None:
+    """Return the header that producers must set by calling a function in the settings, if there is one."""
+    if settings.group_mode:
+        return settings.group_key_header if settings.group_key else None
+    return settings.fair_key_header if callable(settings.fair_share) else None
+
+
+def has_custom_strategy(task: Task) -> bool:
+    """Return whether a task handles its own messages, as those of celery-batches do. That needs prefetching."""
+    return symbol_by_name(task.Strategy) is not strategy.default
+
+
+def leave_to_stock_workers(message: Message, *_: object) -> None:
+    """Handle the message of a task with a custom ``Strategy``."""
+    get_slot(message).offer_to_stock_workers()
 
 
 def is_discarded(fields: TaskFields) -> bool:

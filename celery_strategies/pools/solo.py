@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from celery import signals
 from celery.worker import state
 from kombu.asynchronous import Hub
 
@@ -22,6 +23,9 @@ class SoloPool(SlotPool[TaskSlot]):
     def on_start(self) -> None:
         """Start one slot regardless of the concurrency."""
         self.limit = 1
+        signals.worker_process_init.send(
+            sender=self.options["initargs"][1]
+        )  # As Celery's solo pool does.
         super().on_start()
 
     def start_slot(self, index: int) -> TaskSlot:
@@ -52,10 +56,19 @@ class SoloPool(SlotPool[TaskSlot]):
             self.hub.call_later(RETRY_DELAY, self.context.slot_wakeup.notify)
 
     def on_stop(self) -> None:
-        """Let the slot see its stop flag, since the event loop no longer runs it, and unregister the worker."""
+        """Stop the slot, and unregister the worker."""
+        self._stop_slot()
+        super().on_stop()
+
+    def on_terminate(self) -> None:
+        """Stop the slot, whose job Celery has interrupted, and unregister the worker."""
+        self._stop_slot()
+        super().on_terminate()
+
+    def _stop_slot(self) -> None:
+        """Let the slot see its stop flag, since the event loop no longer runs it."""
         self.on_close()
         self.slot.run_once()
-        super().on_stop()
 
     def grow(self, n: int = 1) -> None:
         """Refuse to add slots."""

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
-from billiard.common import terminate_handler_fired
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import VERSION as CELERY_VERSION
 from celery.exceptions import InvalidTaskError, Reject, Retry
@@ -19,11 +18,18 @@ from celery.worker.state import task_ready
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import Failure, FailureCause, RequeueReason, TaskLimit
+from celery_strategies.broker.models import (
+    Failure,
+    FailureCause,
+    Placement,
+    RequeueReason,
+    TaskLimit,
+)
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
+from celery_strategies.pools import upstream
 from celery_strategies.pools.failures import report_failure
 from celery_strategies.pools.running import running_slots
 
@@ -34,6 +40,8 @@ logger = get_logger(__name__)
 
 #: Seconds by which a job of an unknown task is postponed. The delay grows by a tenth of the time already waited.
 MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
+#: Seconds after which a job for stock workers returns to its queue, and between two such returns of one slot.
+STOCK_OFFER_DELAY, STOCK_OFFER_INTERVAL = 1, 0.01
 #: From version 5.7 on, Celery takes the failure path for a rejected job itself.
 REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCause.ERROR
 
@@ -60,6 +68,8 @@ class TaskSlot(MessageSlot):
     time_limits: TimeLimits
     #: Whether the current job has published a retry.
     has_retried = False
+    #: Unix time in seconds.
+    _last_offer_at = 0.0
 
     def __init__(self, runner: TaskRunner, index: int) -> None:
         super().__init__(runner.context, index, runner.stores)
@@ -116,7 +126,7 @@ class TaskSlot(MessageSlot):
         due_at = parse_time(fields, "eta")
         if due_at is None or due_at <= time.time():
             return False
-        self.schedule(due_at, keep_position=bool(fields.get("retries")))
+        self.schedule(due_at, Placement.KEEP_POSITION if fields.get("retries") else Placement.FRONT)
         return True
 
     def postpone_unknown_task(self, fields: TaskFields) -> bool:
@@ -136,8 +146,19 @@ class TaskSlot(MessageSlot):
                 fields["task"],
                 fields.get("id"),
             )
+        if self.reservation.fencing_token:  # No other worker could fetch the job.
+            self.call_with_retry(
+                lambda store: store.release_locks(self.context.worker_id, [self.reservation.queue])
+            )
         self.postpone(min(MIN_UNKNOWN_TASK_DELAY + waited_ms / 10_000, MAX_UNKNOWN_TASK_DELAY))
         return True
+
+    def offer_to_stock_workers(self) -> None:
+        """Return the current job to Kombu's list, later. The delay keeps many such jobs from occupying the slot."""
+        self._last_offer_at = max(
+            time.time() + STOCK_OFFER_DELAY, self._last_offer_at + STOCK_OFFER_INTERVAL
+        )
+        self.schedule(self._last_offer_at, Placement.KOMBU_LIST)
 
     def acquire_limits(self, limits: list[TaskLimit]) -> bool:
         """Acquire the current job's task limits. Return False if the job was throttled in Redis instead."""
@@ -177,7 +198,7 @@ class TaskSlot(MessageSlot):
                 self.state.soft_deadline = self.state.hard_deadline = math.inf
                 running_slots.pop(request.id, None)
         except BaseException as error:
-            if terminate_handler_fired():
+            if upstream.is_terminating():
                 raise  # A signal is ending this child. The main process settles the message.
             if not isinstance(error, Exception) and self.is_child_process:
                 self.state.should_stop = True  # As in Celery, sys.exit() ends the task's process.

@@ -1,16 +1,15 @@
-"""The private names of Celery and Kombu that the pools use. ``tests/worker/test_upstream.py`` pins each one."""
+"""The private names of Celery and billiard that the pools use. ``tests/worker/test_upstream.py`` pins each one."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+from billiard import common
 from celery import Task
 from celery.worker.consumer import Consumer
 from celery.worker.request import Request
-from kombu.utils.json import dumps
 
-from celery_strategies.broker.models import Envelope
 from celery_strategies.upstream import task_stack
 
 
@@ -31,13 +30,14 @@ def set_context_key(task: Task, get_key: Callable[[], object]) -> None:
         stack.__ident_func__ = get_key
 
 
-def redirect_fanout(channel: Any, publish: Callable[[str, str], None]) -> None:
-    """Make a Kombu Redis channel call ``publish(topic, message)`` instead of sending fanout messages itself."""
+def is_terminating() -> bool:
+    """Return whether billiard's handler has received a signal that ends this child process."""
+    return common._should_have_exited[0]
 
-    def put_fanout(exchange: str, envelope: Envelope, routing_key: str, **_: object) -> None:
-        publish(channel._get_publish_topic(exchange, routing_key), dumps(envelope))
 
-    channel._put_fanout = put_fanout
+def reset_terminating() -> None:
+    """Forget a signal that the parent process has received. billiard does so itself from version 4.3.1 on."""
+    common._should_have_exited[0] = False
 
 
 def disable_prefetch_restore(consumer: Consumer) -> None:

@@ -16,6 +16,19 @@ class BacklogAutoscaler(Autoscaler):
         super().__init__(*args, **kwargs)
         self.pool.autoscale_max = self.max_concurrency  # Celery starts the pool after this.
 
+    @classmethod
+    def extending(cls, autoscaler_class: type) -> type:
+        """Return a class for an app's ``worker_autoscaler``. The app's own methods take precedence."""
+        if autoscaler_class is Autoscaler:
+            return cls
+        if not issubclass(autoscaler_class, Autoscaler):
+            return autoscaler_class
+        return type(
+            autoscaler_class.__name__,
+            (autoscaler_class, cls),
+            {"__module__": autoscaler_class.__module__},
+        )
+
     @property
     def qty(self) -> int:
         """The number of slots for which there is work, or the current number while Redis is unreachable."""

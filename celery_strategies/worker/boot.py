@@ -2,38 +2,34 @@
 
 from __future__ import annotations
 
+import pickle
 from contextlib import closing, suppress
 from dataclasses import replace
 
-from celery import Celery, concurrency
+from celery import Celery, bootsteps, concurrency
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
 from celery.worker import WorkController
+from celery.worker.consumer import Consumer
 
 from celery_strategies.broker.connect import open_store, validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.events.bus import get_subscription_ranks
-from celery_strategies.pools.prefork import ProcessPool
+from celery_strategies.pools.prefork import ProcessPool, uses_spawn
 from celery_strategies.settings import POOLS, Settings, load_settings
+from celery_strategies.system import validate_platform
+from celery_strategies.worker import upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
+from celery_strategies.worker.differences import DifferencesStep
 from celery_strategies.worker.locks import RedisLockStep
-from celery_strategies.worker.retries import wrap_retry_publishing
 from celery_strategies.worker.slots import SlotsStep
 
 logger = get_logger(__name__)
 
 GREEN_POOLS = ("gevent", "eventlet")
-#: In seconds. Without these, Celery notices a silent connection after a minute, or never.
-DEFAULT_TRANSPORT_OPTIONS = {"socket_timeout": 5, "health_check_interval": 3}
-#: A retry that cannot be published fails. This policy tries for a minute; Celery's gives up after half a second.
-DEFAULT_PUBLISH_RETRY_POLICY = {
-    "max_retries": 60,
-    "interval_start": 0,
-    "interval_step": 0.2,
-    "interval_max": 1,
-}
 
 
 def configure_worker(worker: WorkController) -> None:
@@ -42,6 +38,7 @@ def configure_worker(worker: WorkController) -> None:
     Celery only logs what a ``worker_init`` receiver raises. An invalid configuration therefore installs a pool that
     ends the worker with the error.
     """
+    consumer_class = symbol_by_name(worker.consumer_cls)
     try:
         settings = load_settings(
             worker.app.conf,
@@ -51,25 +48,39 @@ def configure_worker(worker: WorkController) -> None:
         )
         if not _uses_strategies(worker, settings):
             return
+        validate_platform()
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
         _validate_redis(worker.app)
-        worker.pool_cls = _create_pool_class(settings)
+        if settings.pool == "prefork":
+            _validate_start_method(worker)
+            upstream.resolve_auto_concurrency(worker)
+        worker.pool_cls = _create_pool_class(settings, consumer_class)
     except ImproperlyConfigured as error:
         worker.pool_cls = _create_failing_pool_class(error)
         return
 
-    worker.app.steps["worker"].add(RedisLockStep)
-    worker.app.steps["consumer"].add(SlotsStep)
-    worker.autoscaler_cls = BacklogAutoscaler
-    conf = worker.app.conf
-    # A reservation survives the loss of a connection, so Celery must not cancel the job.
-    conf.worker_cancel_long_running_tasks_on_connection_loss = False
-    conf.broker_transport_options = {
-        **DEFAULT_TRANSPORT_OPTIONS,
-        **(conf.broker_transport_options or {}),
-    }
-    conf.add_defaults({"task_publish_retry_policy": DEFAULT_PUBLISH_RETRY_POLICY})
-    wrap_retry_publishing(worker.app)
+    worker.Blueprint = _add_steps(worker.Blueprint, RedisLockStep, DifferencesStep)
+    worker.consumer_cls = _subclass(
+        consumer_class, Blueprint=_add_steps(consumer_class.Blueprint, SlotsStep)
+    )
+    if worker.options.get("autoscale"):
+        worker.autoscaler_cls = BacklogAutoscaler.extending(symbol_by_name(worker.autoscaler_cls))
+    if hasattr(worker, "wait_for_soft_shutdown"):  # From Celery 5.5 on.
+        _stop_fetching_at_cold_shutdown(worker)
+
+
+def _subclass(base: type, **attributes: object) -> type:
+    """Return a subclass with the name of its base, under which Celery and its fixups recognize it."""
+    return type(base.__name__, (base,), {"__module__": base.__module__, **attributes})
+
+
+def _add_steps(blueprint: type[bootsteps.Blueprint], *steps: type[bootsteps.Step]) -> type:
+    """Return a blueprint with more steps. Steps in ``app.steps`` would also reach the app's stock workers."""
+    return _subclass(blueprint, default_steps=[*blueprint.default_steps, *steps])
+
+
+def _stop_fetching_at_cold_shutdown(worker: WorkController) -> None:
+    """Hook into the first thing that Celery does in a cold shutdown."""
     wait_for_soft_shutdown = worker.wait_for_soft_shutdown
 
     def begin_cold_shutdown() -> None:
@@ -100,12 +111,29 @@ def _validate_redis(app: Celery) -> None:
     """Raise ImproperlyConfigured for an unsupported broker. An unreachable server is accepted: it may start later."""
     with app.connection_for_read() as connection:
         validate_broker(connection)
+        validate_queue_names(app.amqp.queues, connection)
         with closing(open_store(connection)) as store, suppress(ConnectionLost):
             validate_server(store)
 
 
-def _create_pool_class(settings: Settings) -> type[BasePool]:
-    """Return a subclass of the configured pool that carries the settings.
+def _validate_start_method(worker: WorkController) -> None:
+    """Raise ImproperlyConfigured if children are to be spawned, and cannot be sent the app's settings."""
+    # Celery has the setting from version 5.7 on.
+    if not uses_spawn(getattr(worker, "pool_start_method", "fork")):
+        return
+    for name, value in worker.app.conf.changes.items():
+        try:
+            pickle.dumps(value)
+        except Exception as error:  # Pickling raises many kinds.
+            rule = (
+                "cannot be pickled for a child that is spawned (worker_pool_start_method, and the default on macOS): "
+                "set it in a configuration module, or use an import path in place of a lambda"
+            )
+            raise invalid_setting(name, value, rule) from error
+
+
+def _create_pool_class(settings: Settings, consumer_class: type[Consumer]) -> type[BasePool]:
+    """Return a subclass of the configured pool that carries the settings and the app's consumer class.
 
     Raises:
         ImproperlyConfigured: A package that the pool needs is not installed.
@@ -115,7 +143,7 @@ def _create_pool_class(settings: Settings) -> type[BasePool]:
     except ImportError as error:
         rule = f"needs `pip install {error.name}`"
         raise invalid_setting("strategies_pool", settings.pool, rule) from error
-    return type(base.__name__, (base,), {"settings": settings, "__module__": base.__module__})
+    return _subclass(base, settings=settings, consumer_class=consumer_class)
 
 
 def _create_failing_pool_class(error: ImproperlyConfigured) -> type[BasePool]:

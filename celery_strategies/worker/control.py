@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -104,16 +104,16 @@ class ControlHandlers:
     def broadcast_state(self) -> None:
         """Send the revoked tasks and the event setting to the slots. Called after each connect."""
         # Redis has the revokes from before this worker started, or while it was disconnected.
-        with suppress(
-            ResponseError
-        ):  # Slots log why Redis refuses scripts. It must not end the worker.
+        with suppress(ResponseError):  # Slots log why Redis refuses scripts.
             state.revoked.update(self.context.store.get_revoked(*REVOKE_RETENTION))
         self._broadcast_revoked()
         self._broadcast_event_setting()
 
     def _broadcast_changes(self, command: str, arguments: Mapping[str, object]) -> None:
         """Send the slots whatever state a remote control command has changed in the main process."""
-        if command in ("revoke", "terminate", "hello"):
+        if command in ("revoke", "terminate"):
+            self._broadcast_revoked([queue.name for queue in self.context.queues])
+        elif command == "hello":
             self._broadcast_revoked()
         elif command == "revoke_by_stamped_headers":
             self.context.control_log.broadcast(RevokeStamps(dict(state.revoked_stamps)))
@@ -131,14 +131,14 @@ class ControlHandlers:
             rate_limit = get_rate_limit(task)
             self.context.store.set_default_limit(LimitId.for_task(rate_limit.name), rate_limit.rule)
 
-    def _broadcast_revoked(self) -> None:
-        """Store newly revoked task ids in Redis, and send them to the slots."""
+    def _broadcast_revoked(self, queues: Sequence[str] = ()) -> None:
+        """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due."""
         revoked = set(state.revoked)
         new, self._known_revoked = list(revoked - self._known_revoked), revoked
         if new:
             self.context.control_log.broadcast(RevokeTasks(new))
             with suppress(ResponseError):
-                self.context.store.add_revoked(new, *REVOKE_RETENTION)
+                self.context.store.add_revoked(new, *REVOKE_RETENTION, queues)
 
     def _broadcast_event_setting(self) -> None:
         """Turn the slots' task events on or off to match the main process's event dispatcher."""

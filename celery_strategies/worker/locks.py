@@ -13,7 +13,6 @@ from celery.worker import WorkController
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import LockState
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.pools.base import SlotPool
 
 logger = get_logger(__name__)
 
@@ -68,10 +67,6 @@ class RedisLockStep(bootsteps.StartStopStep):
 
     requires = ("celery.worker.components:Pool",)
     locks: ConsumerLocks | None = None
-
-    def include_if(self, worker: WorkController) -> bool:
-        """Return False for a stock worker of the same app."""
-        return issubclass(worker.pool_cls, SlotPool)
 
     def start(self, worker: WorkController) -> None:
         """Start tracking the worker's locks."""

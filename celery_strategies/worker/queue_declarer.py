@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from typing import Any
 
+from celery.utils.log import get_logger
 from kombu import Consumer, Queue
+from kombu.utils.json import dumps
 
-from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
+from celery_strategies.broker.models import QueueOptions, get_broadcast_queue
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.consumer.queues import resolve_queues
+from celery_strategies.consumer.queues import is_broadcast, resolve_queues
 
-#: Seconds for which a broadcast message waits for a free slot of this worker.
-BROADCAST_TTL = 3600
+logger = get_logger(__name__)
 
 
 class QueueDeclarer(Consumer):
     """A Kombu consumer that declares the task queues and leaves consuming them to the slots.
 
-    Broadcast queues are Pub/Sub channels, not lists. This consumer does read those, and copies each message to a list
-    that only this worker's slots consume.
+    Broadcast queues are Pub/Sub channels, not lists. This consumer does read those, and copies each message to a queue
+    that only this worker's slots consume. ``cancel()``, which Celery also calls when its own connection is lost, ends
+    only these subscriptions.
     """
 
     channel: Any
@@ -42,29 +45,36 @@ class QueueDeclarer(Consumer):
     def consume(self, no_ack: bool | None = None) -> None:
         """Make the slots consume the current queues, and subscribe to the broadcast queues."""
         context = self.context
-        context.set_queues(
-            resolve_queues(self.queues, context.settings, self.channel.priority_steps)
-        )
-        for queue in self.queues:
-            if queue.exchange.type == "fanout" and queue.name not in self._active_tags:
+        subscriptions = [queue for queue in self.queues if is_broadcast(queue)]
+        lists = [queue for queue in self.queues if not is_broadcast(queue)]
+        queues = resolve_queues(lists, context.settings, self.channel.priority_steps)
+        copies = get_broadcast_queue(context.worker_id)
+        # First, because a stock worker receives a broadcast ahead of its queues. Copies outlive their subscription.
+        if subscriptions or copies in context.queues:
+            queues = {copies: QueueOptions(), **queues}
+        context.set_queues(queues)
+        for queue in subscriptions:
+            if queue.name not in self._active_tags:
                 self._basic_consume(queue, no_ack=True)
 
     def _receive_callback(self, message: Any) -> None:
-        """Copy a broadcast message to this worker's list for its queue."""
-        queue_by_tag = {tag: name for name, tag in self._active_tags.items()}
-        queue = queue_by_tag[message.delivery_info["consumer_tag"]]
-        self.context.store.enqueue_broadcast(queue, message.serializable(), BROADCAST_TTL)
+        """Copy a broadcast message to this worker's broadcast queue."""
+        try:
+            self.context.store.enqueue_broadcast(
+                self.context.worker_id, dumps(message.serializable())
+            )
+        except REDIS_ERRORS as error:
+            logger.error(
+                "Dropping a broadcast message that cannot be stored: %s. Headers: %s",
+                error,
+                message.headers,
+            )
 
     def consuming_from(self, queue: Queue | str) -> bool:
-        """Return whether the slots consume a queue."""
+        """Return whether the worker consumes a queue."""
         return (queue if isinstance(queue, str) else queue.name) in self._queues
 
-    def cancel_by_queue(self, queue: Queue | str) -> None:
-        """Make the slots stop consuming a queue."""
-        self._queues.pop(queue if isinstance(queue, str) else queue.name, None)
+    def cancel_by_queue(self, queue: Any) -> None:
+        """Stop consuming a queue."""
+        super().cancel_by_queue(queue)
         self.consume()
-
-    def cancel(self) -> None:
-        """Do nothing. Celery also calls this when its own connection is lost, and the slots must continue then."""
-
-    close = cancel

@@ -10,12 +10,15 @@ from typing import Any
 from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer, Control, Tasks
+from kombu import Connection
 from kombu.asynchronous.timer import Entry
 
+from celery_strategies.broker.connect import close_idle_connections
 from celery_strategies.broker.connection import OutOfMemoryError, ReadOnlyError, ResponseError
 from celery_strategies.broker.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.pools.overrides import override_item
 from celery_strategies.worker.control import ControlHandlers
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import shorten_backoff
@@ -24,9 +27,11 @@ logger = get_logger(__name__)
 
 #: Seconds between two checks of the slots. The exit of a child process triggers a check at once.
 SUPERVISE_INTERVAL = 0.1
+#: Seconds between two updates of ``celery.worker.state``, which heartbeat events, bootsteps and autoscalers read.
+SYNC_INTERVAL = 0.5
 #: Seconds between two autoscaler runs. A stock worker runs the autoscaler for each message that it receives.
 AUTOSCALE_INTERVAL = 1
-#: Seconds between two health checks of a green worker's remote control connection.
+#: Seconds between two checks of a connection whose loss Celery would not notice.
 HEALTH_CHECK_INTERVAL = 3
 
 
@@ -36,49 +41,57 @@ class SlotsStep(bootsteps.StartStopStep):
     requires = (Tasks, Control)
     timers: tuple[Entry, ...] = ()
 
-    def __init__(self, consumer: Consumer, **options: object) -> None:
-        consumer.app.amqp.Consumer = lambda *args, **kwargs: QueueDeclarer(
-            consumer.pool.context, *args, **kwargs
-        )
-        super().__init__(consumer, **options)
-
     def create(self, consumer: Consumer) -> None:
-        """Make remote control reconnect promptly, and in a green worker also detect the loss of its connection."""
+        """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
         # A full or demoted server refuses the declarations after a reconnect, on which Celery would end the worker.
         consumer.connection_errors += (OutOfMemoryError, ReadOnlyError)
         ensure_connected = consumer.ensure_connected
-        consumer.ensure_connected = lambda connection: ensure_connected(
-            shorten_backoff(connection, consumer.pool.table.worker)
-        )
+
+        def connect_and_select(connection: Connection) -> Connection:
+            """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
+            connection = ensure_connected(shorten_backoff(connection, consumer.pool.table.worker))
+            consumer.pool.context.broker.follow(connection)
+            return connection
+
+        consumer.ensure_connected = connect_and_select
         for step in consumer.steps:
-            if isinstance(step, Control) and step.is_green:
+            if isinstance(step, Tasks):
+                step.start = partial(start_queue_declarer, step.start)
+            elif isinstance(step, Control) and step.is_green:
                 step.box.loop = partial(run_with_reconnect, step.box.loop)
-                consumer.timer.call_repeatedly(
-                    HEALTH_CHECK_INTERVAL, check_pidbox_health, (step.box.node,)
-                )
 
     def start(self, consumer: Consumer) -> None:
-        """Install the remote control handlers, and start the supervision and autoscaler timers."""
+        """Install the remote control handlers, and start the timers."""
+        pool = consumer.pool
         if not self.timers:
-            warn_about_data_loss(consumer.pool.context.store)
-        consumer.pool.event_dispatcher = consumer.event_dispatcher
-        if consumer.event_dispatcher is not None:
+            warn_about_data_loss(pool.context.store)
+        pool.event_dispatcher = dispatcher = consumer.event_dispatcher
+        if dispatcher is not None:
             # If buffered, the event about a dead child could arrive after the events of the job's next run.
-            consumer.event_dispatcher.buffer_group = frozenset()
+            dispatcher.buffer_group = frozenset()
+        close_idle_connections(consumer.task_consumer.channel, dispatcher and dispatcher.connection)
         handlers = ControlHandlers(consumer)
         handlers.broadcast_state()
+        periodic = [(SUPERVISE_INTERVAL, pool.supervise), (SYNC_INTERVAL, pool.sync_worker_state)]
+        if len(pool.context.broker.servers) > 1 and not any(
+            isinstance(step, Control) for step in consumer.steps
+        ):
+            periodic.append((HEALTH_CHECK_INTERVAL, partial(fail_over_if_unreachable, consumer)))
         for step in consumer.steps:
             if isinstance(step, Control):
                 step.box.node.handlers = handlers
-        for timer in self.timers:
-            timer.cancel()
-        self.timers = (consumer.timer.call_repeatedly(SUPERVISE_INTERVAL, consumer.pool.supervise),)
+                if step.is_green:
+                    periodic.append(
+                        (HEALTH_CHECK_INTERVAL, partial(check_pidbox_health, step.box.node))
+                    )
         autoscaler = consumer.controller.autoscaler
         # Without a hub, the autoscaler has its own thread. Two concurrent runs would both add the missing slots.
         if autoscaler is not None and consumer.hub is not None:
-            self.timers += (
-                consumer.timer.call_repeatedly(AUTOSCALE_INTERVAL, autoscaler.maybe_scale),
-            )
+            periodic.append((AUTOSCALE_INTERVAL, autoscaler.maybe_scale))
+        # Some versions of Celery clear their timers at a reconnect, and others do not.
+        for timer in self.timers:
+            timer.cancel()
+        self.timers = tuple(consumer.timer.call_repeatedly(*entry) for entry in periodic)
 
     def info(self, consumer: Consumer) -> dict[str, object]:
         """Return the ``strategies`` section of ``inspect stats``."""
@@ -91,6 +104,30 @@ class SlotsStep(bootsteps.StartStopStep):
                 "queues": [queue.name for queue in context.queues],
             }
         }
+
+
+def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer: Consumer) -> None:
+    """Start Celery's ``Tasks`` step, with a :class:`QueueDeclarer` as its task consumer."""
+    amqp = consumer.app.amqp
+    original = amqp.Consumer
+
+    def create_consumer(connection: object, *args: object, **kwargs: object) -> object:
+        if (
+            connection is not consumer.connection
+        ):  # A task in another thread is creating a consumer.
+            return original(connection, *args, **kwargs)
+        declarer_class = type(QueueDeclarer.__name__, (QueueDeclarer, original), {})
+        return declarer_class(consumer.pool.context, connection, *args, **kwargs)
+
+    with override_item(vars(amqp), "Consumer", create_consumer):
+        start_tasks_step(consumer)
+
+
+def fail_over_if_unreachable(consumer: Consumer) -> None:
+    """Choose a server anew if the sidecar cannot reach Redis. Without remote control, Celery would not notice."""
+    worker = consumer.pool.table.worker
+    if worker.sidecar_started and time.monotonic() > worker.heartbeat_at + HEALTH_CHECK_INTERVAL:
+        consumer.connection_for_read().release()
 
 
 def warn_about_data_loss(store: Store) -> None:

@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.waiting import wait_until
 
-#: Connections of a worker, not counting its slots.
-BASE_CONNECTIONS = 8
+#: Connections of a worker without gossip, not counting its slots.
+BASE_CONNECTIONS = 6
 #: The most connections that the slots of one process share.
 MAX_POOL_SIZE = 32
 
@@ -22,8 +22,9 @@ MAX_POOL_SIZE = 32
         ("gevent", 1000, BASE_CONNECTIONS + MAX_POOL_SIZE),
     ],
 )
+@pytest.mark.parametrize("events", [(), ("-E",)], ids=["quiet", "events"])
 def test_connection_count_matches_the_documentation(
-    start_redis, app, send, start_worker, pool, slots, connections
+    start_redis, app, send, start_worker, pool, slots, connections, events
 ):
     # On the shared server, clients of earlier tests could connect or disconnect during the count.
     redis = start_redis(keep=False)
@@ -32,7 +33,7 @@ def test_connection_count_matches_the_documentation(
     jobs = " ".join(map(str, range(min(slots, MAX_POOL_SIZE))))
     send(jobs, "jobs", "add", 1)  # Now the producer is connected.
     others = len(redis.client.client_list())
-    start_worker(pool=pool, slots=slots)
+    start_worker("jobs", *events, pool=pool, slots=slots)
     send(jobs, "jobs", "add", 1)
     wait_until(lambda: not redis.client.keys("jobs*") and not redis.client.exists("unacked"))
 

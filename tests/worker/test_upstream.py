@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import inspect
-import json
+import signal
 
+import pytest
+from billiard import common
+from celery.worker import WorkController
 from celery.worker.consumer import Consumer as CeleryConsumer
 from celery.worker.request import Request
-from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu import Connection, Consumer, Producer, Queue
 from kombu.mixins import ConsumerMixin
 
 from celery_strategies.pools import upstream
@@ -34,13 +37,21 @@ def test_the_current_request_is_looked_up_by_the_context_key(app, monkeypatch):
     assert task.request.id is None
 
 
-def test_fanout_messages_can_be_redirected(redis):
-    published = {}
-    with Connection(redis.url) as connection:
-        upstream.redirect_fanout(connection.default_channel, published.__setitem__)
-        producer = Producer(connection.default_channel, Exchange("events", "fanout"))
-        producer.publish({}, routing_key="task.started", headers={"n": 1})
-    assert json.loads(published["/0.events/task.started"])["headers"] == {"n": 1}
+def test_billiard_records_a_terminating_signal():
+    with pytest.raises(SystemExit):
+        common._shutdown_cleanup(signal.SIGWINCH, None)
+    assert upstream.is_terminating()
+    upstream.reset_terminating()
+    assert not upstream.is_terminating()
+
+
+def test_a_worker_that_can_size_its_pool_does_so_for_the_prefork_class():
+    if "is_auto_concurrency" in inspect.getsource(WorkController.setup_instance):
+        assert "issubclass(self.pool_cls, PreforkPool)" in inspect.getsource(
+            WorkController._resolve_auto_concurrency
+        )
+    else:
+        assert not hasattr(WorkController, "_resolve_auto_concurrency")
 
 
 def test_the_task_handler_reads_the_prefetch_flag():

@@ -1,0 +1,77 @@
+"""Send the task events of the slots in one process, without a connection of their own."""
+
+from __future__ import annotations
+
+import threading
+
+from celery import Celery
+from kombu.clocks import LamportClock
+
+from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.events import EventBuffer
+from celery_strategies.consumer.context import SlotContext
+from celery_strategies.ipc.table import WorkerState
+
+
+class SharedClock:
+    """The Lamport clock of a worker's events, in shared memory. Simultaneous events may get the same value."""
+
+    def __init__(self, worker: WorkerState) -> None:
+        self._worker = worker
+
+    def forward(self) -> int:
+        """Return the clock of a new event."""
+        self._worker.event_clock = value = self._worker.event_clock + 1
+        return value
+
+    def merge(self, clock: LamportClock) -> None:
+        """Set this clock and the main process's to the later of the two."""
+        shared = self._worker.event_clock
+        if clock.value < shared:
+            clock.adjust(shared)
+        elif clock.value > shared:
+            self._worker.event_clock = clock.value
+
+
+class SlotEvents:
+    """Celery's event dispatcher for slots. Thread-safe, which Celery's buffer is only from version 5.7 on.
+
+    No lock is held during a call to Redis, because a slot on an event loop lets the others run meanwhile.
+    """
+
+    def __init__(self, app: Celery, context: SlotContext, stores: StorePool) -> None:
+        self._stores = stores
+        self._buffer = EventBuffer()
+        self._lock = threading.RLock()
+        self._has_events = False
+        connection = app.connection_for_write()
+        # With a broker_write_url of its own, events go to another server than the slots' connections.
+        is_same_server = app.conf.broker_write_url == app.conf.broker_read_url
+        self.dispatcher = app.events.Dispatcher(
+            connection,
+            channel=self._buffer.open_channel(connection) if is_same_server else None,
+            hostname=context.info.name,
+            enabled=True,
+            buffer_group=["task"],
+        )
+        send = self.dispatcher.send
+
+        def send_exclusively(*args: object, **fields: object) -> None:
+            with self._lock:
+                self._has_events = True
+                send(*args, **fields)
+
+        clock = SharedClock(context.table.worker)
+        vars(self.dispatcher).update(send=send_exclusively, clock=clock, pid=context.info.pid)
+
+    def flush(self) -> None:
+        """Publish the buffered events, without waiting for Redis. They are dropped if the connection is lost."""
+        if not self._has_events:
+            return
+        with self._lock:
+            self._has_events = False
+            self.dispatcher.flush()
+            events = self._buffer.take()
+        if events:
+            with self._stores.acquire() as store:
+                store.publish_events(events)

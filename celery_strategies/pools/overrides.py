@@ -1,0 +1,110 @@
+"""The few changes to the app that tasks and Celery's consumer must see. They last only while the pool runs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from typing import Any
+
+from celery import Celery
+from celery.app.defaults import DEFAULTS
+from celery.utils.log import get_logger
+from kombu.exceptions import OperationalError
+
+from celery_strategies.pools.coroutines import defer_retry
+from celery_strategies.pools.running import running_slots
+
+logger = get_logger(__name__)
+
+#: In seconds. Without these, Celery notices a silent connection after a minute, or never.
+DEFAULT_TRANSPORT_OPTIONS = {"socket_timeout": 5, "health_check_interval": 3}
+#: A retry that cannot be published fails. This policy tries for a minute; Celery's gives up after half a second.
+DEFAULT_PUBLISH_RETRY_POLICY = {
+    "max_retries": 60,
+    "interval_start": 0,
+    "interval_step": 0.2,
+    "interval_max": 1,
+}
+#: Seconds to wait before each further attempt to publish a retry.
+BACKOFF = (0, 1, 3)
+
+
+@contextmanager
+def override_app(app: Celery) -> Iterator[None]:
+    """Apply the changes inside the block."""
+    settings = {
+        # A reservation survives the loss of a connection, so Celery must not cancel the job.
+        "worker_cancel_long_running_tasks_on_connection_loss": False,
+        "broker_transport_options": {
+            **DEFAULT_TRANSPORT_OPTIONS,
+            **(app.conf.broker_transport_options or {}),
+        },
+    }
+    changes: Any = app.conf.changes
+    with ExitStack() as stack:
+        for name, value in settings.items():
+            stack.enter_context(override_item(changes, _get_first_key(app, name), value))
+        stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
+        yield
+
+
+@contextmanager
+def override_item(mapping: MutableMapping[str, Any], key: str, value: object) -> Iterator[None]:
+    """Set an item inside the block, and restore or remove it afterwards."""
+    previous = {key: mapping[key]} if key in mapping else {}
+    mapping[key] = value
+    try:
+        yield
+    finally:
+        mapping.pop(key, None)
+        mapping.update(previous)
+
+
+def _get_first_key(app: Celery, setting: str) -> str:
+    """Return the spelling of a setting that Celery looks up first. With a namespace, that is the prefixed one."""
+    namespace: str | None = vars(app)["namespace"]
+    if not namespace:
+        return setting
+    key = f"{namespace.removesuffix('_')}_{setting}"
+    return key.upper() if namespace.isupper() else key.lower()
+
+
+def _wrap_send_task(app: Celery) -> Callable[..., object]:
+    """Return an ``app.send_task`` that outlasts an outage, and that tells the slot about a retry.
+
+    Kombu gives up at the second connection error of one publish, before its retry policy is exhausted. It also raises
+    AttributeError if it has reconnected while declaring the queue, because it then publishes on the old channel. Celery
+    would reject a job whose retry fails in these ways, so the retry is published again with a new producer.
+    """
+    send_task: Callable[..., object] = app.send_task
+    has_own_policy = app.conf.task_publish_retry_policy != DEFAULTS["task_publish_retry_policy"]
+
+    def send_task_persistently(name: str, *args: object, **options: Any) -> object:
+        if not has_own_policy:
+            options["retry_policy"] = {
+                **DEFAULT_PUBLISH_RETRY_POLICY,
+                **(options.get("retry_policy") or {}),
+            }
+        may_repeat = options.get("retries") and options.get("retry", app.conf.task_publish_retry)
+        for delay in BACKOFF if may_repeat else ():
+            try:
+                return send_task(name, *args, **options)
+            except (OperationalError, AttributeError) as error:
+                logger.warning("Cannot publish the retry of task %s: %r. Trying again", name, error)
+                time.sleep(delay)
+        return send_task(name, *args, **options)
+
+    @wraps(send_task)
+    def send_task_and_record_retry(name: str, *args: object, **options: object) -> object:
+        # Before the publish, after which another slot may run the retry under the same id.
+        slot = running_slots.get(str(options.get("task_id"))) if options.get("retries") else None
+        publish = partial(send_task_persistently, name, *args, **options)
+        if slot is None:
+            return publish()
+        if defer_retry(partial(slot.publish_retry, publish)):
+            return None  # Task.retry() ignores the result.
+        return slot.publish_retry(publish)
+
+    return send_task_and_record_retry

@@ -1,0 +1,168 @@
+"""What runs inside a prefork child: billiard's worker, with a slot in place of the pipes to the main process."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from contextlib import ExitStack
+from types import FrameType
+from typing import NamedTuple, NoReturn
+
+from billiard.compat import mem_rss
+from billiard.exceptions import SoftTimeLimitExceeded
+from billiard.pool import EX_OK, EX_RECYCLE, Worker
+from billiard.reduction import DupFd
+from celery import Celery
+from celery.concurrency.prefork import process_destructor, process_initializer
+from celery.utils.log import get_logger
+from celery.worker.consumer import Consumer
+from celery.worker.request import Request
+from kombu.asynchronous import set_event_loop
+
+from celery_strategies.broker.connect import StorePool
+from celery_strategies.consumer.context import SlotContext
+from celery_strategies.ipc.shared import WorkerConfig
+from celery_strategies.pools import coroutines, upstream
+from celery_strategies.pools.overrides import override_app
+from celery_strategies.pools.runner import TaskRunner
+from celery_strategies.pools.tasks import TaskSlot, TimeLimits, Trace, TraceResult
+from celery_strategies.settings import load_settings
+
+logger = get_logger(__name__)
+
+
+class ChildConfig(NamedTuple):
+    """The arguments of a child. With the ``spawn`` start method, they are pickled."""
+
+    app: Celery
+    worker: WorkerConfig
+    slot_index: int
+    #: The file to which the child writes the message of each job that it starts.
+    message_fd: int
+    consumer_class: type[Consumer]
+    time_limits: TimeLimits
+    max_tasks: int | None
+    max_memory_kib: int | None
+    #: Whether every signal that ends a process unwinds the stack, not only the usual ones.
+    protect_signals: bool
+
+
+class ProcessSlot(TaskSlot):
+    """A slot in a child process."""
+
+    def __init__(self, runner: TaskRunner, config: ChildConfig) -> None:
+        super().__init__(runner, config.slot_index)
+        self._config = config
+        self._completed = 0
+        self._is_tracing = False
+        self.exit_code = EX_OK
+
+    def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
+        """Run a job, then stop the slot if the child has reached its task or memory limit."""
+        config = self._config
+        # The main process reads this copy to supervise the job, so that it does not depend on Redis.
+        self.state.message_size = os.pwrite(config.message_fd, self.reservation.message or b"", 0)
+        super().run_task(request, trace, time_limits)
+        self._completed += 1
+        if self._completed == config.max_tasks or self._exceeds_memory_limit():
+            self.state.should_stop, self.exit_code = True, EX_RECYCLE
+
+    def _exceeds_memory_limit(self) -> bool:
+        """Return whether the child has used more memory than ``worker_max_memory_per_child``, and log it."""
+        limit = self._config.max_memory_kib
+        if not limit or (used := mem_rss()) <= limit:
+            return False
+        logger.warning(
+            "Replacing a child process that has used %d KiB of memory. The limit is %d KiB",
+            used,
+            limit,
+        )
+        return True
+
+    def execute(self, trace: Trace) -> TraceResult:
+        """Call the tracer, which ``revoke(terminate=True, signal="SIGUSR1")`` may interrupt."""
+        try:
+            self._is_tracing = True
+            return trace()
+        finally:
+            self._is_tracing = False
+
+    def on_soft_timeout(self, signum: int, frame: FrameType | None) -> None:
+        """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job."""
+        is_overdue = self.state.soft_deadline <= time.monotonic()
+        if (is_overdue or self._is_tracing) and self.state.soft_timeout_job == self.state.job:
+            if is_overdue:
+                self.request.on_timeout(True, self.time_limits.soft)
+            raise SoftTimeLimitExceeded
+
+
+class NullQueue:
+    """Takes the place of billiard's pipes. The only message that a :class:`SlotWorker` sends is its last."""
+
+    #: billiard looks this up, for a function that ``SlotWorker`` replaces.
+    get = None
+
+    def put(self, message: tuple[int, tuple[int, int]]) -> NoReturn:
+        """Exit with the code in a ``DEATH`` message. billiard would first wait a second for the main process."""
+        _, (_, exit_code) = message
+        os._exit(exit_code)
+
+
+class SlotWorker(Worker):
+    """The main function of a child.
+
+    The child starts and ends through billiard's code, because libraries hook into it: Sentry, for one, flushes its
+    events when ``Worker.workloop`` returns. The slot runs inside that loop's first wait for a job.
+    """
+
+    def __init__(self, config: ChildConfig, is_spawned: bool = False) -> None:
+        self.config = config
+        self._is_spawned = is_spawned
+        super().__init__(
+            NullQueue(),
+            NullQueue(),
+            initializer=process_initializer,
+            initargs=(config.app, config.worker.info.name),
+            on_exit=process_destructor,
+            sigprotection=config.protect_signals,
+        )
+
+    def __reduce__(self) -> tuple[object, ...]:
+        for fd in (*self.config.worker.inherited_fds, self.config.message_fd):
+            DupFd(fd)  # Makes the process that is being spawned inherit the descriptor.
+        return type(self), (self.config, True)
+
+    def contribute_to_object(self, obj: Worker) -> Worker:
+        """Declare that there are no pipes."""
+        obj.inqW_fd = obj.synqW_fd = None
+        return obj
+
+    def after_fork(self) -> None:
+        """Forget the main process's state, and initialize the child as Celery does."""
+        upstream.reset_terminating()
+        set_event_loop(None)
+        super().after_fork()
+
+    def on_loop_start(self, pid: int) -> None:
+        """Make billiard's loop run the slot."""
+        self.wait_for_job = self._run_slot
+
+    def _run_slot(self) -> NoReturn:
+        """Run the slot until it stops, and exit."""
+        config, app = self.config, self.config.app
+        with ExitStack() as stack:
+            if self._is_spawned:
+                stack.enter_context(override_app(app))
+            stack.callback(coroutines.event_loop.stop)
+            # The settings cannot be pickled: they may contain lambdas.
+            settings = load_settings(app.conf, config.worker.info.strategy)
+            context = SlotContext(config.worker, app.connection_for_read(), settings)
+            runner_class = TaskRunner.extending(config.consumer_class)
+            runner = runner_class(app, context, StorePool(context.broker, 1), config.time_limits)
+            slot = ProcessSlot(runner, config)
+            signal.signal(signal.SIGUSR1, slot.on_soft_timeout)
+            slot.state.pid = os.getpid()
+            slot.run()
+        sys.exit(slot.exit_code)

@@ -1,0 +1,101 @@
+"""Find what an app uses that behaves differently than on a stock worker. Workers log it, and ``doctor`` lists it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from celery import Celery, bootsteps, signals
+from celery.app.defaults import DEFAULTS
+from celery.utils.imports import symbol_by_name
+from celery.utils.log import get_logger
+from celery.worker import WorkController
+from celery.worker.consumer import Consumer
+
+from celery_strategies.pools.runner import has_custom_strategy
+from celery_strategies.settings import Settings
+
+logger = get_logger(__name__)
+
+#: Why each setting has no effect.
+INEFFECTIVE_SETTINGS = {
+    "worker_prefetch_multiplier": "slots do not prefetch",
+    "worker_eta_task_limit": "jobs wait for their ETA in Redis, not in the worker's memory",
+    "worker_lost_wait": "the job of a dead child fails at once, since no result can be in transit",
+    "worker_cancel_long_running_tasks_on_connection_loss": (
+        "a job keeps its reservation while the worker reconnects, so it need not be cancelled"
+    ),
+}
+INEFFECTIVE_TRANSPORT_OPTIONS = {
+    "visibility_timeout": (
+        "a worker keeps its jobs while it renews its lease, see strategies_stale_after. The option still applies "
+        "to the jobs of stock workers"
+    ),
+    "queue_order_strategy": "strategies_strategy decides the order of queues",
+    "ack_emulation": "a fetched job is always reserved in Redis",
+    "polling_interval": "Redis notifies idle workers, or else they poll every strategies_polling_interval",
+}
+#: Celery's main process sends these signals. Here, the process that has fetched the job sends them.
+SLOT_SIGNALS = ("task_received", "task_revoked", "task_rejected", "task_unknown")
+
+
+class Difference(NamedTuple):
+    """A difference that affects an app, and what to do about it."""
+
+    message: str
+    hint: str
+
+
+def find_differences(
+    app: Celery, settings: Settings, options: Mapping[str, object] | None = None
+) -> Iterator[Difference]:
+    """Yield the differences that affect an app whose task modules are loaded.
+
+    Args:
+        app: The Celery app.
+        settings: Its validated settings.
+        options: The values that a worker's command line gives to settings, by setting.
+    """
+    unaffected = "remove it once no stock worker uses these settings"
+    for name, reason in INEFFECTIVE_SETTINGS.items():
+        value = (options or {}).get(name, app.conf.get(name))
+        if value not in (None, DEFAULTS.get(name)):
+            yield Difference(f"{name} = {value!r} has no effect: {reason}", unaffected)
+    transport_options = app.conf.broker_transport_options or {}
+    for name, reason in INEFFECTIVE_TRANSPORT_OPTIONS.items():
+        value = transport_options.get(name)
+        if value is not None and value is not True and value != settings.strategy:
+            yield Difference(
+                f"broker_transport_options[{name!r}] = {value!r} has no effect: {reason}",
+                unaffected,
+            )
+    for queue in app.amqp.queues.values():
+        if queue.expires or "x-expires" in (queue.queue_arguments or {}):
+            message = f"queue {queue.name} expires, but its scheduled, throttled and classified jobs do not"
+            yield Difference(message, "give the jobs an `expires` option")
+    yield from _find_code_differences(app, settings)
+
+
+def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Difference]:
+    """Yield the differences that affect an app's tasks, signal receivers and consumer class."""
+    for task in app.tasks.values():
+        if has_custom_strategy(task):
+            message = f"task {task.name} has its own Strategy and needs a stock worker. Its jobs stay queued for one"
+            yield Difference(message, "route it to a queue that only stock workers consume")
+    for name in SLOT_SIGNALS if settings.pool == "prefork" else ():
+        if getattr(signals, name).receivers:
+            message = f"receivers of {name} run in the child that has fetched the job, not in the main process"
+            yield Difference(message, "keep no state in the main process for them")
+    if (consumer_class := symbol_by_name(app.conf.worker_consumer)) is not Consumer:
+        message = f"slots call the message hooks of {consumer_class.__name__}, without having called its __init__"
+        yield Difference(message, "use no instance attributes of your own in those hooks")
+
+
+class DifferencesStep(bootsteps.StartStopStep):
+    """A worker bootstep that logs the differences at startup."""
+
+    def start(self, worker: WorkController) -> None:
+        """Log each difference that affects the worker's app."""
+        options = {"worker_prefetch_multiplier": worker.prefetch_multiplier}
+        for difference in find_differences(worker.app, worker.pool_cls.settings, options):
+            logger.warning("Unlike on a stock worker, %s. Hint: %s", *difference)
