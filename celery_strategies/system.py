@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
+import platform
 import select
 import selectors
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
@@ -20,7 +20,7 @@ EPOLLEXCLUSIVE = 1 << 28
 
 def validate_platform() -> None:
     """Raise ImproperlyConfigured on Windows, where programs can publish jobs but not consume them."""
-    if sys.platform == "win32":
+    if platform.system() == "Windows":
         raise ImproperlyConfigured(
             "celery-strategies workers need Linux or macOS. On Windows, run the worker in WSL or in a "
             "container, or use a stock pool. Publishing jobs works on Windows"

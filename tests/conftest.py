@@ -163,6 +163,12 @@ def start_worker(
         print(f"--- {worker.name}\n{worker.log()}")  # Shown only if the test fails.
 
 
+@pytest.fixture(params=[True, False], ids=["stock", "strategies"])
+def stock(request: pytest.FixtureRequest) -> bool:
+    """Run a test twice, to require the same of a stock worker and of ours. Pass this to ``start_worker``."""
+    return bool(request.param)
+
+
 @pytest.fixture
 def command(app: Celery) -> Callable[..., str]:
     """Run ``celery strategies`` in this process and return its output: ``command("pause jobs", exit_code=1)``."""

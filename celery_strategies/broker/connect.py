@@ -45,7 +45,10 @@ def validate_server(store: Store) -> None:
         ConnectionLost: Redis is unreachable.
     """
     [reply] = store.connection.pipeline(("EXISTS", store.keys.unacked, store.keys.workers))
-    if isinstance(reply, (ClusterCrossSlotError, MovedError)):
+    # redis-py 5 has these classes only in its cluster client.
+    if isinstance(reply, (ClusterCrossSlotError, MovedError)) or str(reply).startswith(
+        ("CROSSSLOT", "MOVED")
+    ):
         raise invalid_setting(
             "broker_transport_options['global_keyprefix']",
             store.keys.prefix,
@@ -65,9 +68,8 @@ def get_kombu_names(connection: Connection) -> KombuNames:
 
 def split_failover_list(connection: Connection) -> list[Connection]:
     """Return a connection for each server in a broker URL. A list of Sentinels counts as one: they choose."""
-    connection = connection.clone(
-        failover_strategy=None
-    )  # It may be a function that cannot be pickled.
+    # A pooled connection cannot be cloned, and the strategy may be a function that cannot be pickled.
+    connection = Connection(**{**connection.info(), "failover_strategy": None})
     if not connection.alt or isinstance(connection.transport, SentinelTransport):
         return [connection]
     servers = [connection.clone(alternates=None) for _ in connection.alt]

@@ -262,7 +262,6 @@ def test_unacked_records_have_kombus_format(fleet: Fleet) -> None:
     assert slot.held
     raw, exchange, key = json.loads(fleet.client.hget("unacked", slot.held.tag.encode()) or "")
     assert (raw["headers"]["id"], exchange, key) == ("a1", "", 'q/"x"')
-    seconds, _ = fleet.client.time()
     # The visibility timeout counts from the end of the worker's lease of 10 seconds.
     score = fleet.client.zscore("unacked_index", slot.held.tag.encode())
     assert abs(score - 10 - fleet.client.time()[0]) < 5

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import pytest
 
+from tests.compatibility import configured_scenarios  # noqa: F401  # Registers more scenarios.
 from tests.compatibility.compare import find_differences
 from tests.compatibility.conftest import Pair
+from tests.compatibility.deployment import Variant
 from tests.compatibility.flows import FLOWS, PROCESS_FLOWS
 from tests.compatibility.scenarios import SCENARIOS
 
@@ -24,6 +27,9 @@ class StockComparison:
     """Base class for the comparisons. Subclasses set ``pool``."""
 
     pool: str
+    variant = Variant()
+    #: The scenarios to run, by default all that apply to the pool.
+    scenarios: Collection[str] = SCENARIOS
 
     def pytest_generate_tests(self, metafunc: pytest.Metafunc) -> None:
         """Parametrize the tests with the flows and scenarios that apply to the pool."""
@@ -31,7 +37,11 @@ class StockComparison:
             more = PROCESS_FLOWS if self.pool == "prefork" else {}
             metafunc.parametrize("flow", [*FLOWS, *more])
         else:
-            names = [name for name, (_, pools) in SCENARIOS.items() if self.pool in pools]
+            names = [
+                name
+                for name, (_, pools) in SCENARIOS.items()
+                if self.pool in pools and name in self.scenarios
+            ]
             metafunc.parametrize("scenario", names)
 
     def test_flow_outcome_matches_stock(self, pair: Pair, flow: str) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.compatibility.deployment import Deployment
+from tests.compatibility.deployment import Deployment, Variant
 from tests.compatibility.flows import FLOWS, PROCESS_FLOWS
 
 #: Flows that run concurrently in each deployment.
@@ -18,10 +18,10 @@ CONCURRENT_FLOWS = 6
 class Pair:
     """A stock and a strategies deployment. Flows and scenarios run on both concurrently."""
 
-    def __init__(self, make_folder: Callable[[str], Any], pool: str) -> None:
+    def __init__(self, make_folder: Callable[[str], Any], pool: str, variant: Variant) -> None:
         with ThreadPoolExecutor(2) as executor:
             made = [
-                executor.submit(Deployment, make_folder(name), pool, stock=name == "stock")
+                executor.submit(Deployment, make_folder(name), pool, variant, stock=name == "stock")
                 for name in ("stock", "ours")
             ]
         self.deployments = [future.result() for future in made if not future.exception()]
@@ -80,7 +80,7 @@ class Pair:
 def pair(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Pair]:
-    pair = Pair(tmp_path_factory.mktemp, request.cls.pool)
+    pair = Pair(tmp_path_factory.mktemp, request.cls.pool, request.cls.variant)
     wanted = [item.callspec.params for item in request.session.items if item.cls is request.cls]
     pair.start_flows([params["flow"] for params in wanted if "flow" in params])
     yield pair

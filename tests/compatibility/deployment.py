@@ -9,6 +9,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from celery.canvas import Signature
 from celery.exceptions import TimeLimitExceeded
 from celery.result import AsyncResult, GroupResult
 
+from celery_strategies.broker.keys import Keys, KombuNames
 from tests.compatibility.project import make_app
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
@@ -56,7 +58,7 @@ VOLATILE_PATTERNS = (
     (re.compile(r"0x[0-9a-f]{6,}"), "<address>"),
     (re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(\+\d\d:\d\d|Z)?"), "<time>"),
     (re.compile(r"Job: (\d+|<id>)"), "Job: <job>"),
-    (re.compile(r'File ".*/(billiard/pool|pools/prefork)\.py".*\n.*'), "<signal handler>"),
+    (re.compile(r'File ".*/(billiard/pool|pools/process_slot)\.py".*\n.*'), "<signal handler>"),
     (re.compile(r"127\.0\.0\.1:\d+"), "<redis>"),
     (re.compile(r"gate:\d+"), "<gate>"),
     (
@@ -121,13 +123,25 @@ class PollingBackend(RedisBackend):
     ResultConsumer = NullResultConsumer
 
 
+@dataclass(frozen=True)
+class Variant:
+    """A configuration under which both workers run."""
+
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    server_options: tuple[str, ...] = ()
+    #: For the worker that all scenarios share.
+    worker_options: tuple[str, ...] = ()
+    env: Mapping[str, str] = field(default_factory=dict)
+
+
 class Deployment:
     """A worker for the queues ``celery`` and ``other``, and the client of its project."""
 
-    def __init__(self, folder: Path, pool: str, *, stock: bool) -> None:
-        self.folder, self.pool, self.stock = folder, pool, stock
+    def __init__(self, folder: Path, pool: str, variant: Variant, *, stock: bool) -> None:
+        self.folder, self.pool, self.variant, self.stock = folder, pool, variant, stock
+        self.keys = Keys(KombuNames(**variant.settings.get("broker_transport_options", {})))
         self.slots = 1 if pool == "solo" else SLOTS
-        self.server = RedisServer(folder)
+        self.server = RedisServer(folder, *variant.server_options)
         self.broker = self.server.client
         base = self.server.url.removesuffix("/0")
         self.log_url = f"{base}/2"
@@ -138,6 +152,7 @@ class Deployment:
             "pool_under_test": pool,
             "broker_url": self.server.url,
             "result_backend": f"{base}/1",
+            **variant.settings,
         }
         if not stock:
             self.settings["strategies_pool"] = pool
@@ -151,7 +166,7 @@ class Deployment:
         self.workers: list[Worker] = []
         threading.Thread(target=self._receive_events, daemon=True).start()
         wait_until(lambda: self._sync_events(0.1), "the event receiver has subscribed")
-        self.worker = self.start("celery,other")
+        self.worker = self.start("celery,other", *variant.worker_options)
 
     def start(
         self, queues: str, *options: str, slots: int | None = None, **settings: Any
@@ -168,8 +183,11 @@ class Deployment:
             slots=slots or self.slots,
             stock=self.stock,
             project="tests.compatibility.project",
+            env=self.variant.env,
         )
         self.workers.append(worker)
+        if not settings.get("worker_enable_remote_control", True):
+            return worker
         # Greenlet workers log "ready" before they subscribe to remote control.
         wait_until(
             lambda: self.control("ping", to=worker, timeout=1), "the worker replies to ping", 30
@@ -245,12 +263,12 @@ class Deployment:
 
     def count_waiting(self, queue: str = "celery") -> int:
         """Return how many messages wait in the first list of a queue."""
-        return self.broker.llen(queue)
+        return self.broker.llen(self.keys.kombu_list(queue))
 
     def is_unacked(self, *ids: str) -> bool:
         """Return whether any of these tasks has an unacknowledged message."""
-        tags = self.broker.zrange("unacked_index", 0, -1)
-        records = self.broker.hmget("unacked", tags) if tags else []
+        tags = self.broker.zrange(self.keys.unacked_index, 0, -1)
+        records = self.broker.hmget(self.keys.unacked, tags) if tags else []
         return any(task_id in (record or "") for record in records for task_id in ids)
 
     def get_state(self, task_id: str) -> str:
@@ -341,9 +359,17 @@ class Deployment:
 
     def _is_finished(self, task_id: str) -> bool:
         """Return whether every message that was sent for a task has been processed."""
-        ends = [name for name in self.get_signals(task_id) if name.startswith(FINAL_SIGNALS)]
+        signals = self.get_signals(task_id)
+        ends = [name for name in signals if name.startswith(FINAL_SIGNALS)]
+        if "retry" in signals and "postrun RETRY" not in signals and "postrun SUCCESS" in signals:
+            ends.append("retry")  # The main process has retried the job of a dead child.
         # One transaction, so that a message cannot move from one key to the other unseen.
-        unacked, waiting = self.broker.pipeline().hvals("unacked").lrange("celery", 0, -1).execute()
+        unacked, waiting = (
+            self.broker.pipeline()
+            .hvals(self.keys.unacked)
+            .lrange(self.keys.kombu_list("celery"), 0, -1)
+            .execute()
+        )
         records = [*unacked, *waiting]
         return len(ends) >= len(self.get_events(task_id, "task-sent")) and not any(
             task_id in record for record in records

@@ -156,5 +156,6 @@ PROCESS_FLOWS: dict[str, Callable[[], Any]] = {
     "its process is killed": lambda: s("killed"),
     "its process is killed before a late acknowledgement": lambda: s("killed_late"),
     "its process is killed and it is requeued": lambda: s("killed_once"),
+    "its process is killed and it is retried": lambda: s("killed_and_retried"),
     "a task that calls sys.exit()": lambda: s("call_exit"),
 }

@@ -352,6 +352,12 @@ def make_app(  # noqa: C901  # Each nested task counts as a branch.
     def killed(self: Task) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
+    @task(retry_on_worker_lost=True, default_retry_delay=RETRY_DELAY)
+    def killed_and_retried(self: Task) -> str:
+        if not self.request.retries:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return "second time"
+
     @task(acks_late=True)
     def killed_late(self: Task) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -382,7 +388,10 @@ def record_signals(log_url: str) -> None:
         """Keep a retry from finishing first, in which case the earlier attempt would overwrite its state."""
 
         def count_finished() -> int:
-            return sum("postrun" in name for name in client.lrange(f"signals:{task_id}", 0, -1))
+            names = client.lrange(f"signals:{task_id}", 0, -1)
+            # A killed attempt ends with the signal that the main process sends.
+            end = "retry" if task.name == "killed_and_retried" else "postrun"
+            return sum(end in name for name in names)
 
         wait_until(lambda: not task.request.retries or count_finished() >= task.request.retries)
 

@@ -22,7 +22,7 @@ POOLS = (*NOT_SOLO, "solo")
 #: Settings and statistics that differ by design.
 IGNORED_SETTINGS = (
     *("strategies_pool", "include", "broker_url", "result_backend", "broker_transport_options"),
-    *("worker_cancel_long_running_tasks_on_connection_loss", "task_publish_retry_policy"),
+    "worker_cancel_long_running_tasks_on_connection_loss",
 )
 IGNORED_STATISTICS = (
     *("implementation", "put-guarded-by-semaphore", "writes", "processes", "threads", "timeouts"),
@@ -154,6 +154,20 @@ def pool_grow_and_shrink(deployment: Deployment) -> Any:
     ]
     observed += [get_reply(deployment, "pool_shrink", n=1), deployment.run("noop")]
     return [*observed, get_reply(deployment, "autoscale", max=4, min=1)]
+
+
+@scenario(("prefork",))
+def pool_shrink_to_zero(deployment: Deployment) -> Any:
+    worker = start_extra_worker(deployment, slots=1)
+    observed = [get_reply(deployment, "pool_shrink", to=worker, n=1)]
+    wait_until(
+        lambda: not deployment.control("stats", to=worker)["pool"]["processes"], "no child is left"
+    )
+    result = deployment.send("noop", queue="life")
+    observed += [deployment.eventually(lambda: deployment.get_state(result.id) != "PENDING", 0.5)]
+    observed += [get_reply(deployment, "pool_grow", to=worker, n=1)]
+    deployment.wait_for_state(result.id, "SUCCESS")
+    return observed
 
 
 @scenario()
@@ -336,7 +350,7 @@ def wait_for_exit(deployment: Deployment, worker: Any, *results: Any) -> Any:
         deployment.count_waiting("life"),
         deployment.is_unacked(*(result.id for result in results)),
     ]
-    deployment.broker.delete("life")
+    deployment.broker.delete(deployment.keys.kombu_list("life"))
     states = [deployment.get_state(result.id) for result in results]
     return [code, signals, deployment.get_event_types(worker.name, "worker-o"), left, states]
 

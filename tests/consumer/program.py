@@ -42,7 +42,7 @@ class Program(StrategyConsumerMixin):
         name, action = body
         self.client.rpush("log", f"{queue}:{name}")
         if action == "fail":
-            raise KeyError(name)
+            raise ConnectionError(name)  # On which Kombu's mixin continues.
         if message.delivery_info.get("redelivered"):
             action = "ack"
         if action == "sleep":

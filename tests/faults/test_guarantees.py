@@ -19,10 +19,6 @@ def start(start_worker):
     return partial(start_worker, project="tests.faults.guarantees_project")
 
 
-def wait_for_line(worker, text):
-    wait_until(lambda: text in worker.log(), f"the worker logs {text!r}", timeout=40)
-
-
 # G1
 
 
@@ -102,7 +98,7 @@ def test_a_retry_survives_a_reconnect_while_its_queue_is_declared(
     broker.stop()
     (tmp_path / "down").touch()
     log.wait(2)
-    wait_for_line(worker, "Trying again in 4.")
+    worker.wait_for_line("Trying again in 4.")
     broker.start()
     assert log.wait(3) == ["attempt 0", "retrying", "attempt 1"]
 
@@ -112,7 +108,7 @@ def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start
     backend.client.config_set("maxmemory", 1)
     worker = start(result_backend=backend.url, strategies_stale_after=2)
     job = app.send_task("add", (1, 2))
-    wait_for_line(worker, "Cannot report the failure of dead letter")
+    worker.wait_for_line("Cannot report the failure of dead letter")
     backend.client.config_set("maxmemory", 0)
     assert "FAILURE" in wait_until(lambda: backend.client.get(f"celery-task-meta-{job.id}"))
     assert "cannot record the outcome" in get_dead_letter_reasons(redis)[0]
@@ -169,7 +165,7 @@ def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
     broker.client.client_kill_filter(_type="normal", skipme=True)
     broker.client.client_kill_filter(_type="pubsub")
     short_lease.crash()
-    wait_for_line(observer, f"Worker {short_lease.name} has died")
+    observer.wait_for_line(f"Worker {short_lease.name} has died")
     send("next")
     assert log.wait(2) == ["pay", "next"]
 
@@ -183,7 +179,7 @@ def test_a_suspended_worker_loses_its_lease_and_names_its_jobs_when_resumed(app,
     os.killpg(frozen.process.pid, signal.SIGSTOP)  # The sidecar is in another process group.
     assert log.wait(2) == ["a", "a"]
     os.killpg(frozen.process.pid, signal.SIGCONT)
-    wait_for_line(frozen, f"may run twice, or be reported as lost: late[{job.id}]")
+    frozen.wait_for_line(f"may run twice, or be reported as lost: late[{job.id}]")
 
 
 def test_a_lock_passes_on_when_its_holders_only_slot_is_suspended(app, start, send, log, redis):
@@ -243,7 +239,7 @@ def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(broker, 
     # The slot, the sidecar and the supervisor keep their connections. The consumer cannot open a new one in time.
     broker.client.execute_command("ACL", "SETUSER", "default", "resetpass", ">secret")
     broker.client.client_kill_filter(_type="pubsub")
-    wait_for_line(worker, "Trying again in")
+    worker.wait_for_line("Trying again in")
     before = set(worker.processes())
     send("a", task="die")
     wait_until(lambda: set(worker.processes()) - before, "a new child starts")
@@ -253,7 +249,7 @@ def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(broker, 
 def test_remote_control_does_not_sit_out_its_backoff(app, broker, start):
     worker = start()
     broker.stop()
-    wait_for_line(worker, "Trying again in 8.")
+    worker.wait_for_line("Trying again in 8.")
     broker.start()
     wait_until(
         lambda: worker.log().count("Connected to redis") == 2, "the consumer reconnects", timeout=7
@@ -320,7 +316,7 @@ def test_only_the_job_that_dies_as_the_sole_suspect_is_poison(redis, app, start,
 def test_an_unknown_task_waits_for_a_worker_that_knows_it(redis, app, start_worker, start, log):
     old = start_worker(strategies_unknown_task_grace=300)
     app.send_task("hang", (0,))
-    wait_for_line(old, "is not registered on this worker")
+    old.wait_for_line("is not registered on this worker")
     old.end()
     start()
     log.wait(1)
@@ -340,6 +336,19 @@ def test_an_unknown_task_fails_after_the_grace_period_unless_a_busy_worker_knows
         unknown.get(timeout=20)
     assert get_dead_letter_reasons(redis) == ["unknown task 'typo'"]
     assert known.state == "PENDING"
+
+
+def test_a_worker_that_does_not_know_a_task_gives_up_the_lock_of_its_queue(
+    app, start_worker, start, send, log
+):
+    app.conf.strategies_single_active_consumer = ["jobs"]
+    start_worker()
+    send("first")
+    log.wait(1)
+    start()
+    app.send_task("hourly", ("new",))
+    send("behind")
+    assert log.wait(3, timeout=60) == ["first", "new", "behind"]
 
 
 # Warnings

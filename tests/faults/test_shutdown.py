@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+from itertools import groupby
 
 import pytest
 
@@ -75,6 +76,16 @@ def test_shutdown_requeues_interrupted_late_ack_jobs(
     assert len(log.read()) == slots
     assert not get_worker_keys(redis)
     assert redis.client.llen("jobs") == 6
+
+
+def test_a_job_is_not_requeued_while_its_abandoned_thread_still_runs(app, start_worker, log):
+    app.send_task("tick", ("first",))
+    first = start_worker(project="tests.faults.slow_exit_project", pool="asyncio")
+    log.wait(1)
+    start_worker(project="tests.faults.slow_exit_project", pool="threads")
+    first.end(signal.SIGQUIT)
+    wait_until(lambda: len(set(log.read())) == 2, "the job runs again")
+    assert len(list(groupby(log.read()))) == 2
 
 
 def test_soft_shutdown_lets_short_jobs_finish(redis, start_busy_worker, log):

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from typing import Any
 
+import celery
 import pytest
 
 from tests.publishing.conftest import Broker
@@ -70,7 +71,9 @@ support.worker = SimpleNamespace(pool_cls=concurrency.get_implementation("strate
 support.close_database()
 """
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "", "OPTIONS": {"pool": True}}
-    assert run_django(start, DATABASES={"default": database}).stdout == "closed\n"
+    # Celery closes such pools from version 5.6 on.
+    expected = "closed\n" if celery.VERSION >= (5, 6) else ""
+    assert run_django(start, DATABASES={"default": database}).stdout == expected
 
 
 def test_async_tasks_replace_a_broken_database_connection() -> None:

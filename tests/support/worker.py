@@ -19,6 +19,11 @@ ROOT = Path(__file__).resolve().parents[2]
 GREEN_POOLS = ("gevent", "eventlet")
 #: In seconds. A start takes several seconds of CPU time, and a dozen workers may start on two CPUs at once.
 STARTUP_TIMEOUT = 90
+#: Environments in which a worker sees only the system calls of another platform.
+MACOS, WINDOWS = (
+    {"PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests/support" / name)))}
+    for name in ("macos", "windows")
+)
 
 
 def project_environment(
@@ -113,6 +118,10 @@ class Worker:
     def log(self) -> str:
         """Return the worker's output so far."""
         return self.log_file.read_text(errors="replace")
+
+    def wait_for_line(self, text: str, count: int = 1) -> None:
+        """Wait until the worker's output contains *text*, *count* times."""
+        wait_until(lambda: self.log().count(text) >= count, f"{self.name} logs {text!r}", 40)
 
     def end(self, signum: int = signal.SIGTERM) -> int:
         """Signal the main process, wait until all processes have ended, and return the exit code."""

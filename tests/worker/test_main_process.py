@@ -39,6 +39,14 @@ def test_a_worker_that_starts_after_a_revoke_runs_no_revoked_job(
     assert log.wait(1) == ["last"]
 
 
+def test_a_revoke_is_stored_until_its_job_is_due(redis, app, start_worker):
+    start_worker()
+    job = app.tasks["work"].apply_async(["tomorrow"], countdown=86_400)
+    wait_until(lambda: redis.client.exists("strategies:{jobs}:scheduled"), "the job is scheduled")
+    job.revoke()
+    wait_until(lambda: redis.client.ttl("strategies:revoked") > 86_400, "the revoke is stored")
+
+
 def test_solo_worker_reserves_one_job_regardless_of_concurrency(redis, start_worker, send, log):
     send("first second third", "jobs", "late", 60)
     start_worker("jobs", "--autoscale=10,3", pool="solo", slots=10)

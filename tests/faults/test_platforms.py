@@ -1,0 +1,74 @@
+"""The fallbacks for Linux's system calls, tested by taking those away. ``test_macos.py`` compares with stock."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.worker import MACOS, WINDOWS, project_environment
+
+#: A spawned child imports everything anew, on a machine that may be busy.
+SETTINGS = {"env": MACOS, "worker_proc_alive_timeout": 60}
+
+
+@pytest.mark.parametrize("pool", ["threads", "solo", "asyncio"])
+def test_idle_slots_are_woken_on_macos(start_worker, send, log, pool):
+    worker = start_worker(pool=pool, slots=2, **SETTINGS)
+    for count in (1, 2, 3):
+        send("job", countdown=0.1)
+        log.wait(count, timeout=8)  # Sooner than a slot fetches without being woken.
+    assert worker.end() == 0
+
+
+def test_children_of_a_killed_main_process_end_before_their_jobs_are_requeued(
+    redis, start_worker, send, log
+):
+    worker = start_worker(**SETTINGS)
+    send("a", "jobs", "late", 600)
+    log.wait(1, timeout=60)
+    worker.process.kill()
+    worker.wait()
+    assert redis.client.llen("jobs") == 1
+
+
+def test_a_suspended_worker_loses_its_lease_on_macos(redis, start_worker):
+    worker = start_worker(pool="threads", strategies_stale_after=3, **SETTINGS)
+    other = start_worker(pool="threads")
+    worker.process.send_signal(signal.SIGSTOP)
+    other.wait_for_line(f"Worker {worker.name} has died")
+
+
+def test_a_setting_that_a_spawned_child_cannot_get_is_refused(start_worker, tmp_path):
+    (tmp_path / "with_lambda.py").write_text(
+        "from tests.support.project import app\napp.conf.strategies_fair_share = lambda job: None\n"
+    )
+    worker = start_worker(project="with_lambda", worker_pool_start_method="spawn", wait=False)
+    assert worker.wait() == 1
+    assert "strategies_fair_share = <function <lambda>" in worker.log()
+    assert "Traceback" not in worker.log()
+
+
+def test_a_worker_on_windows_ends_with_one_clear_message(start_worker):
+    worker = start_worker(env=WINDOWS, wait=False)
+    assert worker.wait() == 1
+    assert worker.log().count("celery-strategies workers need Linux or macOS") == 1
+    assert "Traceback" not in worker.log()
+
+
+def test_a_producer_on_windows_publishes_with_tenant_and_priority(redis):
+    settings = {
+        "broker_url": redis.url,
+        "strategies_fair_share": True,
+        "strategies_priority_levels": 3,
+    }
+    program = "from tests.support.project import app; app.send_task('work', priority=2, headers={'fair_key': 'a'})"
+    subprocess.run(
+        [sys.executable, "-c", program],
+        env={**project_environment(redis.url, settings), **WINDOWS},
+        check=True,
+    )
+    [message] = redis.client.lrange("jobs\x06\x162", 0, -1)
+    assert '"fair_key": "a"' in message

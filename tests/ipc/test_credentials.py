@@ -1,0 +1,49 @@
+"""The sidecar gets fresh credentials from the main process, or else the previous ones."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
+
+import pytest
+
+from celery_strategies.broker.connect import Credentials
+from celery_strategies.ipc import credentials
+from celery_strategies.ipc.table import WorkerState
+from celery_strategies.system import create_anonymous_file
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def relay():
+    relay = credentials.CredentialRelay(WorkerState(), create_anonymous_file())
+    yield relay
+    os.close(relay.fd)
+
+
+def exchange(relay, provider):
+    """Return what the sidecar gets while the main process answers with *provider*."""
+    with ThreadPoolExecutor(1) as sidecar:
+        request = sidecar.submit(relay.request)
+        wait_until(lambda: relay.answer(provider) or request.done())
+        return request.result()
+
+
+def test_each_request_gets_the_current_credentials(relay):
+    for password in ("a long token", "short"):
+        assert exchange(relay, Mock(return_value=Credentials("user", password))) == (
+            "user",
+            password,
+        )
+
+
+def test_the_previous_credentials_are_used_if_the_provider_fails_or_the_main_process_is_busy(
+    relay, caplog, monkeypatch
+):
+    exchange(relay, lambda: Credentials(None, "old"))
+    for _ in range(2):
+        assert exchange(relay, Mock(side_effect=OSError("no token"))) == (None, "old")
+    assert caplog.messages == ["The Redis credential provider has failed"]
+    monkeypatch.setattr(credentials, "REQUEST_TIMEOUT", 0.05)
+    assert relay.request() == (None, "old")

@@ -1,0 +1,80 @@
+"""No work that a heartbeat asks for delays the next heartbeat."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+import pytest
+from kombu import Connection
+
+from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from celery_strategies.ipc.control_log import AddQueue
+from celery_strategies.ipc.reports import ReportWriter
+from celery_strategies.ipc.shared import WorkerConfig
+from celery_strategies.settings import LimitRule
+from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
+from celery_strategies.sidecar.main import Sidecar
+from tests.broker.fleet import FAIR, Fleet
+from tests.support.waiting import wait_until
+
+#: The most script calls in one turn of the sidecar's loop: one for each duty, and ten for empty priorities.
+MAX_CALLS_PER_TURN = 16
+
+
+@pytest.fixture
+def fleet(redis):
+    fleet = Fleet(redis)
+    yield fleet
+    fleet.close()
+
+
+@pytest.fixture
+def run_turn(redis):
+    """Return a function that runs one turn of a sidecar for the queue ``jobs``, and checks its number of calls."""
+    worker = WorkerConfig("sidecar", WorkerInfo("sidecar", pid=os.getpid()), (), 1)
+    pipe = os.pipe()
+    context = SidecarContext(
+        SidecarConfig(worker, [Connection(redis.url)], None, 5), ReportWriter(pipe[1])
+    )
+    context.control_log.broadcast(AddQueue(QueueSpec("jobs"), FAIR, 0))
+    sidecar, run_script, calls = Sidecar(context), context.store.run_script, []
+    context.store.run_script = lambda name, *args, **kwargs: (
+        calls.append(name),
+        run_script(name, *args, **kwargs),
+    )[1]
+
+    def run():
+        calls.clear()
+        sidecar._run_duties()
+        assert len(calls) <= MAX_CALLS_PER_TURN, calls
+
+    yield run
+    context.store.close()
+    for fd in (*pipe, *worker.inherited_fds):
+        os.close(fd)
+
+
+def test_many_tenants_are_unblocked_over_many_turns(fleet, run_turn):
+    fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(0)))
+    fleet.publish(" ".join(f"t{number}-*1" for number in range(2000)))
+    fleet.classify()
+    index = fleet.store.keys.subqueues("jobs", 0)
+    wait_until(
+        lambda: fleet.fetch() == "." and fleet.client.zcount(index, "inf", "inf") == 2000,
+        interval=0,
+    )
+    wait_until(
+        lambda: run_turn() or not fleet.client.zcount(index, "inf", "inf"),
+        "all are unblocked",
+        interval=0,
+    )
+
+
+def test_a_large_worker_is_recovered_over_many_turns(fleet, run_turn):
+    fleet.publish("a*600", "other")
+    fleet.fetch(600, "other")
+    fleet.heartbeat("worker", stale_after=0)
+    wait_until(
+        lambda: run_turn() or fleet.client.llen("other") == 600, "all are requeued", interval=0
+    )

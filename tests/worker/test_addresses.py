@@ -1,0 +1,115 @@
+"""All parts of a worker use the server, the credentials, the protocol and the key names that Kombu uses."""
+
+from __future__ import annotations
+
+import pytest
+from kombu import Connection
+
+from tests.support.waiting import wait_until
+
+NAMES = {
+    "global_keyprefix": "app:",
+    "sep": ":",
+    "unacked_key": "held",
+    "unacked_index_key": "held_index",
+}
+
+
+def send_to(app, server, names):
+    """Publish jobs to one server of a failover list."""
+    with Connection(server.url) as connection:
+        producer = app.amqp.Producer(connection, auto_declare=False)
+        for name in names.split():
+            app.tasks["work"].apply_async((name,), producer=producer)
+
+
+def test_priorities_work_with_a_custom_separator(app, start_worker, stock, send, log):
+    app.conf.broker_transport_options = {**NAMES, "priority_steps": list(range(12))}
+    for priority in (9, 4, 1, 0):
+        send(str(priority), priority=priority)
+    start_worker(stock=stock, pool="solo")
+    assert log.wait(4) == ["0", "1", "4", "9"]
+
+
+def test_a_dead_workers_job_returns_through_the_custom_keys(
+    redis, app, start_worker, send, log, command
+):
+    app.conf.broker_transport_options = NAMES
+    send("a", "eu:mail", "late", 60, priority=3)
+    worker = start_worker("eu:mail")
+    log.wait(1)
+    assert {"app:held", "app:held_index"} == set(redis.client.keys("*held*"))
+    worker.process.kill()
+    wait_until(lambda: redis.client.llen("app:eu:mail:3") == 1, "the job is requeued")
+    assert "eu:mail" in command("status")
+
+
+def test_a_queue_with_the_name_of_a_priority_list_is_refused(start_worker):
+    worker = start_worker("shard,shard:1", broker_transport_options={"sep": ":"}, wait=False)
+    assert worker.wait() == 1
+    assert "makes queue 'shard:1' the list for priority 1 of queue 'shard'" in worker.log()
+
+
+@pytest.mark.parametrize("password", [None, "secret"])
+def test_a_server_without_resp3_is_polled(
+    start_redis, app, start_worker, send, log, command, password
+):
+    server = start_redis("--rename-command", "HELLO", "", keep=False)
+    if password:
+        server.client.config_set("requirepass", password)
+    app.conf.broker_url = server.url.replace("//", f"//:{password}@" if password else "//")
+    app.conf.strategies_fair_share = True
+    worker = start_worker(slots=2)
+    send("a", tenant="acme", countdown=0.5)
+    assert log.wait(1, timeout=8) == ["a"]  # Sooner than a slot fetches without being woken.
+    assert worker.name in command("status")
+    assert "idle workers must poll" in command("doctor")
+    assert "Cannot fetch" not in worker.log()
+
+
+@pytest.mark.parametrize(
+    ("pool", "has_remote_control"), [("prefork", True), ("prefork", False), ("gevent", True)]
+)
+def test_all_parts_of_a_worker_follow_its_failover(
+    start_redis, app, start_worker, log, pool, has_remote_control
+):
+    first, second = start_redis(keep=False), start_redis(keep=False)
+    start_worker(
+        pool=pool,
+        slots=2,
+        broker_url=f"{first.url};{second.url}",
+        worker_max_tasks_per_child=2,
+        worker_enable_remote_control=has_remote_control,
+    )
+    send_to(app, first, "before")
+    log.wait(1)
+    first.stop()
+    send_to(app, second, "during")
+    log.wait(2, timeout=40)
+    first.start()
+    send_to(app, first, "ignored")
+    send_to(app, second, "a b c d e f")  # These replace every child.
+    assert sorted(log.wait(8)[2:]) == list("abcdef")
+    assert (first.client.llen("jobs"), first.client.exists("strategies:workers")) == (1, 0)
+
+
+def test_commands_use_the_first_server_that_responds(start_redis, redis, app, send, command):
+    send("a")
+    down = start_redis(keep=False)
+    down.stop()
+    app.conf.broker_url = f"{down.url};{redis.url}"
+    assert command("purge jobs --force") == "1 job deleted\n"
+
+
+def test_events_go_to_the_write_url_and_jobs_come_from_the_read_url(
+    start_redis, redis, app, start_worker, stock, log
+):
+    other = start_redis(keep=False)
+    with other.client.pubsub(ignore_subscribe_messages=True) as events:
+        events.psubscribe("/0.celeryev/task.*")
+        start_worker(
+            "jobs", "-E", stock=stock, broker_read_url=redis.url, broker_write_url=other.url
+        )
+        send_to(app, redis, "a")
+        assert wait_until(events.get_message, "an event arrives")
+    assert log.wait(1) == ["a"]
