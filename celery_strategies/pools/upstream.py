@@ -7,7 +7,9 @@ from typing import Any
 
 from billiard import common
 from celery import Task
+from celery.app import trace
 from celery.worker.consumer import Consumer
+from celery.worker.consumer import consumer as consumer_module
 from celery.worker.request import Request
 
 from celery_strategies.upstream import task_stack
@@ -43,3 +45,13 @@ def reset_terminating() -> None:
 def disable_prefetch_restore(consumer: Consumer) -> None:
     """Keep a consumer's task handler from adjusting the prefetch count after each ack."""
     consumer._maximum_prefetch_restored = True
+
+
+def _build_tracer(*args: Any, **kwargs: Any) -> object:
+    return trace.build_tracer(*args, **kwargs)
+
+
+# Sentry replaces ``trace.build_tracer``, often in ``celeryd_init`` or ``worker_init``. Celery imports its consumer,
+# which copies that name, only after those signals. This package imports it earlier, so the name must be looked up late.
+if consumer_module.build_tracer is trace.build_tracer:
+    consumer_module.build_tracer = _build_tracer

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import signal
+from unittest.mock import Mock
 
 import pytest
 from billiard import common
@@ -35,6 +36,13 @@ def test_the_current_request_is_looked_up_by_the_context_key(app, monkeypatch):
     assert task.request.id == "a"
     key = "second"
     assert task.request.id is None
+
+
+def test_the_consumer_uses_a_tracer_that_was_replaced_after_its_import(monkeypatch):
+    monkeypatch.setattr("celery.app.trace.build_tracer", lambda name, *_, **__: f"traces {name}")
+    task = Mock()
+    CeleryConsumer.update_strategies(Mock(app=Mock(tasks={"work": task}), strategies={}))
+    assert task.__trace__ == "traces work"
 
 
 def test_billiard_records_a_terminating_signal():
