@@ -28,9 +28,12 @@ DIRECTORY_MARKERS = {
     "compatibility": "slow",
     "consumer": "e2e",
     "faults": "slow",
+    "neighbours": "system",
     "sidecar": "slow",
     "worker": "e2e",
 }
+#: Collected only if named on the command line, because only the tox environments of that label have their packages.
+collect_ignore = ["neighbours"]
 
 
 def pytest_configure() -> None:

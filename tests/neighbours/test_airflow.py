@@ -1,0 +1,80 @@
+"""Airflow with its Celery executor. Its only change is the setting ``[celery] pool = strategies``."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import socket
+import sqlite3
+from contextlib import closing
+
+from tests.support.redis_server import free_port
+from tests.support.waiting import wait_until
+from tests.support.worker import STARTUP_TIMEOUT
+
+DAG = """
+from datetime import datetime
+
+from airflow.sdk import dag, task
+
+
+@dag(schedule="@once", start_date=datetime(2020, 1, 1), is_paused_upon_creation=False)
+def answer():
+    @task
+    def multiply(x, y):
+        return x * y
+
+    multiply(6, 7)
+
+
+answer()
+"""
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def test_the_scheduler_runs_a_dag_on_our_worker(app, redis, start_program, tmp_path):
+    (tmp_path / "dags").mkdir()
+    (tmp_path / "dags" / "answer.py").write_text(DAG)
+    port = free_port()
+    env = {
+        **os.environ,
+        "AIRFLOW_HOME": str(tmp_path),
+        "AIRFLOW__API__BASE_URL": f"http://127.0.0.1:{port}",
+        "AIRFLOW__API_AUTH__JWT_SECRET": secrets.token_hex(64),
+        "AIRFLOW__CELERY__BROKER_URL": redis.url,
+        "AIRFLOW__CELERY__POOL": "strategies",
+        "AIRFLOW__CELERY__RESULT_BACKEND": redis.url,
+        "AIRFLOW__CORE__EXECUTOR": "CeleryExecutor",
+        "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
+    }
+
+    def airflow(line):
+        return start_program("airflow", *line.split(), env=env)
+
+    assert airflow("db migrate").wait(STARTUP_TIMEOUT) == 0
+    # Tasks report their state and their result to this server.
+    airflow(f"api-server --apps execution --host 127.0.0.1 --port {port}")
+    worker = airflow("celery worker --concurrency 1 --skip-serve-logs --without-mingle")
+    assert airflow("dags reserialize").wait(STARTUP_TIMEOUT) == 0
+    wait_until(lambda: is_listening(port), "the API server listens", STARTUP_TIMEOUT)
+    airflow("scheduler --skip-serve-logs")
+
+    with closing(sqlite3.connect(tmp_path / "airflow.db", 20)) as database:
+        finished = "SELECT state FROM dag_run WHERE state IN ('success', 'failed')"
+        runs = wait_until(
+            lambda: database.execute(finished).fetchall(), "the DAG has run", STARTUP_TIMEOUT, 0.2
+        )
+        assert runs == [("success",)]
+        [(value,)] = database.execute("SELECT value FROM xcom WHERE task_id = 'multiply'")
+        assert json.loads(str(value)) == 42
+
+    [stats] = app.control.inspect(timeout=20, limit=1).stats().values()
+    assert stats["pool"]["implementation"].startswith("celery_strategies.")
+    assert stats["total"] == {"execute_workload": 1}
+    worker.terminate()
+    assert worker.wait(30) == 0
