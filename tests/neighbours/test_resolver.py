@@ -1,0 +1,49 @@
+"""Installing this package changes no version in an application's environment."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.worker import ROOT
+
+#: From requirements/base.txt of Superset.
+SUPERSET_PINS = "celery==5.5.2 kombu==5.5.3 billiard==4.2.1 redis==5.3.1 click==8.2.1 rich==13.9.4"
+
+
+def resolve(*requirements):
+    """Return the lines of the lock file for *requirements*."""
+    result = subprocess.run(
+        # A fixed Python version, because each application supports only a few.
+        [
+            *(sys.executable, "-m", "uv", "pip", "compile", "-", "--python-version=3.11"),
+            *("--python", sys.executable, "--no-header", "--no-annotate"),
+        ],
+        input="\n".join(requirements),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    return set(result.stdout.splitlines())
+
+
+@pytest.mark.parametrize(
+    "requirements",
+    [
+        # The lower bounds keep the resolver from settling for an old release without Celery.
+        pytest.param("apache-superset>=6", id="Superset"),
+        pytest.param(f"apache-superset>=6 {SUPERSET_PINS}", id="Superset with its own pins"),
+        pytest.param("pretix>=2026.1", id="pretix"),
+        pytest.param("apache-airflow[celery]>=3", id="Airflow"),
+        pytest.param("celery==5.4.0 kombu==5.3.7 billiard==4.2.0 redis==5.0.1", id="Celery 5.4"),
+    ],
+)
+def test_the_package_resolves_beside_an_application_without_changing_a_version(requirements):
+    alone = resolve(*requirements.split())
+    assert any(pin.startswith("celery==") for pin in alone)
+
+    package = f"celery-strategies @ {ROOT.as_uri()}"
+    assert resolve(*alone, package) >= {*alone, package}
