@@ -1,0 +1,108 @@
+"""Jobs reach a worker whatever their priority, the names of the keys, or the state of Kombu's bindings."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.events.project import add_handlers
+from tests.support.waiting import wait_until
+
+
+@pytest.mark.parametrize(
+    ("settings", "order"),
+    [
+        ({}, "None -1 4 '3' 50"),  # Kombu's steps are 0, 3, 6 and 9.
+        ({"strategies_priority_levels": 10}, "-1 None '3' 4 50"),
+    ],
+    ids=["stock steps", "ten levels"],
+)
+def test_priorities_out_of_range_or_of_another_type_are_consumed_in_order(
+    app, start_worker, send, log, settings, order
+):
+    app.conf.update(settings)
+    for priority in (50, 4, "3", None, -1):
+        send(repr(priority), priority=priority)
+    start_worker()
+    assert log.wait(5) == order.split()
+
+
+def test_a_message_without_a_delivery_tag_runs(redis, start_worker, send, log):
+    send("untagged")
+    message = json.loads(redis.client.rpop("jobs"))
+    del message["properties"]["delivery_tag"]
+    redis.client.lpush("jobs", json.dumps(message))
+    send("next")
+    start_worker()
+    assert log.wait(2) == ["untagged", "next"]
+
+
+def test_a_queue_whose_name_contains_the_separator_is_consumed_and_listed(
+    app, start_worker, send, log
+):
+    app.conf.broker_transport_options = {"sep": ":"}
+    send("later", "eu:mail", priority=3)
+    send("first", "eu:mail")
+    send("other", "eu")
+    worker = start_worker("eu:mail")
+    assert log.wait(2) == ["first", "later"]
+    replies = wait_until(app.control.inspect([worker.name]).active_queues, "the worker replies")
+    assert [queue["name"] for queue in replies[worker.name]] == ["eu:mail"]
+    assert log.read() == ["first", "later"]
+
+
+def test_jobs_and_remote_control_work_after_kombus_bindings_are_deleted(
+    redis, app, start_worker, send, log
+):
+    worker = start_worker()
+    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
+    send("before")
+    log.wait(1)
+    redis.client.delete(*redis.client.keys("_kombu.binding.*"))
+    send("after")
+    assert log.wait(2) == ["before", "after"]
+    assert app.control.ping([worker.name], timeout=10)
+
+
+@pytest.mark.slow
+def test_every_feature_stays_within_the_key_prefix_that_an_acl_allows(
+    app, redis, start_redis, start_worker, send, log, command
+):
+    # Kombu uses PSUBSCRIBE for remote control, and Redis compares such a pattern literally with those of the ACL.
+    user = "--user shop on >secret ~p:* resetchannels &p:* &p:/0.celery.pidbox +@all"
+    server = start_redis(*user.split())
+    url = server.url.replace("//", "//shop:secret@")
+    app.conf.update(
+        broker_url=url,
+        result_backend=url,
+        broker_transport_options={"global_keyprefix": "p:"},
+        result_backend_transport_options={"global_keyprefix": "p:"},
+        strategies_fair_share=True,
+        strategies_priority_levels=3,
+        strategies_single_active_consumer=["ledger"],
+        strategies_limits={"tasks": {"late": {"to": 1}}, "tenants": {"acme": {"to": 1}}},
+        strategies_unknown_task_grace=0,
+    )
+    worker = start_worker(
+        "jobs,ledger,audit", "-E", "--consumer-priority=1", slots=2, project="tests.events.project"
+    )
+    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
+    app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)
+    command("pause jobs acme")
+    send("limited limited", task="late", tenant="acme", priority=2)
+    send("rated rated rated rated", task="rated")
+    send("scheduled", countdown=0.2)
+    send("retried", "ledger", "again", 1)
+    send("crashed", task="die")
+    app.send_task("no.such.task", ignore_result=True)
+    add_handlers(app, redis.url).publish("news")
+    command("resume jobs acme")
+    assert app.tasks["add"].delay(1, 2).get(20) == 3
+    log.wait(14)
+    for line in ("status", "limits", "repair"):
+        command(line)
+    assert worker.end() == 0
+    command("rollback jobs")
+    assert server.client.acl_log() == []
+    assert [key for key in server.client.keys("*") if not key.startswith("p:")] == []

@@ -1,0 +1,124 @@
+"""A worker takes a job exactly when it has a free slot and consumes the job's queue."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.faults.conftest import wait_until_done
+from tests.support.waiting import wait_until
+
+
+def wait_for_heartbeats(redis, count):
+    """Wait until the only worker has renewed its lease *count* times, which gives a slot time to fetch."""
+    leases = set()
+
+    def has_renewed():
+        [(_, deadline)] = redis.client.zrange("strategies:workers", 0, -1, withscores=True)
+        leases.add(deadline)
+        return len(leases) > count
+
+    wait_until(has_renewed, f"{count} heartbeats")
+
+
+@pytest.fixture
+def control(app):
+    """Send a remote control command to a worker, and return its reply."""
+
+    def control(worker, command, timeout=20, **arguments):
+        replies = app.control.broadcast(
+            command, arguments, destination=[worker.name], reply=True, timeout=timeout
+        )
+        return replies[0][worker.name] if replies else None
+
+    return control
+
+
+@pytest.fixture
+def start(start_worker, control):
+    """Start a worker, and wait until its remote control works."""
+
+    def start(*arguments, **options):
+        worker = start_worker(*arguments, **options)
+        wait_until(lambda: control(worker, "ping", timeout=0.5), "remote control works")
+        return worker
+
+    return start
+
+
+def test_a_slot_takes_one_late_acknowledged_job_after_another(start_worker, send, log):
+    names = [str(n) for n in range(100)]
+    send(" ".join(names), task="late")
+    start_worker()
+    # A slot that waited for a timer between its jobs would time out here.
+    assert log.wait(200)[::2] == names
+
+
+@pytest.mark.slow
+def test_a_busy_worker_leaves_the_next_job_to_another(redis, start, control, send, log):
+    send("long", "jobs", "work", 100)
+    send("next")
+    busy = start()
+    assert log.wait(1) == ["long"]
+    assert control(busy, "reserved") == []
+    assert redis.client.llen("jobs") == 1
+    start()
+    assert log.wait(2) == ["long", "next"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_pool_that_shrank_to_zero_takes_no_job_until_it_grows(
+    redis, start, control, send, log, pool
+):
+    worker = start(pool=pool)
+    assert "ok" in control(worker, "pool_shrink", n=1)
+    send("a b c d e", "jobs", "late", 100)
+    wait_for_heartbeats(redis, 2)
+    assert (log.read(), redis.client.llen("jobs")) == ([], 5)
+    assert "ok" in control(worker, "pool_grow", n=2)
+    log.wait(2)
+    wait_for_heartbeats(redis, 2)
+    assert (sorted(log.read()), redis.client.llen("jobs")) == (["a", "b"], 3)
+
+
+@pytest.mark.slow
+def test_cancelling_a_queue_while_it_is_fetched_from_keeps_its_jobs_in_order(
+    redis, start, control, send, log
+):
+    worker = start("jobs,other")
+    names = [str(n) for n in range(250)]
+    for first in range(0, len(names), 10):
+        send(" ".join(names[first : first + 10]), "jobs", "work", 0.005)
+        assert "ok" in control(worker, "add_consumer", queue="jobs")
+        assert "ok" in control(worker, "cancel_consumer", queue="jobs")
+    wait_until(lambda: not redis.client.exists("unacked"), "the worker holds no job")
+    control(worker, "add_consumer", queue="jobs")
+    assert log.wait(len(names)) == names
+    wait_until_done(redis)
+
+
+def test_a_rate_limit_by_command_applies_to_the_next_job(start, control, send, log):
+    worker = start()
+    send("before", task="rated")
+    log.wait(1)
+    assert "ok" in control(worker, "rate_limit", task_name="work", rate_limit="1/h")
+    send("a b")
+    send("other", task="rated")
+    assert log.wait(3) == ["before", "a", "other"]
+    assert "ok" in control(worker, "rate_limit", task_name="work", rate_limit=None)
+    assert log.wait(4)[3:] == ["b"]
+
+
+@pytest.mark.slow
+def test_the_jobs_of_a_group_never_overlap_on_two_workers(app, start_worker, log):
+    app.conf.strategies_group_mode = "fifo"
+    for pool in ("prefork", "threads"):
+        start_worker(pool=pool, slots=4)
+    for number in range(20):
+        for group in "abc":
+            arguments = f"{group}{number}", number % 4 / 100
+            app.tasks["late"].apply_async(arguments, headers={"group_key": group})
+    entries = log.wait(120)
+    for group in "abc":
+        expected = [f"{group}{number}{end}" for number in range(20) for end in ("", " done")]
+        assert [entry for entry in entries if entry[0] == group] == expected
