@@ -1,0 +1,176 @@
+"""A worker that reconnects, or that Redis refuses for a while, carries on exactly as before."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.faults.conftest import wait_until_done
+from tests.faults.test_redis import wait_for_ping  # noqa: F401  # A fixture.
+from tests.support.waiting import wait_until
+from tests.worker.test_servers import sentinel  # noqa: F401  # A fixture.
+
+# ruff: noqa: F811  # Arguments are named after the imported fixtures.
+
+PROJECT = "tests.faults.project"
+
+
+def reconnect(server, worker):
+    """Close all connections of a worker, and wait until Celery's consumer is back."""
+    wait_until(lambda: server.client.client_list("pubsub"), "remote control has subscribed")
+    before = worker.log().count("Connected to redis")
+    for kind in ("normal", "pubsub"):
+        server.client.client_kill_filter(_type=kind, skipme=True)
+    wait_until(lambda: worker.log().count("Connected to redis") > before, "the worker reconnects")
+
+
+def get_cpu_seconds(worker):
+    ticks = 0
+    for pid in worker.processes():
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        ticks += int(fields[11]) + int(fields[12])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "eventlet"])
+def test_an_idle_worker_resumes_after_redis_restarts_five_times(
+    broker, start_worker, send, log, wait_for_ping, pool
+):
+    worker = start_worker(pool=pool)
+    wait_for_ping(worker)
+    for _ in range(5):
+        broker.restart()
+    wait_for_ping(worker)
+    for count in range(1, 6):  # A slot that only polled would need ten seconds for each.
+        send("a")
+        log.wait(count, timeout=8)
+
+
+def test_reconnects_neither_cancel_a_job_nor_change_the_slots_threads_and_processes(
+    app, redis, broker, start_worker, log, wait_for_ping
+):
+    worker = start_worker(
+        slots=2, project=PROJECT, worker_cancel_long_running_tasks_on_connection_loss=True
+    )
+    app.send_task("gated", ("a",), ignore_result=True)
+    log.wait(1)
+    wait_for_ping(worker)
+
+    def count_threads():
+        return {pid: len(list(Path(f"/proc/{pid}/task").iterdir())) for pid in worker.processes()}
+
+    reconnect(broker, worker)  # By now the sidecar has started its threads.
+    wait_for_ping(worker)
+    before = count_threads()
+    for _ in range(4):
+        reconnect(broker, worker)
+    wait_for_ping(worker)
+    wait_until(lambda: count_threads() == before, "no thread or process is added or lost")
+    assert len(wait_until(app.control.ping, "the worker answers")) == 1
+
+    for name in "bc":
+        app.send_task("gated", (name,), ignore_result=True)
+    assert log.wait(2) == ["a", "b"]
+    assert broker.client.llen("jobs") == 1
+    redis.client.set("gate", 1)
+    wait_until_done(broker)
+    assert sorted(log.read()) == ["a", "a done", "b", "b done", "c", "c done"]
+
+
+def test_added_and_cancelled_queues_and_their_ranks_survive_a_reconnect(
+    app, redis, broker, start_worker, send, log, wait_for_ping
+):
+    worker = start_worker("first,jobs,gone", project=PROJECT, strategies_ranks={"first": 1})
+    wait_for_ping(worker)
+    options = {"destination": [worker.name], "reply": True, "timeout": 10}
+    for queue in ("first", "gone"):
+        assert app.control.cancel_consumer(queue, **options)
+    for queue in ("added", "first"):
+        assert app.control.add_consumer(queue, **options)
+    app.send_task("gated", ("busy",), ignore_result=True)
+    log.wait(1)
+    reconnect(broker, worker)
+    wait_for_ping(worker)
+    for queue in ("gone", "added", "jobs", "first"):
+        send(queue, queue)
+    redis.client.set("gate", 1)
+    assert log.wait(5)[2:] == ["first", "jobs", "added"]
+    assert broker.client.llen("gone") == 1
+
+
+def test_short_timeouts_on_both_sides_make_a_worker_neither_spin_nor_stop(
+    app, start_redis, start_worker, send, log, wait_for_ping
+):
+    """One slot is busy and the other idle, while Redis closes every connection that is idle for a second."""
+    broker = start_redis("--timeout", "1")
+    app.conf.update(broker_url=broker.url, broker_transport_options={"socket_timeout": 1})
+    worker = start_worker(slots=2)
+    wait_for_ping(worker)
+    send("long", "jobs", "late", 6)
+    log.wait(1)
+    cpu_before = get_cpu_seconds(worker)
+    connections_before = broker.client.info("stats")["total_connections_received"]
+    assert log.wait(2) == ["long", "long done"]
+    assert get_cpu_seconds(worker) - cpu_before < 2
+    stats = broker.client.info("stats")
+    assert stats["total_connections_received"] - connections_before < 20
+    assert broker.client.info("clients")["blocked_clients"] == 0  # So none can get UNBLOCKED.
+    assert "Connection to broker lost" not in worker.log()
+    send("next")
+    assert log.wait(3)[2:] == ["next"]
+    wait_until_done(broker)
+    wait_for_ping(worker)
+
+
+@pytest.mark.parametrize("error", ["MISCONF", "NOAUTH", "NOREPLICAS"])
+def test_jobs_resume_once_redis_stops_replying_with_an_error(
+    app, redis, broker, start_worker, log, wait_for_ping, error
+):
+    client = broker.client
+    worker = start_worker(project=PROJECT)
+    wait_for_ping(worker)
+    for name in "ab":
+        app.send_task("gated", (name,), ignore_result=True)
+    log.wait(1)
+    if error == "MISCONF":
+        (broker.folder / "dump.rdb").mkdir()  # Saving fails.
+        client.config_set("save", "3600 1")
+        client.bgsave()
+        wait_until(lambda: client.info("persistence")["rdb_last_bgsave_status"] == "err")
+        setting = "save", ""
+    elif error == "NOAUTH":
+        client.config_set("requirepass", "secret")
+        client.client_kill_filter(_type="normal", skipme=True)
+        setting = "requirepass", ""
+    else:
+        client.config_set("min-replicas-to-write", 1)
+        setting = "min-replicas-to-write", 0
+    redis.client.set("gate", 1)
+    assert log.wait(2) == ["a", "a done"]
+    wait_until(lambda: "Cannot " in worker.log(), "the error is logged")
+    client.config_set(*setting)
+    assert log.wait(4)[2:] == ["b", "b done"]
+    wait_until_done(broker)
+    wait_for_ping(worker)
+
+
+def test_a_running_job_ends_once_after_a_manual_sentinel_failover(
+    sentinel, app, redis, start_worker, send, log, wait_for_ping
+):
+    primary, watcher = sentinel
+    worker = start_worker(project=PROJECT)
+    app.send_task("gated", ("running",), ignore_result=True)
+    log.wait(1)
+    wait_until(lambda: watcher.client.sentinel_slaves("jobs"), "Sentinel knows the replica")
+    watcher.client.sentinel_failover("jobs")
+    wait_until(lambda: "+switch-master" in watcher.log(), "the replica has taken over")
+    redis.client.set("gate", 1)
+    # Until Sentinel demotes the old primary, about ten seconds later, it accepts writes that are then lost.
+    wait_until(lambda: primary.client.role()[0] == "slave", "the old primary is demoted", 40)
+    send("next")
+    assert log.wait(3) == ["running", "running done", "next"]
+    wait_for_ping(worker)
+    inspect = app.control.inspect([worker.name], timeout=10)
+    wait_until(lambda: inspect.active() == {worker.name: []}, "no job is active")
