@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import json
+import math
 import os
 import signal
 import threading
@@ -52,6 +53,8 @@ class ProcessPool(SlotPool[Child]):
     """The pool for ``strategies_pool = "prefork"``."""
 
     hub: Hub | None = None
+    #: As in Celery, the first children may take any time to start, for example to load a model.
+    _startup_timeout = math.inf
     _restart_backoff = 0.0
     _restart_at = 0.0
 
@@ -67,6 +70,7 @@ class ProcessPool(SlotPool[Child]):
                 "1"  # Celery's sign of a child with a new interpreter.
             )
         super().on_start()
+        self._startup_timeout = self.app.conf.worker_proc_alive_timeout
         self.context.run_in_background(self.enforce_time_limits, "Time limits")
 
     def start_slot(self, index: int) -> Child:
@@ -94,9 +98,7 @@ class ProcessPool(SlotPool[Child]):
         except BaseException:
             os.close(config.message_fd)
             raise
-        child = Child(
-            process, self.table, index, config.message_fd, self.app.conf.worker_proc_alive_timeout
-        )
+        child = Child(process, self.table, index, config.message_fd, self._startup_timeout)
         # The hub is not thread-safe. Periodic supervision notices the exit of a child that the watchdog has forked.
         if self.hub is not None and threading.get_ident() == self._hub_thread:
             self._watch_exit(self.hub, child)

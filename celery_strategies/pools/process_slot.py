@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
+import cloudpickle
 from billiard.compat import mem_rss
 from billiard.exceptions import SoftTimeLimitExceeded
 from billiard.pool import EX_OK, EX_RECYCLE, Worker
@@ -132,7 +133,8 @@ class SlotWorker(Worker):
     def __reduce__(self) -> tuple[object, ...]:
         for fd in (*self.config.worker.inherited_fds, self.config.message_fd):
             DupFd(fd)  # Makes the process that is being spawned inherit the descriptor.
-        return type(self), (self.config, True)
+        # Unlike pickle, cloudpickle accepts the lambdas that settings such as strategies_fair_share often are.
+        return _load_spawned_worker, (cloudpickle.dumps(self.config),)
 
     def contribute_to_object(self, obj: Worker) -> Worker:
         """Declare that there are no pipes."""
@@ -156,7 +158,6 @@ class SlotWorker(Worker):
             if self._is_spawned:
                 stack.enter_context(override_app(app))
             stack.callback(coroutines.event_loop.stop)
-            # The settings cannot be pickled: they may contain lambdas.
             settings = load_settings(app.conf, config.worker.info.strategy)
             context = SlotContext(config.worker, app.connection_for_read(), settings)
             runner_class = TaskRunner.extending(config.consumer_class)
@@ -166,3 +167,8 @@ class SlotWorker(Worker):
             slot.state.pid = os.getpid()
             slot.run()
         sys.exit(slot.exit_code)
+
+
+def _load_spawned_worker(config: bytes) -> SlotWorker:
+    """Rebuild a worker in a spawned child."""
+    return SlotWorker(cloudpickle.loads(config), is_spawned=True)

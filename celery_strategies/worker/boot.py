@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import pickle
 from contextlib import closing, suppress
 from dataclasses import replace
 
+import cloudpickle
 from celery import Celery, bootsteps, concurrency
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
@@ -123,11 +123,11 @@ def _validate_start_method(worker: WorkController) -> None:
         return
     for name, value in worker.app.conf.changes.items():
         try:
-            pickle.dumps(value)
+            cloudpickle.dumps(value)
         except Exception as error:  # Pickling raises many kinds.
             rule = (
                 "cannot be pickled for a child that is spawned (worker_pool_start_method, and the default on macOS): "
-                "set it in a configuration module, or use an import path in place of a lambda"
+                "set it in a configuration module, or use an import path"
             )
             raise invalid_setting(name, value, rule) from error
 

@@ -100,9 +100,19 @@ def spawned_children(deployment: Deployment) -> Any:
 
 @scenario(PREFORK)
 def a_child_that_hangs_at_startup(deployment: Deployment) -> Any:
-    (deployment.folder / "hang at startup").touch()
-    start_with_hooks(deployment, slots=1, worker_proc_alive_timeout=2)
-    return run(deployment, "plus", 1, 1)
+    """The timeout applies to a child that replaces another, but not to the first ones."""
+    delay = deployment.folder / "startup delay"
+    delay.write_text("3")
+    worker = start_with_hooks(deployment, slots=1, worker_proc_alive_timeout=2)
+    run(deployment, "noop")
+    observed = [len(get_hook_calls(worker, "worker_before_create_process"))]
+    delay.write_text("600")
+    run(deployment, "killed")
+    return [
+        *observed,
+        run(deployment, "plus", 1, 1),
+        len(get_hook_calls(worker, "worker_before_create_process")),
+    ]
 
 
 @scenario(PREFORK)
@@ -225,8 +235,9 @@ def queues_and_exchanges(deployment: Deployment) -> Any:
     wait_until(
         lambda: len(deployment.control("active_queues", to=worker)) == 3, "the queue is added"
     )
+    topics = Exchange("topics", "topic")
     results = [
-        deployment.send("get_request", exchange=Exchange("topics", "topic"), routing_key="eu.mail"),
+        deployment.send("get_request", exchange=topics, routing_key="eu.mail", declare=[topics]),
         deployment.send("get_request", queue=worker_direct(worker.name)),
     ]
     for result in results:
@@ -283,3 +294,9 @@ def deduplicated_successful_tasks(deployment: Deployment) -> Any:
     deployment.broker.lpush(deployment.keys.kombu_list("life"), json.dumps(message))
     run(deployment, "note", "deduplicated", 2)
     return deployment.db.lrange("deduplicated", 0, -1)
+
+
+@scenario(PREFORK)
+def disabled_rate_limits(deployment: Deployment) -> Any:
+    start_extra_worker(deployment, task_default_rate_limit="1/h", worker_disable_rate_limits=True)
+    return [run(deployment, "plus", 1, number) for number in range(3)]

@@ -162,7 +162,7 @@ class Deployment:
         self.app.finalize()
         self._numbers = itertools.count()
         self._events: dict[str, list[dict[str, Any]]] = defaultdict(list)
-        self._descendants: dict[str, set[str]] = defaultdict(set)
+        self._descendants: dict[str | None, set[str]] = defaultdict(set)
         self.workers: list[Worker] = []
         threading.Thread(target=self._receive_events, daemon=True).start()
         wait_until(lambda: self._sync_events(0.1), "the event receiver has subscribed")
@@ -301,7 +301,7 @@ class Deployment:
     def _on_event(self, event: dict[str, Any]) -> None:
         self._events[event.get("uuid") or event["hostname"]].append(event)
         if event["type"] == "task-sent":
-            self._descendants[event["root_id"]].add(event["uuid"])
+            self._descendants[event.get("root_id")].add(event["uuid"])
 
     def get_events(self, source: str, prefix: str = "task-") -> list[dict[str, Any]]:
         """Return the events so far for a task ID or worker name, whose type starts with *prefix*.

@@ -58,11 +58,12 @@ Worker.workloop = workloop
 
 
 @signals.worker_process_init.connect
-def hang_once(**_: Any) -> None:
-    marker = Path("hang at startup")
-    if marker.exists():
-        marker.unlink()
-        time.sleep(60)
+def start_slowly_once(**_: Any) -> None:
+    delay = Path("startup delay")
+    if delay.exists():
+        seconds = float(delay.read_text())
+        delay.unlink()
+        time.sleep(seconds)
 
 
 class StateReader(bootsteps.StartStopStep):

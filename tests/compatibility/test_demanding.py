@@ -40,6 +40,7 @@ class TestDemanding(StockComparison):
         server_options=("--rename-command", "HELLO", ""),
         worker_options=("--max-tasks-per-child=3", "--autoscale=2,2"),
     )
+    # None that compares the order of jobs: a stock worker holds a job back for seconds while it replaces a child.
     scenarios = (
         *(
             "inspect worker",
@@ -48,7 +49,7 @@ class TestDemanding(StockComparison):
             "add and cancel consumer",
             "a pool restart",
         ),
-        *("rate limits by command", "events off and on", "event fields", "revoked while it waits"),
+        *("events off and on", "event fields", "revoked while it waits"),
         *(
             "revoked before its eta",
             "terminated while it runs",

@@ -12,6 +12,19 @@ from tests.support.worker import MACOS, WINDOWS, project_environment
 
 #: A spawned child imports everything anew, on a machine that may be busy.
 SETTINGS = {"env": MACOS, "worker_proc_alive_timeout": 60}
+PROJECT_WITH_LAMBDA = """
+from tests.support.project import app, write
+
+app.conf.strategies_fair_share = lambda job: f"tenant of {job.task}"
+
+@app.task(name="parent")
+def parent():
+    child.delay()
+
+@app.task(name="child", bind=True)
+def child(self):
+    write(self.request.headers["fair_key"])
+"""
 
 
 @pytest.mark.parametrize("pool", ["threads", "solo", "asyncio"])
@@ -41,13 +54,20 @@ def test_a_suspended_worker_loses_its_lease_on_macos(redis, start_worker):
     other.wait_for_line(f"Worker {worker.name} has died")
 
 
+def test_a_spawned_child_gets_a_lambda_in_the_settings(start_worker, app, log, tmp_path):
+    (tmp_path / "with_lambda.py").write_text(PROJECT_WITH_LAMBDA)
+    start_worker(project="with_lambda", **SETTINGS)
+    app.send_task("parent", ignore_result=True)
+    assert log.wait(1, timeout=60) == ["tenant of child"]
+
+
 def test_a_setting_that_a_spawned_child_cannot_get_is_refused(start_worker, tmp_path):
-    (tmp_path / "with_lambda.py").write_text(
-        "from tests.support.project import app\napp.conf.strategies_fair_share = lambda job: None\n"
+    (tmp_path / "with_lock.py").write_text(
+        "import threading\nfrom tests.support.project import app\napp.conf.my_lock = threading.Lock()\n"
     )
-    worker = start_worker(project="with_lambda", worker_pool_start_method="spawn", wait=False)
+    worker = start_worker(project="with_lock", worker_pool_start_method="spawn", wait=False)
     assert worker.wait() == 1
-    assert "strategies_fair_share = <function <lambda>" in worker.log()
+    assert "my_lock = <unlocked" in worker.log()
     assert "Traceback" not in worker.log()
 
 

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 import uuid
 from collections.abc import Mapping
 from contextlib import suppress
@@ -19,6 +20,8 @@ ROOT = Path(__file__).resolve().parents[2]
 GREEN_POOLS = ("gevent", "eventlet")
 #: In seconds. A start takes several seconds of CPU time, and a dozen workers may start on two CPUs at once.
 STARTUP_TIMEOUT = 90
+#: Seconds in which processes save their coverage data before they are killed. Set by ``tox -e coverage``.
+KILL_DELAY = float(os.environ.get("TEST_KILL_DELAY", "0"))
 #: Environments in which a worker sees only the system calls of another platform.
 MACOS, WINDOWS = (
     {"PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests/support" / name)))}
@@ -154,6 +157,7 @@ class Worker:
 
     def close(self) -> None:
         """Kill all of the worker's processes."""
+        time.sleep(KILL_DELAY)
         # Repeat, because the worker may fork between the listing and the kill.
         while pids := self.processes():
             for pid in pids:

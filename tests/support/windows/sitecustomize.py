@@ -1,14 +1,21 @@
 """On ``PYTHONPATH``, this directory makes the package, though not the libraries, see Windows."""
 
-# Loaded first, so that they choose their implementations for the real platform.
-import asyncio  # noqa: F401
 import os
 import platform
 import select
 import signal
 import sys
+from importlib import import_module
 
-import kombu.transport.redis  # noqa: F401
+# The libraries are loaded first, so that they choose their implementations for the real platform.
+for name in (
+    "asyncio",
+    "celery.apps.worker",
+    "celery.bin.celery",
+    "celery.concurrency.prefork",
+    "kombu.transport.redis",
+):
+    import_module(name)
 
 for module, names in (
     (
@@ -30,4 +37,14 @@ for module, names in (
     for name in names:
         vars(module).pop(name, None)
 sys.modules.update(resource=None, fcntl=None)
-platform.system = lambda: "Windows"
+
+
+def get_system(original=platform.system):
+    return (
+        "Windows"
+        if sys._getframe(1).f_globals["__name__"].startswith("celery_strategies")
+        else original()
+    )
+
+
+platform.system = get_system

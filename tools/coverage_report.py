@@ -1,0 +1,86 @@
+"""Measure the branch coverage of the tests, including every process that they start. Run by ``tox -e coverage``.
+
+``measure`` runs pytest with the remaining arguments. ``report`` prints the result, and fails below the bar in
+``pyproject.toml`` or if a function has never run.
+"""
+
+from __future__ import annotations
+
+import _thread
+import json
+import os
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+from time import sleep
+
+import coverage
+
+#: In seconds. Tests end workers with SIGKILL, after which coverage.py cannot save.
+SAVE_INTERVAL = 0.1
+
+
+def save_periodically() -> None:
+    """Save the data of this process, and of each process that it forks, from a thread that gevent does not patch."""
+    lock, start_thread = _thread.allocate_lock(), _thread.start_new_thread
+
+    def save_forever() -> None:
+        while True:
+            sleep(SAVE_INTERVAL)
+            with lock:
+                if current := coverage.Coverage.current():
+                    current.save()
+
+    def restart_in_child() -> None:
+        lock.release()
+        start_thread(save_forever, ())
+
+    os.register_at_fork(
+        before=lock.acquire, after_in_parent=lock.release, after_in_child=restart_in_child
+    )
+    start_thread(save_forever, ())
+
+
+def measure(arguments: list[str]) -> int:
+    """Run pytest, and return its exit code."""
+    hook = Path(sysconfig.get_path("purelib"), "save_coverage.pth")
+    hook.write_text(
+        f"import os, runpy; 'TEST_PROJECT' in os.environ and runpy.run_path({__file__!r})['save_periodically']()\n"
+    )
+    env = {
+        **os.environ,
+        "COVERAGE_PROCESS_START": os.environ["COVERAGE_RCFILE"],
+        "TEST_KILL_DELAY": str(2 * SAVE_INTERVAL),
+    }
+    try:
+        return subprocess.run(
+            [sys.executable, "-m", "pytest", *arguments], env=env, check=False
+        ).returncode
+    finally:
+        hook.unlink()
+
+
+def report() -> int:
+    """Print the coverage and the functions that have never run, and return an exit code."""
+    data = coverage.Coverage(data_suffix=False)
+    data.combine(keep=True)
+    data.save()
+    percent, path = data.report(), Path(os.environ["COVERAGE_FILE"]).with_name("report.json")
+    data.json_report(outfile=str(path))
+    result = json.loads(path.read_text())
+    never_run = [
+        f"{file}: {name}"
+        for file, details in result["files"].items()
+        for name, function in details["functions"].items()
+        if function["missing_lines"] and not function["executed_lines"]
+    ]
+    totals = result["totals"]
+    branches = 100 * totals["covered_branches"] / totals["num_branches"]
+    print(f"Lines and branches: {percent:.1f} %. Branches alone: {branches:.1f} %")
+    print("Functions that have never run:", *never_run or ["none"], sep="\n  ")
+    return int(min(percent, branches) < data.config.fail_under or bool(never_run))
+
+
+if __name__ == "__main__":
+    sys.exit(measure(sys.argv[2:]) if sys.argv[1] == "measure" else report())
