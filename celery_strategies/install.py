@@ -4,7 +4,8 @@ All process-wide changes are made here:
 
 * the ``strategies`` pool alias and the additional options of ``celery worker``;
 * the ``valkey://`` scheme for brokers and result backends;
-* a ``worker_init`` receiver, which sets up workers that use the pool;
+* a ``worker_init`` receiver, which sets up workers that use the pool, and in every worker
+  undoes a side effect of importing Celery's consumer early (``look_up_tracer_late``);
 * the wrapper around Celery's task sender;
 * the extension of Kombu's ``queue_purge``, which Celery's ways to purge a queue all call.
 
@@ -91,6 +92,7 @@ def _extend_queue_purge() -> None:
 
     @wraps(queue_purge)
     def purge_all_jobs(channel: Any, queue: str, **options: object) -> int:
+        """Run Kombu's purge and then, on Redis, ours. Return the total number of deleted jobs."""
         deleted: int = queue_purge(channel, queue, **options)
         if channel.connection.driver_type != "redis":
             return deleted

@@ -56,6 +56,7 @@ def override_priority_steps(producer: Any, steps: Sequence[int]) -> Iterator[Non
     publish = producer._publish
 
     def publish_with_steps(*args: object) -> object:
+        """Make one attempt to publish, with the custom steps on the current channel."""
         channel = producer.channel
         original_steps = getattr(channel, "priority_steps", None)
         if original_steps is None:
@@ -88,6 +89,7 @@ def capture_messages(channel: Any) -> Iterator[dict[str, list[str]]]:
     messages: dict[str, list[str]] = defaultdict(list)
 
     def capture(queue: str, message: dict[str, object], **_: object) -> None:
+        """Add a serialized message to the collected ones of its priority list."""
         priority = channel._get_message_priority(message, reverse=False)
         messages[channel._q_for_pri(queue, priority)].append(dumps(message))
 

@@ -64,6 +64,7 @@ def find_live_workers(store: Store, name: str) -> list[Worker]:
 
 
 def _build_worker(record: WorkerRecord) -> Worker:
+    """Return the snapshot's description of a registered worker."""
     info = record.info
     jobs = [
         RunningJob(
@@ -233,9 +234,9 @@ class _Collector:
         return [self._build_limit(limit_id, record) for limit_id, record in records.items()]
 
     def _build_limit(self, limit_id: LimitId, record: LimitRecord) -> Limit:
-        if (
-            limit_id.scope == "retry"
-        ):  # Redis stores the delay as a pause, but no operator can resume it.
+        """Return the snapshot's description of a limit."""
+        # Redis stores the delay as a pause, but no operator can resume it.
+        if limit_id.scope == "retry":
             record = LimitRecord(available_at_ms=record.paused_until_ms)
         is_paused = record.paused_until_ms > self.now_ms
         return Limit(

@@ -76,7 +76,12 @@ def run_checks(app: Celery) -> Iterator[Finding]:
     settings, errors = read_settings(app.conf)
     for invalid in errors:
         yield Finding("settings", invalid.message, "correct the setting")
-    app.loader.import_default_modules()
+    try:
+        app.loader.import_default_modules()
+    except Exception as error:  # From the user's modules. The other checks do not need them.
+        yield Finding(
+            "settings", f"cannot import the task modules: {error!r}", "correct the import"
+        )
     for difference in find_differences(app, settings):
         yield Finding("compatibility", *difference, is_error=False)
     yield from _check_versions()

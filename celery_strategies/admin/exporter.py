@@ -79,6 +79,7 @@ class MetricsCollector(Collector):
         return list(gauges.values())
 
     def _iter_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
+        """Yield every sample of a snapshot."""
         workers = [worker for worker in snapshot.workers if worker.is_alive]
         yield "up", (), 1
         yield "workers", (), len(workers)
@@ -90,6 +91,7 @@ class MetricsCollector(Collector):
             yield "limit_backlog", (limit.name,), limit.backlog
 
     def _iter_queue_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
+        """Yield the samples of one queue and its tenants."""
         for state in JobState:
             yield "jobs", (queue.name, state.value), queue.counts[state]
         running = sum(job.worker_is_alive for job in queue.running_jobs)

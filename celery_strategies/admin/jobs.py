@@ -134,6 +134,7 @@ def measure_latencies(store: Store, lists: Sequence[JobList], now_ms: int) -> di
 
 
 def _search_running(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
+    """Yield the reserved jobs whose message contains a task id."""
     for envelope, queue, tag in browse.search_reserved(store, task_id.encode()):
         description = _describe_reservation(store, snapshot, tag)
         yield Job(JobState.RUNNING, queue, summarize_message(envelope), description)
@@ -156,6 +157,7 @@ def _describe_reservation(store: Store, snapshot: Snapshot, tag: DeliveryTag | N
 
 
 def _search_scheduled(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
+    """Yield the scheduled jobs whose message contains a task id."""
     for queue in snapshot.queues:
         for envelope, due_at_ms in browse.search_scheduled(store, queue, task_id.encode()):
             delay = format_duration((due_at_ms - snapshot.now_ms) / 1000)
@@ -164,6 +166,7 @@ def _search_scheduled(store: Store, snapshot: Snapshot, task_id: str) -> Iterato
 
 
 def _search_failed(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
+    """Yield all dead letters, as candidates for a task id."""
     for queue in snapshot.queues.values():
         if queue.counts.failed:
             for record in browse.iter_dead_letters(store, queue.name, BATCH_SIZE):
@@ -173,6 +176,7 @@ def _search_failed(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[J
 
 
 def _search_queued(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
+    """Yield the waiting, throttled and paused jobs whose message contains a task id."""
     for queue in snapshot.queues.values():
         for job_list in queue.job_lists:
             for envelope, jobs_ahead in browse.search_list(store, job_list, task_id.encode()):

@@ -68,6 +68,7 @@ class _DeadlineConnection(RedisConnection):
         self._deadline = time.monotonic() + timeout
 
     def pipeline(self, *commands: Command) -> list[Reply]:
+        """Forward the commands, or raise TimeoutError after the deadline."""
         if time.monotonic() > self._deadline:
             raise TimeoutError
         return self._delegate.pipeline(*commands)

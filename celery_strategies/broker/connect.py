@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from queue import SimpleQueue
 from typing import Any, NamedTuple, Protocol, cast
 
 from kombu import Connection
@@ -22,8 +21,6 @@ from celery_strategies.errors import invalid_setting, unsupported_broker
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
-#: The largest number of connections that the slots of one process share.
-MAX_POOL_SIZE = 32
 
 
 def validate_broker(connection: Connection) -> None:
@@ -69,7 +66,8 @@ def get_kombu_names(connection: Connection) -> KombuNames:
 def split_failover_list(connection: Connection) -> list[Connection]:
     """Return a connection for each server in a broker URL. A list of Sentinels counts as one: they choose."""
     # A pooled connection cannot be cloned, and the strategy may be a function that cannot be pickled.
-    connection = Connection(**{**connection.info(), "failover_strategy": None})
+    arguments: dict[str, Any] = {**connection.info(), "failover_strategy": None}
+    connection = Connection(**arguments)
     if not connection.alt or isinstance(connection.transport, SentinelTransport):
         return [connection]
     servers = [connection.clone(alternates=None) for _ in connection.alt]
@@ -115,7 +113,7 @@ class Broker:
         """The position of the selected server."""
         return self._selection.server_index if self._selection else 0
 
-    def follow(self, connection: Connection) -> None:
+    def select_server(self, connection: Connection) -> None:
         """Select the server to which Kombu has connected. Open connections to another one fail at their next call."""
         for index, server in enumerate(self.servers):
             if self._selection and _get_address(server) == _get_address(connection):
@@ -135,7 +133,9 @@ class Broker:
             pool = channel.client.connection_pool
             # Maintenance notifications need RESP3, and the health check would read the reply to another command.
             options = {
-                name: value for name, value in pool.connection_kwargs.items() if "maint" not in name
+                name: value
+                for name, value in pool.connection_kwargs.items()
+                if "maint_notifications" not in name
             }
             options["health_check_interval"] = 0
             raw: AbstractConnection
@@ -146,10 +146,8 @@ class Broker:
                 try:
                     raw.connect()
                     return raw
-                except (
-                    ResponseError,
-                    AuthenticationError,
-                ):  # Redis asks for a password before it refuses HELLO.
+                except (ResponseError, AuthenticationError):
+                    # Redis asks for a password before it refuses HELLO.
                     raw.disconnect()
             raw = pool.connection_class(**{**options, "protocol": 2})
             raw.connect()
@@ -160,7 +158,7 @@ class Broker:
         with self._open_channel(timeout) as channel:
             channel.qos.restore_visible(num=100)
 
-    def ask_credential_provider(self) -> Credentials:
+    def fetch_credentials(self) -> Credentials:
         """Return the current credentials of the selected server. Raise whatever its provider raises."""
         server = self.servers[self.server_index].clone()
         options = upstream.open_offline_channel(server, EventBuffer()).pool.connection_kwargs
@@ -215,49 +213,8 @@ def open_store(connection: Connection, timeout: float = REPLY_TIMEOUT) -> Store:
     return Broker(servers).open_store(timeout=timeout)
 
 
-class StoreQueue(Protocol):
-    """A blocking queue of idle stores."""
-
-    def get(self) -> Store:
-        """Remove and return a store, waiting for one if necessary."""
-
-    def put(self, item: Store, /) -> None:
-        """Add a store."""
-
-
-class StorePool:
-    """A connection pool for the slots of one process.
-
-    Args:
-        broker: The worker's broker.
-        size: The number of connections, capped at ``MAX_POOL_SIZE``.
-        connection_class: The kind of connection to open.
-        idle: An empty queue on which this kind of slot can block. The default suits threads.
-    """
-
-    def __init__(
-        self,
-        broker: Broker,
-        size: int,
-        connection_class: type[RedisConnection] = RedisConnection,
-        idle: StoreQueue | None = None,
-    ) -> None:
-        self._idle: StoreQueue = idle or SimpleQueue[Store]()
-        for _ in range(min(size, MAX_POOL_SIZE)):
-            self._idle.put(broker.open_store(connection_class))
-
-    @contextmanager
-    def acquire(self) -> Iterator[Store]:
-        """Borrow a store for exclusive use, waiting until one is idle."""
-        store = self._idle.get()
-        try:
-            yield store
-        finally:
-            self._idle.put(store)
-
-
 def close_idle_connections(task_channel: Channel, event_connection: Any) -> None:
-    """Close the two connections that Kombu would leave idle in a worker's main process. Kombu reopens them if needed.
+    """Close what Kombu would leave idle in a worker's main process, since hosted plans cap the connections.
 
     Args:
         task_channel: Has declared the queues, and will send no further commands.

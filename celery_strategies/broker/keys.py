@@ -124,4 +124,5 @@ class Keys:
         return self._queue_key(queue, "wakeup")
 
     def _queue_key(self, queue: str, suffix: str) -> str:
+        """Return the name of one of a queue's keys."""
         return f"{self.root}{{{queue}}}:{suffix}"

@@ -322,7 +322,7 @@ class HeartbeatReply(NamedTuple):
     #: Log lines about damaged and foreign keys that scripts have recently met.
     problems: list[str]
     #: The queues whose options have changed, and for which the worker must call ``unblock_tenants``.
-    changed_limits: list[str]
+    queues_to_unblock: list[str]
 
 
 class FailureCause(Enum):

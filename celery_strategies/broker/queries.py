@@ -158,9 +158,8 @@ def get_queue(store: Store, queue: str, now_ms: int) -> QueueRecord:
     }
     weights: dict[str | None, float] = {}
     overrides = {}
-    for field in sorted(
-        state
-    ):  # If a tenant has several weights, that of its highest priority wins.
+    # If a tenant has several weights, that of its highest priority wins.
+    for field in sorted(state):
         kind, _, suffix = field.partition(":")
         if kind == "weight":
             _priority, _, tenant = suffix.partition(":")

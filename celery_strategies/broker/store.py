@@ -250,7 +250,7 @@ class Store(QueueOperations):
             reply["has_classified_jobs"],
             reply["has_unreported_failures"],
             list(reply["problems"]),
-            list(reply["changed_limits"]),
+            list(reply["queues_to_unblock"]),
         )
 
     def unregister(
@@ -324,7 +324,7 @@ class Store(QueueOperations):
                 *task_ids[start : start + PAGE_SIZE],
             )
 
-    def get_revoked(self, ttl: int, max_records: int) -> list[str]:
+    def prune_and_get_revoked(self, ttl: int, max_records: int) -> list[str]:
         """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""
         self.run_script("add_revoked", ttl, max_records, "[]")
         return [task_id.decode() for task_id in self._read_sorted_set(self.keys.revoked)]

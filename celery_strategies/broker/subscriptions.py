@@ -62,6 +62,7 @@ class SubscriptionStore:
         producer = self._producer
 
         def attempt() -> object:
+            """Run the command once, over the producer's current channel."""
             channel = producer.channel
             # Use a plain client, because Kombu's client adds the key prefix to only some commands.
             client = Redis(connection_pool=channel.client.connection_pool)

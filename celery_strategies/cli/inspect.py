@@ -50,6 +50,7 @@ def status(context: CLIContext, watch: bool, as_json: bool) -> None:
 
 
 def _print_status_json(snapshot: Snapshot) -> None:
+    """Print the queues and workers as JSON."""
     queues = {
         queue.name: {
             **asdict(queue.counts),
@@ -65,6 +66,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
 
 
 def _print_queues(snapshot: Snapshot) -> None:
+    """Print the table of queues."""
     rows: list[tuple[Cell, ...]] = [
         (
             queue.name,
@@ -78,6 +80,7 @@ def _print_queues(snapshot: Snapshot) -> None:
 
 
 def _print_workers(snapshot: Snapshot) -> None:
+    """Print the table of workers."""
     if not snapshot.workers:
         click.echo("No worker is running with -P strategies.")
         return
@@ -124,6 +127,7 @@ def tenants(context: CLIContext, queue_name: str | None, max_rows: int, as_json:
 
 
 def _print_tenants(queue: Queue, max_rows: int) -> None:
+    """Print the table of a queue's tenants."""
     title = f"{queue.name}: {format_count(len(queue.tenants), 'tenant')}"
     if queue.unclassified:
         title += f", and {format_count(queue.unclassified)} not yet classified by tenant"

@@ -108,7 +108,7 @@ class WorkerContext(SlotContext):
         """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place."""
         self.sidecar.supervise()
         if self._credentials is not None:
-            self._credentials.answer(self.broker.ask_credential_provider)
+            self._credentials.answer(self.broker.fetch_credentials)
         worker = self.table.worker
         if worker.sidecar_started or worker.stopped:
             return
@@ -148,6 +148,7 @@ class WorkerContext(SlotContext):
         """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped."""
 
         def run_until_stopped() -> None:
+            """Call the function periodically, logging its errors, until the worker has stopped."""
             while not self.table.worker.stopped:
                 try:
                     function()

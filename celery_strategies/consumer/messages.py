@@ -111,7 +111,10 @@ class MessageSlot(Slot):
             self._release(lambda store: store.ack(reservation.tag, started=False))
 
     def _decode(self, reservation: Reservation) -> Message | None:
-        """Return a reservation's Kombu message. Return None after making a malformed one a dead letter."""
+        """Return a reservation's Kombu message. Return None after making a malformed one a dead letter.
+
+        A message without headers is given empty ones, also in Redis, because Kombu's own recovery would delete it.
+        """
         assert reservation.message is not None
         try:
             envelope = json.loads(reservation.message)
@@ -126,7 +129,6 @@ class MessageSlot(Slot):
             self.dead_letter(f"not a Kombu message: {error!r}", FailureCause.INVALID)
             return None
         if not has_headers:
-            # Kombu's own recovery deletes messages without headers.
             with self.stores.acquire() as store:
                 store.replace_reserved_message(reservation.tag, reservation.queue, envelope)
         return message

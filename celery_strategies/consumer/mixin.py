@@ -16,9 +16,10 @@ from kombu.exceptions import OperationalError
 from kombu.mixins import ConsumerMixin
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connect import StorePool, validate_broker
+from celery_strategies.broker.connect import validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause, RequeueReason
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import MessageSlot, get_owner
 from celery_strategies.consumer.queues import is_broadcast, resolve_queues, validate_queue_names
@@ -170,7 +171,7 @@ class StrategyConsumerMixin(ConsumerMixin):
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
             context = slot.context
-            context.broker.follow(connection)
+            context.broker.select_server(connection)
             context.set_queues(resolve_queues(queues, context.settings, channel.priority_steps))
             while not self.should_stop:
                 self.on_iteration()

@@ -8,12 +8,11 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TypeVar
 
-from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.models import DeliveryTag, Failure, Reservation
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.ipc.control_log import ControlCommand
@@ -214,7 +213,4 @@ class Slot(ABC):
 
     def log_redis_error(self, error: Exception) -> None:
         """Log why Redis refused a call or a connection, at most once a minute for each worker."""
-        if self.table.should_log_error(error):
-            with suppress(*REDIS_ERRORS), self.stores.acquire() as store:
-                cause = store.describe_error(error, self.context.control_log.queues)
-                logger.warning("Cannot fetch jobs: %s", cause)
+        self.context.log_redis_error(error, self.stores.acquire)

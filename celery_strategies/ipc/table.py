@@ -5,17 +5,13 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
-import time
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import ClassVar
 
-from celery_strategies.broker.connection import ConnectFailed, ResponseError
 from celery_strategies.broker.models import DeliveryTag, JobProgress
 from celery_strategies.system import create_anonymous_file
 
-#: The shortest time between two log lines of one worker about Redis errors, in seconds.
-ERROR_LOG_INTERVAL = 60
 #: In bytes.
 MAX_LABEL_SIZE = 128
 
@@ -146,19 +142,6 @@ class SlotTable:
         #: The :class:`Phase` of each slot. Contiguous, because a fetch may search all of them.
         self.phases = memoryview(memory)[phases_offset : phases_offset + capacity]
         self._start_counts = memoryview(memory)[counts_offset:].cast("Q")
-
-    def should_log_error(self, error: Exception) -> bool:
-        """Return whether to log a Redis error: once in ``ERROR_LOG_INTERVAL`` for each kind, across all processes.
-
-        The loss of a connection is not logged unless the attempt to reconnect fails too.
-        """
-        if not isinstance(error, (ResponseError, ConnectFailed)):
-            return False
-        field = "next_connect_log_at" if isinstance(error, ConnectFailed) else "next_error_log_at"
-        is_due = time.monotonic() > getattr(self.worker, field)
-        if is_due:
-            setattr(self.worker, field, time.monotonic() + ERROR_LOG_INTERVAL)
-        return is_due
 
     def has_idle_slot(self) -> bool:
         """Return whether any slot is waiting for a job."""

@@ -20,7 +20,7 @@ from typing import TypeAlias, cast
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from greenlet import GreenletExit, getcurrent, greenlet
 
-from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.pools import coroutines
 from celery_strategies.pools.greenlet_bridge import (
@@ -181,6 +181,7 @@ class AsyncPool(CancellablePool):
         executor = ThreadPoolExecutor(CONNECTION_COUNT, "Result")
 
         def call_without_blocking_loop(*args: object, **kwargs: object) -> object:
+            """Call the function: in a thread if the caller is a slot, else directly."""
             call = partial(function, *args, **kwargs)
             return (
                 await_result(self.loop.run_in_executor(executor, call)) if is_in_slot() else call()
@@ -194,7 +195,7 @@ class AsyncPool(CancellablePool):
         self.loop.call_soon_threadsafe(lambda: greenlet(slot.run).switch())
         return slot
 
-    def is_worth_waiting_for(self, slot: TaskSlot) -> bool:
+    def should_wait_for(self, slot: TaskSlot) -> bool:
         """Return False for a slot whose thread a cold shutdown has abandoned."""
         return not cast("AsyncSlot", slot).is_abandoned
 

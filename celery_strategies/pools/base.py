@@ -18,9 +18,9 @@ from celery.worker import state as worker_state
 from celery.worker.consumer import Consumer
 from kombu.asynchronous import get_event_loop
 
-from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import DeliveryTag, JobProgress, RequeueReason
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
 from celery_strategies.ipc.table import Phase
@@ -179,7 +179,7 @@ class SlotPool(BasePool, Generic[Handle]):
         SharedClock(self.table.worker).merge(vars(self.app)["clock"])
 
     def get_demand(self) -> int:
-        """Return the number of this worker's running jobs plus its queues' backlog, and one to report failures."""
+        """Return this worker's running jobs plus its queues' backlog, plus one if failures are unreported."""
         backlog = sum(self.context.store.get_backlog(queue) for queue in self.context.queues)
         return self.table.count_busy() + backlog + self.table.worker.has_unreported_failures
 
@@ -235,7 +235,7 @@ class SlotPool(BasePool, Generic[Handle]):
         if not self.table.worker.stopped:
             self.finish_shutdown(timeout=COLD_SHUTDOWN_TIMEOUT)
 
-    def is_worth_waiting_for(self, slot: Handle) -> bool:
+    def should_wait_for(self, slot: Handle) -> bool:
         """Return whether a shutdown waits for a slot to exit."""
         return True
 
@@ -243,7 +243,7 @@ class SlotPool(BasePool, Generic[Handle]):
         """Reap slots for up to *timeout* seconds, then unregister the worker, unless a slot is still running."""
         hub, deadline = get_event_loop(), time.monotonic() + timeout
         while time.monotonic() < deadline and (
-            awaited := list(filter(self.is_worth_waiting_for, list(self.slots.values())))
+            awaited := list(filter(self.should_wait_for, list(self.slots.values())))
         ):
             self.supervise()
             if deadline == math.inf and not any(slot.is_alive() for slot in awaited):

@@ -74,6 +74,7 @@ class CoroutineJob:
         self.loop.call_soon_threadsafe(self._cancel_task)
 
     def _cancel_task(self) -> None:
+        """Cancel the asyncio task. Runs in the event loop's thread."""
         self._task.cancel()
 
     def result(self) -> object:

@@ -7,8 +7,8 @@ import threading
 from celery import Celery
 from kombu.clocks import LamportClock
 
-from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.events import EventBuffer
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.ipc.table import WorkerState
 
@@ -33,7 +33,7 @@ class SharedClock:
             self._worker.event_clock = clock.value
 
 
-class SlotEvents:
+class SlotEventDispatcher:
     """Celery's event dispatcher for slots. Thread-safe, which Celery's buffer is only from version 5.7 on.
 
     No lock is held during a call to Redis, because a slot on an event loop lets the others run meanwhile.
@@ -57,6 +57,7 @@ class SlotEvents:
         send = self.dispatcher.send
 
         def send_exclusively(*args: object, **fields: object) -> None:
+            """Add an event to Celery's buffer while no other thread uses it."""
             with self._lock:
                 self._has_events = True
                 send(*args, **fields)

@@ -98,9 +98,8 @@ def _build_exception(failure: Failure, task_name: str) -> Exception:
 def _build_request(app: Celery, raw_message: bytes) -> Context | None:
     """Return as much of a job's request as can be decoded, or None if the message has no task id."""
     fields: dict[str, Any] = {}
-    with suppress(
-        Exception
-    ):  # The message may be malformed in any way, and the dead letter says how.
+    # The message may be malformed in any way, and the dead letter says how.
+    with suppress(Exception):
         message = build_message(json.loads(raw_message), None)
         message.accept = prepare_accept_content(app.conf.accept_content)
         fields.update(

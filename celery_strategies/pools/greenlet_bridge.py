@@ -95,6 +95,7 @@ class AsyncConnection(RedisConnection):
     """A Redis connection that yields to the event loop while it connects or waits for a reply."""
 
     def _open(self) -> AbstractConnection:
+        """Connect in a thread, while the event loop runs the other slots."""
         return await_result(asyncio.to_thread(super()._open))
 
     def _read_reply(self, raw: AbstractConnection) -> Reply:

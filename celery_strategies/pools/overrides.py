@@ -28,7 +28,7 @@ DEFAULT_PUBLISH_RETRY_POLICY = {
     "interval_max": 1,
 }
 #: Seconds to wait before each further attempt to publish a retry.
-BACKOFF = (0, 1, 3)
+REPUBLISH_DELAYS = (0, 1, 3)
 
 
 @contextmanager
@@ -82,13 +82,14 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
     has_own_policy = app.conf.task_publish_retry_policy != DEFAULTS["task_publish_retry_policy"]
 
     def send_task_persistently(name: str, *args: object, **options: Any) -> object:
+        """Publish a task with the longer retry policy. Repeat the attempt if a retry cannot be published."""
         if not has_own_policy:
             options["retry_policy"] = {
                 **DEFAULT_PUBLISH_RETRY_POLICY,
                 **(options.get("retry_policy") or {}),
             }
         may_repeat = options.get("retries") and options.get("retry", app.conf.task_publish_retry)
-        for delay in BACKOFF if may_repeat else ():
+        for delay in REPUBLISH_DELAYS if may_repeat else ():
             try:
                 return send_task(name, *args, **options)
             except (OperationalError, AttributeError) as error:
@@ -98,6 +99,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
 
     @wraps(send_task)
     def send_task_and_record_retry(name: str, *args: object, **options: object) -> object:
+        """Publish a task. A running job's retry goes through its slot, and in a coroutine is deferred."""
         # Before the publish, after which another slot may run the retry under the same id.
         slot = running_slots.get(str(options.get("task_id"))) if options.get("retries") else None
         publish = partial(send_task_persistently, name, *args, **options)

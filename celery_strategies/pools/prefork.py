@@ -44,9 +44,9 @@ MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF = 1, 30
 TERMINATE_TIMEOUT = 2
 
 
-def uses_spawn(start_method: str) -> bool:
-    """Return whether Celery's own pool would spawn its children. On macOS, billiard does so by default."""
-    return start_method != "fork" or billiard.get_start_method() != "fork"
+def get_start_method(forking_enable: bool) -> str:
+    """Return "fork" or "spawn", as Celery's own pool would choose. On macOS, billiard spawns by default."""
+    return "fork" if forking_enable and billiard.get_start_method() == "fork" else "spawn"
 
 
 class ProcessPool(SlotPool[Child]):
@@ -62,13 +62,10 @@ class ProcessPool(SlotPool[Child]):
         """Start the children, and a thread for time limits, which no call to Redis or to user code can delay."""
         #: The sentinels that the event loop polls.
         self._sentinels: set[FileIO] = set()
-        self._start_method = (
-            "spawn" if uses_spawn("fork" if self.forking_enable else "spawn") else "fork"
-        )
+        self._start_method = get_start_method(self.forking_enable)
         if self._start_method == "spawn":
-            os.environ["FORKED_BY_MULTIPROCESSING"] = (
-                "1"  # Celery's sign of a child with a new interpreter.
-            )
+            # Celery's sign of a child with a new interpreter.
+            os.environ["FORKED_BY_MULTIPROCESSING"] = "1"
         super().on_start()
         self._startup_timeout = self.app.conf.worker_proc_alive_timeout
         self.context.run_in_background(self.enforce_time_limits, "Time limits")
@@ -121,6 +118,7 @@ class ProcessPool(SlotPool[Child]):
         """Make the event loop call :meth:`supervise` when a child exits."""
 
         def on_readable(sentinel: FileIO) -> None:
+            """Stop watching the sentinel and supervise, once the child can be reaped."""
             # The sentinel becomes readable a moment before the process can be reaped.
             if not child.is_alive():
                 self._unwatch_exit(hub, sentinel)
@@ -155,9 +153,8 @@ class ProcessPool(SlotPool[Child]):
             child.job, child.job_id = job, job_id
         if child.job is None or not child.is_running(child.job_id):
             return None
-        child.job.request.eventer = (
-            self.event_dispatcher
-        )  # Celery replaces it after each reconnect.
+        # Celery replaces it after each reconnect.
+        child.job.request.eventer = self.event_dispatcher
         return child.job
 
     def sync_worker_state(self) -> None:

@@ -22,7 +22,7 @@ from celery.worker.consumer import Consumer
 from celery.worker.request import Request
 from kombu.asynchronous import set_event_loop
 
-from celery_strategies.broker.connect import StorePool
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.pools import coroutines, upstream
@@ -144,6 +144,7 @@ class SlotWorker(Worker):
     def after_fork(self) -> None:
         """Forget the main process's state, and initialize the child as Celery does."""
         upstream.reset_terminating()
+        upstream.look_up_tracer_late()  # A spawned child imports the consumer before the user's modules.
         set_event_loop(None)
         super().after_fork()
 

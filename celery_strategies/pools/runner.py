@@ -24,9 +24,9 @@ from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.messages import get_owner
 from celery_strategies.ipc.control_log import (
@@ -37,7 +37,7 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.pools import coroutines, upstream
-from celery_strategies.pools.events import SlotEvents
+from celery_strategies.pools.events import SlotEventDispatcher
 from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.publishing.sender import SENT_AT_HEADER
@@ -106,7 +106,7 @@ class TaskRunner(Consumer):
         self.disable_rate_limits = True  # Redis enforces rate limits, for all workers together.
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
-        self._header_from_producers = get_header_from_producers(context.settings)
+        self._required_header = get_required_header(context.settings)
         self.rebuild_handlers()
 
     @classmethod
@@ -137,7 +137,7 @@ class TaskRunner(Consumer):
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
             slot, fields = get_slot(message), protocol1_body or message.headers
-            if self._header_from_producers:
+            if self._required_header:
                 self._check_producer(message.headers, fields)
             if is_discarded(fields):
                 handler(message, protocol1_body, *rest)
@@ -164,7 +164,7 @@ class TaskRunner(Consumer):
         worker = self.context.table.worker
         if (
             SENT_AT_HEADER in headers
-            or self._header_from_producers in headers
+            or self._required_header in headers
             or worker.warned_about_producer
         ):
             return
@@ -172,7 +172,9 @@ class TaskRunner(Consumer):
         logger.warning(
             "Task %s[%s] has no tenant or group, because its producer %s has not loaded celery_strategies or its "
             "settings. Add `import celery_strategies` where the app is created: producers do not load `imports`",
-            *(fields["task"], fields.get("id"), fields.get("origin", "(unknown)")),
+            fields["task"],
+            fields.get("id"),
+            fields.get("origin", "(unknown)"),
         )
 
     def apply(self, command: ControlCommand) -> None:
@@ -192,9 +194,9 @@ class TaskRunner(Consumer):
     # Events
 
     @cached_property
-    def _events(self) -> SlotEvents:
+    def _events(self) -> SlotEventDispatcher:
         """Created once, because running jobs keep their dispatcher while events are turned off and on."""
-        return SlotEvents(self.app, self.context, self.stores)
+        return SlotEventDispatcher(self.app, self.context, self.stores)
 
     def flush_events(self) -> None:
         """Send buffered task events."""
@@ -262,7 +264,7 @@ class TaskRunner(Consumer):
         )
 
 
-def get_header_from_producers(settings: Settings) -> str | None:
+def get_required_header(settings: Settings) -> str | None:
     """Return the header that producers must set by calling a function in the settings, if there is one."""
     if settings.group_mode:
         return settings.group_key_header if settings.group_key else None

@@ -23,9 +23,8 @@ class SoloPool(SlotPool[TaskSlot]):
     def on_start(self) -> None:
         """Start one slot regardless of the concurrency."""
         self.limit = 1
-        signals.worker_process_init.send(
-            sender=self.options["initargs"][1]
-        )  # As Celery's solo pool does.
+        # As Celery's solo pool does.
+        signals.worker_process_init.send(sender=self.options["initargs"][1])
         super().on_start()
 
     def start_slot(self, index: int) -> TaskSlot:

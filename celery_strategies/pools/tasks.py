@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from billiard.exceptions import WorkerLostError
 from celery import VERSION as CELERY_VERSION
 from celery.exceptions import InvalidTaskError, Reject, Retry
 from celery.utils.log import get_logger
@@ -30,7 +31,7 @@ from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import upstream
-from celery_strategies.pools.failures import report_failure
+from celery_strategies.pools.failures import capture_exception, report_failure
 from celery_strategies.pools.running import running_slots
 
 if TYPE_CHECKING:
@@ -44,6 +45,8 @@ MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
 STOCK_OFFER_DELAY, STOCK_OFFER_INTERVAL = 1, 0.01
 #: From version 5.7 on, Celery takes the failure path for a rejected job itself.
 REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCause.ERROR
+#: From version 5.7 on, a request turns a task's SystemExit into WorkerLostError itself.
+HANDLES_EXIT = CELERY_VERSION >= (5, 7)
 
 #: The headers of a task message, or with task protocol 1 its body.
 TaskFields: TypeAlias = Mapping[str, Any]
@@ -110,9 +113,8 @@ class TaskSlot(MessageSlot):
             if self.has_retried:
                 self.ack()  # The retry continues the job. A dead letter would also report it as failed.
             elif isinstance(error, MemoryError) and self.job_started and not self.pending_ack:
-                self.requeue(
-                    RequeueReason.CRASHED
-                )  # Celery leaves the message unacked, to be redelivered.
+                # Celery leaves the message unacked, to be redelivered.
+                self.requeue(RequeueReason.CRASHED)
             else:
                 prefix = "cannot record the outcome: " if self.job_started else ""
                 self.dead_letter(prefix + truncate_line(repr(error)), FailureCause.ERROR)
@@ -198,12 +200,16 @@ class TaskSlot(MessageSlot):
                 self.state.soft_deadline = self.state.hard_deadline = math.inf
                 running_slots.pop(request.id, None)
         except BaseException as error:
-            if upstream.is_terminating():
-                raise  # A signal is ending this child. The main process settles the message.
-            if not isinstance(error, Exception) and self.is_child_process:
+            is_exit = not isinstance(error, Exception)
+            is_lost = is_exit and not HANDLES_EXIT
+            if self.is_child_process and (is_lost or upstream.is_terminating()):
+                raise  # This child ends. The main process settles the message.
+            if self.is_child_process and is_exit:
                 self.state.should_stop = True  # As in Celery, sys.exit() ends the task's process.
             self._preserve_retry_order()
-            request.on_failure(ExceptionInfo())
+            request.on_failure(
+                capture_exception(WorkerLostError(repr(error))) if is_lost else ExceptionInfo()
+            )
         else:
             if result is not None:
                 self._report_result(request, result)

@@ -15,8 +15,8 @@ from celery.worker import state
 from celery.worker.request import Request
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.models import FailureCause, RequeueReason
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import upstream
 from celery_strategies.pools.base import SlotPool

@@ -47,11 +47,17 @@ def disable_prefetch_restore(consumer: Consumer) -> None:
     consumer._maximum_prefetch_restored = True
 
 
-def _build_tracer(*args: Any, **kwargs: Any) -> object:
-    return trace.build_tracer(*args, **kwargs)
+def look_up_tracer_late() -> None:
+    """Make Celery's consumer use the current ``trace.build_tracer``, and not the one from the time of its import.
 
+    Sentry replaces that function, often in ``celeryd_init`` or ``worker_init``. Celery imports its consumer only after
+    those signals, but this package imports it earlier, also in a stock worker.
+    """
 
-# Sentry replaces ``trace.build_tracer``, often in ``celeryd_init`` or ``worker_init``. Celery imports its consumer,
-# which copies that name, only after those signals. This package imports it earlier, so the name must be looked up late.
-if consumer_module.build_tracer is trace.build_tracer:
-    consumer_module.build_tracer = _build_tracer
+    def build_tracer(*args: Any, **kwargs: Any) -> object:
+        """Call whichever function ``trace.build_tracer`` is now."""
+        return trace.build_tracer(*args, **kwargs)
+
+    module: Any = consumer_module
+    if module.build_tracer.__module__ == trace.__name__:
+        module.build_tracer = build_tracer

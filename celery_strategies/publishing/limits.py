@@ -200,6 +200,7 @@ def _build_decorator(
     declaration = LimitDeclaration(rule, name, key, 1000 * (duration or 0))
 
     def decorate(target: Target) -> Target:
+        """Attach the limit to a task, or to a lazy task once that exists, and return the task."""
         if isinstance(target, Proxy):
             _pending_declarations.append((target, declaration))
         elif callable(target):

@@ -163,6 +163,7 @@ def _find_conflicts(
     """Yield ``(name, error)`` for each setting that is valid alone but conflicts with another."""
 
     def conflict(name: str, requirement: str) -> tuple[str, ImproperlyConfigured]:
+        """Return a setting's name, and the error that says which requirement its value violates."""
         return name, invalid_setting(keys[name], getattr(settings, name), requirement)
 
     levels = settings.priority_levels

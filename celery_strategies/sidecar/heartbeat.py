@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOptions
 from celery_strategies.broker.store import Store
-from celery_strategies.ipc.shared import WorkerConfig
-from celery_strategies.ipc.table import ERROR_LOG_INTERVAL, SlotTable
+from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
+from celery_strategies.ipc.table import SlotTable
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.system import get_process_state
 

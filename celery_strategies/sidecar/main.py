@@ -8,7 +8,7 @@ import pickle
 import signal
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import HeartbeatReply
@@ -22,8 +22,6 @@ from celery_strategies.sidecar.promoter import Promoter
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
 from celery_strategies.system import open_exit_notifier
-
-logger = logging.getLogger(__name__)
 
 #: In seconds.
 RECONNECT_DELAY = 0.2
@@ -96,7 +94,7 @@ class Sidecar:
             self.batches.add(
                 ("recover", worker_id), self.recoverer.recover_stale_worker(worker_id, name)
             )
-        for queue in reply.changed_limits:
+        for queue in reply.queues_to_unblock:
             self.batches.add(
                 ("unblock", queue), self.context.store.unblock_tenants_in_batches(queue)
             )
@@ -115,10 +113,7 @@ class Sidecar:
     def _on_redis_error(self, error: Exception) -> None:
         """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
-        if context.table.should_log_error(error):
-            with suppress(*REDIS_ERRORS):
-                cause = context.store.describe_error(error, context.control_log.queues)
-                logger.warning("Cannot fetch jobs: %s", cause)
+        context.log_redis_error(error, lambda: nullcontext(context.store))
         context.table.worker.tracking = False
         context.store.close()
         context.sidecar_wakeup.wait(RECONNECT_DELAY)

@@ -90,6 +90,7 @@ def _authorize_request(authenticator: auth.Authenticator, read_only: bool) -> No
 
 
 def _add_security_headers(response: Response) -> Response:
+    """Add the headers that restrict what a browser may do with a response."""
     response.headers.update(SECURITY_HEADERS)
     return response
 

@@ -74,6 +74,7 @@ def _serialize_worker(worker: Worker) -> JsonObject:
 
 
 def _serialize_queue(queue: Queue) -> JsonObject:
+    """Return a queue as JSON data for the dashboard."""
     backlog_by_priority = Counter[int]()
     for job_list in queue.job_lists:
         backlog_by_priority[job_list.priority] += job_list.length
@@ -91,6 +92,7 @@ def _serialize_queue(queue: Queue) -> JsonObject:
 
 
 def _serialize_limit(limit: Limit) -> JsonObject:
+    """Return a limit as JSON data for the dashboard."""
     return {
         "task": limit.id.name if limit.id.scope == "task" else None,
         "queue": limit.id.queue,

@@ -18,7 +18,8 @@ from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.events.bus import get_subscription_ranks
-from celery_strategies.pools.prefork import ProcessPool, uses_spawn
+from celery_strategies.pools.prefork import ProcessPool, get_start_method
+from celery_strategies.pools.upstream import look_up_tracer_late
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.system import validate_platform
 from celery_strategies.worker import upstream
@@ -38,7 +39,7 @@ def configure_worker(worker: WorkController) -> None:
     Celery only logs what a ``worker_init`` receiver raises. An invalid configuration therefore installs a pool that
     ends the worker with the error.
     """
-    consumer_class = symbol_by_name(worker.consumer_cls)
+    look_up_tracer_late()
     try:
         settings = load_settings(
             worker.app.conf,
@@ -54,6 +55,7 @@ def configure_worker(worker: WorkController) -> None:
         if settings.pool == "prefork":
             _validate_start_method(worker)
             upstream.resolve_auto_concurrency(worker)
+        consumer_class = symbol_by_name(worker.consumer_cls)
         worker.pool_cls = _create_pool_class(settings, consumer_class)
     except ImproperlyConfigured as error:
         worker.pool_cls = _create_failing_pool_class(error)
@@ -119,7 +121,7 @@ def _validate_redis(app: Celery) -> None:
 def _validate_start_method(worker: WorkController) -> None:
     """Raise ImproperlyConfigured if children are to be spawned, and cannot be sent the app's settings."""
     # Celery has the setting from version 5.7 on.
-    if not uses_spawn(getattr(worker, "pool_start_method", "fork")):
+    if get_start_method(getattr(worker, "pool_start_method", "fork") == "fork") == "fork":
         return
     for name, value in worker.app.conf.changes.items():
         try:

@@ -80,7 +80,7 @@ class ControlHandlers:
         if command in ("scheduled", "dump_schedule"):
             return self.list_scheduled()
         reply = handler(panel, **arguments)
-        self._broadcast_changes(command, arguments)
+        self._propagate_changes(command, arguments)
         return reply
 
     def list_scheduled(self) -> list[dict[str, object]]:
@@ -105,24 +105,24 @@ class ControlHandlers:
         """Send the revoked tasks and the event setting to the slots. Called after each connect."""
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
-            state.revoked.update(self.context.store.get_revoked(*REVOKE_RETENTION))
-        self._broadcast_revoked()
+            state.revoked.update(self.context.store.prune_and_get_revoked(*REVOKE_RETENTION))
+        self._propagate_revoked()
         self._broadcast_event_setting()
 
-    def _broadcast_changes(self, command: str, arguments: Mapping[str, object]) -> None:
-        """Send the slots whatever state a remote control command has changed in the main process."""
+    def _propagate_changes(self, command: str, arguments: Mapping[str, object]) -> None:
+        """Pass what a command has changed in the main process to the slots, and store revokes and rates in Redis."""
         if command in ("revoke", "terminate"):
-            self._broadcast_revoked([queue.name for queue in self.context.queues])
+            self._propagate_revoked([queue.name for queue in self.context.queues])
         elif command == "hello":
-            self._broadcast_revoked()
+            self._propagate_revoked()
         elif command == "revoke_by_stamped_headers":
             self.context.control_log.broadcast(RevokeStamps(dict(state.revoked_stamps)))
         elif command in ("rate_limit", "time_limit"):
-            self._broadcast_task_limits(str(arguments.get("task_name")))
+            self._propagate_task_limits(str(arguments.get("task_name")))
         elif command in ("enable_events", "disable_events"):
             self._broadcast_event_setting()
 
-    def _broadcast_task_limits(self, task_name: str) -> None:
+    def _propagate_task_limits(self, task_name: str) -> None:
         """Send a task's rate and time limits to the slots, and apply the rate to jobs that are already throttled."""
         task = self.pool.app.tasks.get(task_name)
         if task is not None:
@@ -131,7 +131,7 @@ class ControlHandlers:
             rate_limit = get_rate_limit(task)
             self.context.store.set_default_limit(LimitId.for_task(rate_limit.name), rate_limit.rule)
 
-    def _broadcast_revoked(self, queues: Sequence[str] = ()) -> None:
+    def _propagate_revoked(self, queues: Sequence[str] = ()) -> None:
         """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due."""
         revoked = set(state.revoked)
         new, self._known_revoked = list(revoked - self._known_revoked), revoked

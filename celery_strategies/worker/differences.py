@@ -56,18 +56,20 @@ def find_differences(
         settings: Its validated settings.
         options: The values that a worker's command line gives to settings, by setting.
     """
-    unaffected = "remove it once no stock worker uses these settings"
+    removal_hint = "remove it once no stock worker uses these settings"
     for name, reason in INEFFECTIVE_SETTINGS.items():
         value = (options or {}).get(name, app.conf.get(name))
         if value not in (None, DEFAULTS.get(name)):
-            yield Difference(f"{name} = {value!r} has no effect: {reason}", unaffected)
+            yield Difference(f"{name} = {value!r} has no effect: {reason}", removal_hint)
     transport_options = app.conf.broker_transport_options or {}
+    # The values that ask for what the worker does anyway.
+    already_true = {"ack_emulation": True, "queue_order_strategy": settings.strategy}
     for name, reason in INEFFECTIVE_TRANSPORT_OPTIONS.items():
         value = transport_options.get(name)
-        if value is not None and value is not True and value != settings.strategy:
+        if value not in (None, already_true.get(name)):
             yield Difference(
                 f"broker_transport_options[{name!r}] = {value!r} has no effect: {reason}",
-                unaffected,
+                removal_hint,
             )
     for queue in app.amqp.queues.values():
         if queue.expires or "x-expires" in (queue.queue_arguments or {}):
@@ -94,8 +96,12 @@ def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Differen
 class DifferencesStep(bootsteps.StartStopStep):
     """A worker bootstep that logs the differences at startup."""
 
+    def create(self, worker: WorkController) -> None:
+        """Find the differences, before the pool overrides some settings."""
+        options = {"worker_prefetch_multiplier": worker.prefetch_multiplier}
+        self.differences = list(find_differences(worker.app, worker.pool_cls.settings, options))
+
     def start(self, worker: WorkController) -> None:
         """Log each difference that affects the worker's app."""
-        options = {"worker_prefetch_multiplier": worker.prefetch_multiplier}
-        for difference in find_differences(worker.app, worker.pool_cls.settings, options):
+        for difference in self.differences:
             logger.warning("Unlike on a stock worker, %s. Hint: %s", *difference)

@@ -35,6 +35,7 @@ def shorten_backoff(connection: Connection, worker: WorkerState) -> Connection:
         started_at = time.monotonic()
 
         def interrupt_if_reachable() -> None:
+            """Run Celery's callback, and end Kombu's wait if the sidecar has reached Redis since the attempt began."""
             if callback is not None:
                 callback()
             if worker.heartbeat_at > started_at + MIN_RETRY_INTERVAL:

@@ -50,7 +50,7 @@ class SlotsStep(bootsteps.StartStopStep):
         def connect_and_select(connection: Connection) -> Connection:
             """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
             connection = ensure_connected(shorten_backoff(connection, consumer.pool.table.worker))
-            consumer.pool.context.broker.follow(connection)
+            consumer.pool.context.broker.select_server(connection)
             return connection
 
         consumer.ensure_connected = connect_and_select
@@ -112,9 +112,9 @@ def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer:
     original = amqp.Consumer
 
     def create_consumer(connection: object, *args: object, **kwargs: object) -> object:
-        if (
-            connection is not consumer.connection
-        ):  # A task in another thread is creating a consumer.
+        """Return a QueueDeclarer for the consumer's own connection, and an ordinary consumer for any other."""
+        # A task in another thread is creating a consumer.
+        if connection is not consumer.connection:
             return original(connection, *args, **kwargs)
         declarer_class = type(QueueDeclarer.__name__, (QueueDeclarer, original), {})
         return declarer_class(consumer.pool.context, connection, *args, **kwargs)

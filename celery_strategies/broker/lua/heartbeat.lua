@@ -159,7 +159,7 @@ local may_recover = renew_lease()
 -- A stopping worker no longer counts as a consumer of its queues.
 local consumed = info.stopping and {} or info.queues
 workers.set_queues(worker_id, consumed, info.consumer_priority)
-local changed_limits, standby = declare_options(consumed), update_standby(consumed)
+local queues_to_unblock, standby = declare_options(consumed), update_standby(consumed)
 local queues_with_options = get_queues_with_options()
 return cjson.encode({
   lease_id = call('HGET', worker_key, 'lease_id'),
@@ -170,5 +170,5 @@ return cjson.encode({
   has_unreported_failures = has_unreported_failures(consumed),
   problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),
   needs_tasks = call('HEXISTS', worker_key, 'tasks') == 0,
-  changed_limits = changed_limits,
+  queues_to_unblock = queues_to_unblock,
 })

@@ -40,7 +40,8 @@ local function get_applicable_limits(reservation)
   return applicable
 end
 
--- Drop expired limits from a reservation, add newly applicable ones, and return the ids of the limits it now holds.
+-- Drop expired limits from a reservation, and add newly applicable ones while `additions_left` lasts. Saves the
+-- reservation if it has changed, and returns the ids of the limits that it now holds.
 local function refresh_limits(reservation)
   local limit_ids, held, is_changed = {}, {}, false
   for _, limit_id in ipairs(reservation.limits or {}) do

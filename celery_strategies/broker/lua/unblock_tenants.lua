@@ -1,5 +1,6 @@
 -- Re-evaluate a batch of blocked subqueues, after a change of the queue's options or the loss of a wait list. Call it
--- for the priorities 0 to 9 in order; the last batch clears `needs_unblock` in the options.
+-- for the priorities 0 to 9 in order; the last batch clears `needs_unblock` in the options, unless they have changed
+-- since the first.
 -- ARGV: prefix, queue, priority, ZSCAN cursor ('0' to begin)
 -- Returns: the next cursor, which is '0' after the last batch
 -- Safe to repeat: a subqueue is unblocked only if its limit has capacity.
@@ -51,7 +52,10 @@ for i = 1, #entries, 2 do
     end
   end
 end
-if cursor == '0' and priority == '9' and options.needs_unblock then
+if ARGV[4] == '0' and priority == '0' and options.needs_unblock then
+  options.needs_unblock = 'in progress' -- A change of the options sets it to true again.
+  queues.save_options(queue, options)
+elseif cursor == '0' and priority == '9' and options.needs_unblock == 'in progress' then
   options.needs_unblock = nil
   queues.save_options(queue, options)
 end

@@ -29,7 +29,7 @@ function dead_letters.get(queue, entry_id)
   return fields
 end
 
--- Return the key that counts how many processes have died while running a message.
+-- Return the key that counts how many processes have died while running a message, named by a hash of its bytes.
 local function crashes_key(message)
   return keys.crashes(redis.sha1hex(message))
 end
