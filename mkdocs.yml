@@ -90,6 +90,7 @@ nav:
           - Deploy with systemd: how-to/systemd.md
   - Reference:
       - Settings: reference/settings.md
+      - Compatibility with Celery: compatibility.md
       - Commands: reference/commands.md
       - Metrics: reference/metrics.md
       - Log messages: reference/log.md

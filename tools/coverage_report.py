@@ -6,52 +6,38 @@
 
 from __future__ import annotations
 
-import _thread
 import json
 import os
+import signal
 import subprocess
 import sys
 import sysconfig
 from pathlib import Path
-from time import sleep
 
 import coverage
 
-#: In seconds. Tests end workers with SIGKILL, after which coverage.py cannot save.
-SAVE_INTERVAL = 0.1
 
+def save_on_signal() -> None:
+    """Make this process save its data on SIGWINCH, and confirm that. Tests end workers with SIGKILL."""
 
-def save_periodically() -> None:
-    """Save the data of this process, and of each process that it forks, from a thread that gevent does not patch."""
-    lock, start_thread = _thread.allocate_lock(), _thread.start_new_thread
+    def save(*_: object) -> None:
+        if current := coverage.Coverage.current():
+            current.save()
+        Path(os.environ["COVERAGE_CONFIRMATIONS"], str(os.getpid())).touch()
 
-    def save_forever() -> None:
-        while True:
-            sleep(SAVE_INTERVAL)
-            with lock:
-                if current := coverage.Coverage.current():
-                    current.save()
-
-    def restart_in_child() -> None:
-        lock.release()
-        start_thread(save_forever, ())
-
-    os.register_at_fork(
-        before=lock.acquire, after_in_parent=lock.release, after_in_child=restart_in_child
-    )
-    start_thread(save_forever, ())
+    signal.signal(signal.SIGWINCH, save)
 
 
 def measure(arguments: list[str]) -> int:
     """Run pytest, and return its exit code."""
     hook = Path(sysconfig.get_path("purelib"), "save_coverage.pth")
     hook.write_text(
-        f"import os, runpy; 'TEST_PROJECT' in os.environ and runpy.run_path({__file__!r})['save_periodically']()\n"
+        f"import os, runpy; 'TEST_PROJECT' in os.environ and runpy.run_path({__file__!r})['save_on_signal']()\n"
     )
     env = {
         **os.environ,
         "COVERAGE_PROCESS_START": os.environ["COVERAGE_RCFILE"],
-        "TEST_KILL_DELAY": str(2 * SAVE_INTERVAL),
+        "COVERAGE_CONFIRMATIONS": str(Path(os.environ["COVERAGE_FILE"]).parent),
     }
     try:
         return subprocess.run(

@@ -136,7 +136,7 @@ class Fleet:
     def declare(self, info: WorkerInfo, *options: QueueOptions) -> HeartbeatReply:
         """Send a heartbeat with queue options, and unblock the tenants of changed queues, as a sidecar does."""
         reply = self.store.heartbeat(info.name, info, options=options)
-        for queue in reply.changed_limits:
+        for queue in reply.queues_to_unblock:
             self.store.unblock_tenants(queue)
         return reply
 

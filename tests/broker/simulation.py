@@ -274,7 +274,7 @@ class Simulation:
             reply = self.store.heartbeat(
                 worker.id, info, options=options.values(), renew_locks=renew
             )
-            for queue in reply.changed_limits:
+            for queue in reply.queues_to_unblock:
                 self.store.unblock_tenants(queue)
             held = {}
             for queue, lock in self.model.locks.items():

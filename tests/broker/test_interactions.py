@@ -27,6 +27,19 @@ def test_a_lifted_tenant_limit_unblocks_although_the_heartbeat_reply_is_lost(fle
     assert fleet.drain() == "a2"
 
 
+def test_options_that_change_while_tenants_are_unblocked_ask_for_another_pass(fleet: Fleet):
+    fleet.publish(" ".join(f"t{number}-*1" for number in range(300)))
+    info = WorkerInfo("worker", queues=("jobs",))
+    fleet.declare(info, FAIR)
+    fleet.classify()
+    assert fleet.store.heartbeat("worker", info, options=[HOURLY_TENANTS]).queues_to_unblock
+    batches = fleet.store.unblock_tenants_in_batches("jobs")
+    next(batches)
+    fleet.store.heartbeat("worker", info, options=[FAIR])
+    list(batches)
+    assert [fleet.declare(info, FAIR).queues_to_unblock for _ in range(2)] == [["jobs"], []]
+
+
 def test_a_retry_blocks_nothing_once_its_queue_is_no_longer_ordered(fleet: Fleet):
     fleet.store.set_queue_options("jobs", replace(FAIR, single_active=True))
     fleet.publish("a*2")

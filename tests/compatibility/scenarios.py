@@ -10,6 +10,8 @@ import signal
 from collections.abc import Callable
 from typing import Any
 
+from celery import VERSION
+
 from tests.compatibility.deployment import Deployment, normalize, s
 from tests.compatibility.flows import plus, stamped
 from tests.compatibility.project import TIME_LIMIT
@@ -366,7 +368,7 @@ def a_warm_shutdown(deployment: Deployment) -> Any:
     return wait_for_exit(deployment, worker, running)
 
 
-@scenario(("prefork", "threads"))
+@scenario(("prefork", "threads") if VERSION >= (5, 5) else ())
 def a_soft_shutdown(deployment: Deployment) -> Any:
     """Running tasks get a grace period."""
     worker = start_extra_worker(deployment, worker_soft_shutdown_timeout=3)

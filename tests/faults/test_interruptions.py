@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from tests.faults.test_guarantees import wait_for_line
 from tests.faults.test_kills import get_dead_letter_reasons
 from tests.support.waiting import wait_until
 
@@ -63,7 +62,7 @@ def test_a_lost_job_that_had_succeeded_does_not_fail_after_a_backend_outage(
     backend.client.set(f"celery-task-meta-{job.id}", '{"status": "SUCCESS", "result": null}')
     backend.client.execute_command("ACL", "SETUSER", "default", "-get")
     worker = start(result_backend=backend.url, strategies_stale_after=2)
-    wait_for_line(worker, "Cannot report the failure of dead letter")
+    worker.wait_for_line("Cannot report the failure of dead letter")
     backend.client.execute_command("ACL", "SETUSER", "default", "+get")
     wait_until(lambda: log.read()[1:] or not get_dead_letter_reasons(redis), "the next attempt")
     assert log.read()[1:] == []

@@ -10,8 +10,8 @@ from queue import Empty, SimpleQueue
 import pytest
 from kombu import Connection
 
-from celery_strategies.broker.connect import StorePool
 from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.settings import Settings

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,8 +19,6 @@ ROOT = Path(__file__).resolve().parents[2]
 GREEN_POOLS = ("gevent", "eventlet")
 #: In seconds. A start takes several seconds of CPU time, and a dozen workers may start on two CPUs at once.
 STARTUP_TIMEOUT = 90
-#: Seconds in which processes save their coverage data before they are killed. Set by ``tox -e coverage``.
-KILL_DELAY = float(os.environ.get("TEST_KILL_DELAY", "0"))
 #: Environments in which a worker sees only the system calls of another platform.
 MACOS, WINDOWS = (
     {"PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests/support" / name)))}
@@ -151,13 +148,28 @@ class Worker:
 
     def crash(self) -> None:
         """Kill all processes without letting any of them react, as when a container dies."""
+        self._save_coverage()
         for pid in self.processes():
             os.kill(pid, signal.SIGSTOP)
-        self.close()
+        self._kill()
 
     def close(self) -> None:
         """Kill all of the worker's processes."""
-        time.sleep(KILL_DELAY)
+        self._save_coverage()
+        self._kill()
+
+    def _save_coverage(self) -> None:
+        """Under ``tox -e coverage``, make the processes save their data, which SIGKILL would lose."""
+        if folder := os.environ.get("COVERAGE_CONFIRMATIONS"):
+            pids = self.processes()
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGWINCH)
+            with suppress(AssertionError):  # A process may be suspended, or may have exited.
+                wait_until(lambda: all(Path(folder, str(pid)).exists() for pid in pids), timeout=2)
+
+    def _kill(self) -> None:
+        """Send SIGKILL until no process is left."""
         # Repeat, because the worker may fork between the listing and the kill.
         while pids := self.processes():
             for pid in pids:

@@ -78,11 +78,18 @@ def test_doctor_lists_differences_and_recommends_newer_versions(app, command, mo
     assert ("versions", "upgrade to celery 5.5") in findings
 
 
-def test_a_worker_logs_an_option_that_has_no_effect(start_worker):
-    assert (
-        "worker_prefetch_multiplier = 8 has no effect"
-        in start_worker("jobs", "--prefetch-multiplier=8").log()
-    )
+def test_a_worker_logs_options_and_settings_that_have_no_effect(start_worker):
+    setting = "worker_cancel_long_running_tasks_on_connection_loss"
+    log = start_worker("jobs", "--prefetch-multiplier=8", **{setting: True}).log()
+    assert "worker_prefetch_multiplier = 8 has no effect" in log
+    assert f"{setting} = True has no effect" in log
+
+
+def test_doctor_continues_after_a_task_module_that_cannot_be_imported(app, command, send):
+    app.conf.imports = ["no_such_module"]
+    send("a")
+    checks = {finding["check"] for finding in json.loads(command("doctor --json", 1))}
+    assert {"settings", "consumers"} <= checks
 
 
 @pytest.mark.parametrize(

@@ -39,6 +39,7 @@ def test_the_current_request_is_looked_up_by_the_context_key(app, monkeypatch):
 
 
 def test_the_consumer_uses_a_tracer_that_was_replaced_after_its_import(monkeypatch):
+    upstream.look_up_tracer_late()
     monkeypatch.setattr("celery.app.trace.build_tracer", lambda name, *_, **__: f"traces {name}")
     task = Mock()
     CeleryConsumer.update_strategies(Mock(app=Mock(tasks={"work": task}), strategies={}))
