@@ -19,12 +19,12 @@ import sys
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from celery import concurrency, signals
+from celery import concurrency, current_app, signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES, virtual
 
 from celery_strategies.errors import unsupported_broker
-from celery_strategies.publishing.sender import wrap_task_sender
+from celery_strategies.publishing.sender import get_used_priorities, wrap_task_sender
 from celery_strategies.settings import POOLS, STRATEGIES
 from celery_strategies.upstream import patch_task_sender
 
@@ -98,7 +98,8 @@ def _extend_queue_purge() -> None:
             return deleted
         from celery_strategies.broker.purge import purge_hidden_jobs  # Imports redis-py.
 
-        return deleted + purge_hidden_jobs(channel, queue)
+        priorities = get_used_priorities(current_app, queue, channel.priority_steps)
+        return deleted + purge_hidden_jobs(channel, queue, priorities)
 
     channel_class.queue_purge = purge_all_jobs
 

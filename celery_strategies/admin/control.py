@@ -16,6 +16,7 @@ from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names
+from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.publishing.tenant import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.settings import ALL_TENANTS, LimitRule, load_settings, validate_name
 
@@ -145,10 +146,12 @@ class Control:
             The number of jobs deleted.
         """
         header = self.get_queue(queue, tenant).options.tenant_header
+        steps = (self.app.conf.broker_transport_options or {}).get("priority_steps")
+        priorities = self.store.keys.get_own_priorities(get_used_priorities(self.app, queue, steps))
         if tenant is None:
-            return self.store.purge(queue)
+            return self.store.purge(queue, priorities)
         assert header is not None  # Checked by get_queue.
-        return maintenance.purge_tenant(self.store, queue, tenant, header)
+        return maintenance.purge_tenant(self.store, queue, tenant, header, priorities)
 
     def roll_back(self, queue: str) -> int:
         """Move all jobs of a queue back to Kombu's lists, where stock workers find them.

@@ -65,9 +65,18 @@ def get_kombu_names(connection: Connection) -> KombuNames:
 
 def split_failover_list(connection: Connection) -> list[Connection]:
     """Return a connection for each server in a broker URL. A list of Sentinels counts as one: they choose."""
-    # A pooled connection cannot be cloned, and the strategy may be a function that cannot be pickled.
-    arguments: dict[str, Any] = {**connection.info(), "failover_strategy": None}
-    connection = Connection(**arguments)
+    # The user's functions, such as an errback, are for Kombu's own retries, and the sidecar could not load them.
+    options = {
+        name: value
+        for name, value in (connection.transport_options or {}).items()
+        if not callable(value)
+    }
+    arguments: dict[str, Any] = {
+        **connection.info(),
+        "failover_strategy": None,
+        "transport_options": options,
+    }
+    connection = Connection(**arguments)  # Not clone(), which fails for a pooled connection.
     if not connection.alt or isinstance(connection.transport, SentinelTransport):
         return [connection]
     servers = [connection.clone(alternates=None) for _ in connection.alt]

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from celery_strategies.broker.models import LimitId, QueueSpec, SubqueueId
+from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueSpec, SubqueueId
 
 
 class KombuNames(NamedTuple):
@@ -52,6 +52,13 @@ class Keys:
             for queue in queues
             for priority in queue.priorities
         ]
+
+    def get_own_priorities(self, used: Iterable[int]) -> tuple[int, ...]:
+        """Return the priorities whose lists certainly belong to a queue that uses these.
+
+        With a custom separator, the list of an unused priority, such as ``jobs:1``, may be another queue.
+        """
+        return ALL_PRIORITIES if self.names.sep == DEFAULT_NAMES.sep else tuple(used)
 
     def kombu_bindings(self, exchange: str) -> str:
         """Return the key of the set in which Kombu stores an exchange's bindings."""
@@ -110,10 +117,6 @@ class Keys:
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of messages that wait for their ETA."""
         return self._queue_key(queue, "scheduled")
-
-    def consumers(self, queue: str) -> str:
-        """Return the key of the sorted set of a queue's workers."""
-        return self._queue_key(queue, "consumers")
 
     def dead(self, queue: str) -> str:
         """Return the key of a queue's dead letter stream."""

@@ -20,8 +20,14 @@ from celery_strategies.broker.store import Store
 CLASSIFY_RETRY_DELAY = 0.05
 
 
-def purge_tenant(store: Store, queue: str, tenant: str, tenant_header: str) -> int:
-    """Delete a tenant's queued and scheduled jobs, and return how many were deleted."""
+def purge_tenant(
+    store: Store,
+    queue: str,
+    tenant: str,
+    tenant_header: str,
+    priorities: tuple[int, ...] = ALL_PRIORITIES,
+) -> int:
+    """Delete a tenant's queued and scheduled jobs, also from Kombu's lists of *priorities*. Return the count."""
     scheduled = store.keys.scheduled(queue)
     deleted = sum(
         store.connection.execute("ZREM", scheduled, entry)
@@ -29,7 +35,7 @@ def purge_tenant(store: Store, queue: str, tenant: str, tenant_header: str) -> i
         if _parse_tenant(parse_scheduled_entry(entry), tenant_header) == tenant
     )
     # Kombu's lists mix all tenants, so their jobs must be classified first.
-    while (moved := store.classify("admin", QueueSpec(queue, ALL_PRIORITIES))) != 0:
+    while (moved := store.classify("admin", QueueSpec(queue, priorities))) != 0:
         if moved is None:
             time.sleep(CLASSIFY_RETRY_DELAY)
     limits = {

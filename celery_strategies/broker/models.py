@@ -194,7 +194,7 @@ class Reservation(NamedTuple):
 
     tag: DeliveryTag
     queue: str
-    #: The message as published; None if a stock worker has restored it.
+    #: The message as published; None if the job was acked early, or if a stock worker has restored it.
     message: bytes | None
     #: Set if the queue has a single active consumer.
     fencing_token: int | None

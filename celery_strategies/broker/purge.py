@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import closing
 from typing import Any
 
@@ -10,11 +11,11 @@ from redis import Redis
 
 from celery_strategies.broker.connect import get_kombu_names, open_store
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
-from celery_strategies.broker.keys import DEFAULT_NAMES, Keys
-from celery_strategies.broker.models import ALL_PRIORITIES, QueueSpec
+from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.models import QueueSpec
 
 
-def purge_hidden_jobs(channel: Any, queue: str) -> int:
+def purge_hidden_jobs(channel: Any, queue: str, used_priorities: Iterable[int]) -> int:
     """Delete the jobs of a queue that Kombu does not see, and return their number.
 
     These are the scheduled, throttled and classified jobs, and those in additional priority levels. For a queue that
@@ -23,16 +24,16 @@ def purge_hidden_jobs(channel: Any, queue: str) -> int:
     Args:
         channel: A channel of Kombu's Redis transport.
         queue: The name of the queue.
+        used_priorities: The priorities for which the queue's app has lists.
 
     Raises:
         OperationalError: The connection failed.
     """
     connection = channel.connection.client
     keys = Keys(get_kombu_names(connection))
-    evidence = [keys.state(queue), keys.scheduled(queue), keys.consumers(queue)]
-    # With a custom separator, such a list may be another queue. Workers refuse to start in that case.
-    if keys.names.sep == DEFAULT_NAMES.sep:
-        evidence += keys.kombu_lists([QueueSpec(queue, ALL_PRIORITIES)])
+    priorities = keys.get_own_priorities(used_priorities)
+    lists = keys.kombu_lists([QueueSpec(queue, priorities)])
+    evidence = [keys.state(queue), keys.scheduled(queue), *lists]
     try:
         # A plain client, because Kombu's adds the key prefix to only some commands.
         if not Redis(connection_pool=channel.pool).exists(*evidence):
@@ -41,6 +42,6 @@ def purge_hidden_jobs(channel: Any, queue: str) -> int:
         return 0
     try:
         with closing(open_store(connection)) as store:
-            return store.purge(queue)
+            return store.purge(queue, priorities)
     except ConnectionLost as error:
         raise OperationalError(str(error)) from error

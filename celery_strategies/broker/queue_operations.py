@@ -90,10 +90,18 @@ class QueueOperations(ScriptClient):
         """
         return self.run_script("rollback", queue, batch_size)
 
-    def purge(self, queue: str, batch_size: int = 25) -> int:
-        """Delete a queue's backlog, *batch_size* subqueues at a time, and return the number of jobs deleted."""
-        total = 0
-        while deleted := self.run_script("purge", queue, batch_size):
+    def purge(
+        self, queue: str, priorities: Iterable[int] = ALL_PRIORITIES, batch_size: int = 25
+    ) -> int:
+        """Delete a queue's backlog, and return the number of jobs deleted.
+
+        Args:
+            queue: The queue name.
+            priorities: Those whose Kombu lists to delete: see ``Keys.get_own_priorities``.
+            batch_size: The number of subqueues that one call deletes.
+        """
+        total, digits = 0, "".join(map(str, priorities))
+        while deleted := self.run_script("purge", queue, digits, batch_size):
             total += deleted
         return total
 

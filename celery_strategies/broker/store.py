@@ -268,7 +268,8 @@ class Store(QueueOperations):
             only_if_stale: Whether to do nothing unless the worker's lease has expired.
             max_deliveries: For a crashed worker, the number of crashes that makes a job a dead letter (0 for
                 unlimited). None for a shutdown, which counts against no job.
-            progress: How far each job got; a missing job had not started. None if unknown: all count as started.
+            progress: How far each job got; a missing job had not started, or had finished if it is acked. None if
+                unknown: all count as started.
 
         Returns:
             The number of recovered jobs, or None if the worker is unknown or has sent another heartbeat.

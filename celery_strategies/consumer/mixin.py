@@ -167,7 +167,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                 if is_broadcast(queue):
                     rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
-            validate_queue_names({queue.name for queue in queues}, connection)
+            validate_queue_names(queues, slot.context.settings, connection)
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
             context = slot.context

@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
-from itertools import product
 
 from kombu import Connection, Queue
 
 from celery_strategies.broker.connect import get_kombu_names
 from celery_strategies.broker.keys import Keys
-from celery_strategies.broker.models import ALL_PRIORITIES, QueueOptions, QueueSpec
+from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.errors import invalid_setting
 from celery_strategies.settings import LimitRule, Settings
 
@@ -39,13 +38,20 @@ def is_broadcast(queue: Queue) -> bool:
     return any(exchange and exchange.type == "fanout" for exchange in exchanges)
 
 
-def validate_queue_names(names: Collection[str], connection: Connection) -> None:
+def validate_queue_names(
+    queues: Collection[Queue], settings: Settings, connection: Connection
+) -> None:
     """Raise ImproperlyConfigured if a custom ``sep`` gives a queue the name of another queue's priority list."""
     keys = Keys(get_kombu_names(connection)._replace(global_keyprefix=""))
-    for name, priority in product(names, ALL_PRIORITIES[1:]):
-        if (other := keys.kombu_list(name, priority)) in names:
-            rule = f"makes queue {other!r} the list for priority {priority} of queue {name!r}: rename one of them"
-            raise invalid_setting("broker_transport_options['sep']", keys.names.sep, rule)
+    names, steps = (
+        {queue.name for queue in queues},
+        (connection.transport_options or {}).get("priority_steps"),
+    )
+    for queue in queues:
+        for priority in filter(None, settings.get_priority_steps(queue, steps)):
+            if (other := keys.kombu_list(queue.name, priority)) in names:
+                rule = f"makes queue {other!r} the list for priority {priority} of queue {queue.name!r}: rename one"
+                raise invalid_setting("broker_transport_options['sep']", keys.names.sep, rule)
 
 
 def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:

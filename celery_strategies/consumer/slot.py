@@ -134,7 +134,7 @@ class Slot(ABC):
         self.reservation = reservation
         self._wake_next_slot()
         if reservation.message is None or reservation.tag == previous_ack:
-            # A stock worker has restored the message, or Redis has lost the ack in a failover.
+            # Redis has lost the ack in a failover, or a stock worker has restored the message.
             self.pending_ack = reservation.tag
         else:
             # A command that preceded the message, such as a revoke, must apply to it.

@@ -156,7 +156,9 @@ class SlotPool(BasePool, Generic[Handle]):
         held = store.fetch(self.context.worker_id, index, (), sequence=state.sequence)
         if held is None:
             return
-        match self.table.get_progress(held.tag):
+        # Without its message, a job other than the slot's last is an older one whose ack Redis has missed.
+        is_older = held.message is None and held.tag.fetched_at_us != state.job
+        match JobProgress.FINISHED if is_older else self.table.get_progress(held.tag):
             case JobProgress.NOT_STARTED:
                 store.requeue(held.tag, RequeueReason.NOT_STARTED)
             case JobProgress.STARTED:

@@ -44,12 +44,13 @@ class SlotEventDispatcher:
         self._buffer = EventBuffer()
         self._lock = threading.RLock()
         self._has_events = False
-        connection = app.connection_for_write()
+        self._broker = context.broker
+        #: The server whose topics the channel uses. They contain the database number.
+        self._server_index: int | None = None
         # With a broker_write_url of its own, events go to another server than the slots' connections.
-        is_same_server = app.conf.broker_write_url == app.conf.broker_read_url
+        self._uses_buffer = app.conf.broker_write_url == app.conf.broker_read_url
         self.dispatcher = app.events.Dispatcher(
-            connection,
-            channel=self._buffer.open_channel(connection) if is_same_server else None,
+            app.connection_for_write(),
             hostname=context.info.name,
             enabled=True,
             buffer_group=["task"],
@@ -60,10 +61,19 @@ class SlotEventDispatcher:
             """Add an event to Celery's buffer while no other thread uses it."""
             with self._lock:
                 self._has_events = True
+                self._update_channel()
                 send(*args, **fields)
 
         clock = SharedClock(context.table.worker)
         vars(self.dispatcher).update(send=send_exclusively, clock=clock, pid=context.info.pid)
+
+    def _update_channel(self) -> None:
+        """Give the dispatcher a channel that writes to the buffer, with the topics of the selected server."""
+        index = self._broker.server_index
+        if self._uses_buffer and index != self._server_index:
+            self._server_index = index
+            self.dispatcher.channel = self._buffer.open_channel(self._broker.servers[index].clone())
+            self.dispatcher.enable()
 
     def flush(self) -> None:
         """Publish the buffered events, without waiting for Redis. They are dropped if the connection is lost."""

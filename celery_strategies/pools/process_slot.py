@@ -144,7 +144,6 @@ class SlotWorker(Worker):
     def after_fork(self) -> None:
         """Forget the main process's state, and initialize the child as Celery does."""
         upstream.reset_terminating()
-        upstream.look_up_tracer_late()  # A spawned child imports the consumer before the user's modules.
         set_event_loop(None)
         super().after_fork()
 

@@ -116,17 +116,16 @@ class TaskRunner(Consumer):
 
     def rebuild_handlers(self) -> None:
         """Rebuild the message handlers, which cache task options. Other threads use the old ones until this is done."""
-        self.strategies: dict[str, MessageHandler] = {}
-        for task in self.app.tasks.values():
+        handlers: dict[str, MessageHandler] = {}
+        # Unlike update_strategies(), this calls no custom Strategy, which would expect a real consumer.
+        for name, task in self.app.tasks.items():
+            if has_custom_strategy(task):
+                handlers[name] = leave_to_stock_workers
+                continue
             coroutines.wrap_async_task(task)
-        self.update_strategies()
-        for name, handler in self.strategies.items():
-            task = self.app.tasks[name]
-            self.strategies[name] = (
-                leave_to_stock_workers
-                if has_custom_strategy(task)
-                else self._add_admission_checks(task, handler)
-            )
+            upstream.install_tracer(task, self.app, self.hostname)
+            handlers[name] = self._add_admission_checks(task, task.start_strategy(self.app, self))
+        self.strategies = handlers
         self.handle_message = self.create_task_handler()
 
     def _add_admission_checks(self, task: Task, handler: MessageHandler) -> MessageHandler:

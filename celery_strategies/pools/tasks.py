@@ -25,6 +25,7 @@ from celery_strategies.broker.models import (
     Placement,
     RequeueReason,
     TaskLimit,
+    get_broadcast_queue,
 )
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
@@ -164,6 +165,13 @@ class TaskSlot(MessageSlot):
 
     def acquire_limits(self, limits: list[TaskLimit]) -> bool:
         """Acquire the current job's task limits. Return False if the job was throttled in Redis instead."""
+        worker_id = self.context.worker_id
+        if self.reservation.queue == get_broadcast_queue(worker_id).name:
+            # Every worker runs its own copy, so none may use another's share of Celery's rate_limit.
+            limits = [
+                limit._replace(name=f"{limit.name}[{worker_id}]") if limit.per_worker else limit
+                for limit in limits
+            ]
         self.released = not self.call_with_retry(
             lambda store: store.acquire_limits(self.reservation.tag, limits)
         )
@@ -188,6 +196,12 @@ class TaskSlot(MessageSlot):
             task_ready(request)  # The worker has lost its lease, and the job is back in its queue.
             return
         self._record_start(request, time_limits)
+        # Only now, because a cold shutdown first sets this flag and then cancels the jobs that are running.
+        if self.table.worker.stopping:
+            self.table.phases[self.index] = Phase.FETCHED
+            task_ready(request)
+            self.requeue(RequeueReason.NOT_STARTED)
+            return
         request.on_accepted(self.pid, time.monotonic())
         if self.pending_ack and request.task.acks_late:
             self.ack_early()  # A custom request class has acked.

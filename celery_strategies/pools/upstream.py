@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from billiard import common
-from celery import Task
+from celery import Celery, Task
 from celery.app import trace
 from celery.worker.consumer import Consumer
 from celery.worker.consumer import consumer as consumer_module
@@ -45,6 +45,11 @@ def reset_terminating() -> None:
 def disable_prefetch_restore(consumer: Consumer) -> None:
     """Keep a consumer's task handler from adjusting the prefetch count after each ack."""
     consumer._maximum_prefetch_restored = True
+
+
+def install_tracer(task: Task, app: Celery, hostname: str) -> None:
+    """Build the function through which Celery runs a task's jobs, as its consumer does."""
+    vars(task)["__trace__"] = trace.build_tracer(task.name, task, app.loader, hostname, app=app)
 
 
 def look_up_tracer_late() -> None:

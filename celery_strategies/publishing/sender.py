@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -14,7 +14,7 @@ from kombu import Producer, Queue
 from celery_strategies.publishing.errbacks import add_errback_headers
 from celery_strategies.publishing.tenant import Publication, get_header_specs, resolve_headers
 from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
-from celery_strategies.settings import Settings
+from celery_strategies.settings import Settings, read_settings
 from celery_strategies.upstream import TaskSender, override_priority_steps
 
 if TYPE_CHECKING:
@@ -42,6 +42,11 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
     if settings == Settings(strict=settings.strict):
         return send
     return StrategiesSender(app, settings, send)
+
+
+def get_used_priorities(app: Celery, queue: str, steps: Iterable[int] | None) -> tuple[int, ...]:
+    """Return the priorities that have a list in a queue of an app, given the transport's ``priority_steps``."""
+    return read_settings(app.conf)[0].get_priority_steps(app.amqp.queues.get(queue, queue), steps)
 
 
 class StrategiesSender:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
 
@@ -13,7 +15,12 @@ from celery.utils.log import get_logger
 from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
-from celery_strategies.broker.connect import open_store, validate_broker, validate_server
+from celery_strategies.broker.connect import (
+    open_store,
+    split_failover_list,
+    validate_broker,
+    validate_server,
+)
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
@@ -51,7 +58,7 @@ def configure_worker(worker: WorkController) -> None:
             return
         validate_platform()
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
-        _validate_redis(worker.app)
+        _validate_redis(worker.app, settings)
         if settings.pool == "prefork":
             _validate_start_method(worker)
             upstream.resolve_auto_concurrency(worker)
@@ -109,11 +116,16 @@ def _uses_strategies(worker: WorkController, settings: Settings) -> bool:
     return bool(selected.__module__ == f"celery.concurrency.{settings.pool}")
 
 
-def _validate_redis(app: Celery) -> None:
+def _validate_redis(app: Celery, settings: Settings) -> None:
     """Raise ImproperlyConfigured for an unsupported broker. An unreachable server is accepted: it may start later."""
     with app.connection_for_read() as connection:
         validate_broker(connection)
-        validate_queue_names(app.amqp.queues, connection)
+        for name, value in (split_failover_list(connection)[0].transport_options or {}).items():
+            setting = f"broker_transport_options[{name!r}]"
+            _validate_picklable(
+                setting, value, pickle.dumps, "cannot be pickled for the sidecar process"
+            )
+        validate_queue_names(app.amqp.queues.values(), settings, connection)
         with closing(open_store(connection)) as store, suppress(ConnectionLost):
             validate_server(store)
 
@@ -123,15 +135,22 @@ def _validate_start_method(worker: WorkController) -> None:
     # Celery has the setting from version 5.7 on.
     if get_start_method(getattr(worker, "pool_start_method", "fork") == "fork") == "fork":
         return
+    rule = (
+        "cannot be pickled for a child that is spawned (worker_pool_start_method, and the default on macOS): "
+        "set it in a configuration module, or use an import path"
+    )
     for name, value in worker.app.conf.changes.items():
-        try:
-            cloudpickle.dumps(value)
-        except Exception as error:  # Pickling raises many kinds.
-            rule = (
-                "cannot be pickled for a child that is spawned (worker_pool_start_method, and the default on macOS): "
-                "set it in a configuration module, or use an import path"
-            )
-            raise invalid_setting(name, value, rule) from error
+        _validate_picklable(name, value, cloudpickle.dumps, rule)
+
+
+def _validate_picklable(
+    setting: str, value: object, dumps: Callable[[object], bytes], rule: str
+) -> None:
+    """Raise ImproperlyConfigured, with this rule, if *dumps* fails for the value of a setting."""
+    try:
+        dumps(value)
+    except Exception as error:  # Pickling raises many kinds.
+        raise invalid_setting(setting, value, rule) from error
 
 
 def _create_pool_class(settings: Settings, consumer_class: type[Consumer]) -> type[BasePool]:

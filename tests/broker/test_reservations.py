@@ -139,7 +139,7 @@ def test_a_message_acknowledged_early_is_held_until_it_is_done(fleet: Fleet) -> 
     assert fleet.client.exists("unacked_index")  # A fetch never acks the job that it returns.
     assert [fleet.store.ack_early(early.tag) for _ in range(2)] == [True, True]
     assert not fleet.client.exists("unacked_index")
-    assert fleet.store.fetch("worker", 50, JOBS) == early
+    assert fleet.store.fetch("worker", 50, JOBS) == early._replace(message=None)
 
 
 REMAINING = {

@@ -45,3 +45,17 @@ def test_a_revoke_is_kept_until_the_last_scheduled_job_is_due(fleet: Fleet, is_r
         "a1": pytest.approx(time.time() + DAY + 60, abs=5),
     }
     assert fleet.client.ttl("strategies:revoked") > DAY
+
+
+@pytest.mark.parametrize("worker_stops", [False, True], ids=["next fetch", "shutdown"])
+def test_a_job_that_was_acked_early_is_not_delivered_again_if_its_final_ack_is_lost(
+    fleet: Fleet, worker_stops
+):
+    fleet.publish("a*1")
+    fleet.fetch()
+    slot = fleet.slots["a1"]
+    assert fleet.store.ack_early(slot.pop_tag())
+    if worker_stops:
+        assert fleet.store.unregister("worker", progress={}) == (0, 0)
+    else:
+        assert fleet.store.fetch("worker", slot.index, slot.queues).message is None

@@ -95,9 +95,8 @@ def test_a_message_acknowledged_early_comes_back_only_if_it_had_not_started(
     fleet.heartbeat("w")
     held = fleet.store.fetch("w", 1, [QueueSpec("jobs")])
     assert fleet.store.ack_early(held.tag)
-    fleet.store.unregister(
-        "w", max_deliveries=5, progress={held.tag: JobProgress.STARTED} if started else {}
-    )
+    progress = {held.tag: JobProgress.STARTED if started else JobProgress.NOT_STARTED}
+    fleet.store.unregister("w", max_deliveries=5, progress=progress)
     assert fleet.drain() == left
     assert fleet.client.xlen("strategies:{jobs}:dead") == started
 

@@ -1,4 +1,4 @@
-"""A project whose asyncio workers take a second to exit."""
+"""A project whose asyncio workers take a second to exit, and one of whose jobs waits for a shutdown to begin."""
 
 from __future__ import annotations
 
@@ -6,14 +6,24 @@ import asyncio
 import os
 import time
 
+from celery.signals import task_received
+
 from celery_strategies import lifespan
 from tests.support.project import app, write
+from tests.support.waiting import wait_until
 
 
 @lifespan
 async def exit_slowly():
     yield
     await asyncio.sleep(1)
+
+
+@task_received.connect
+def wait_for_shutdown(sender, request, **_):
+    if request.args[0] == "slow-to-start":
+        write("received")
+        wait_until(lambda: sender.context.table.worker.stopping)
 
 
 @app.task(name="tick", acks_late=True)

@@ -88,6 +88,17 @@ def test_a_job_is_not_requeued_while_its_abandoned_thread_still_runs(app, start_
     assert len(list(groupby(log.read()))) == 2
 
 
+@pytest.mark.parametrize("pool", ["prefork", "asyncio"])
+def test_a_job_that_is_fetched_but_not_started_is_requeued_by_a_cold_shutdown(
+    redis, start_worker, send, log, pool
+):
+    worker = start_worker(project="tests.faults.slow_exit_project", pool=pool)
+    send("slow-to-start", "jobs", "work", 600)
+    assert log.wait(1) == ["received"]
+    worker.end(signal.SIGQUIT)
+    assert (log.read(), redis.client.llen("jobs")) == (["received"], 1)
+
+
 def test_soft_shutdown_lets_short_jobs_finish(redis, start_busy_worker, log):
     worker, slots = start_busy_worker("prefork", "gated", 0.5, worker_soft_shutdown_timeout=4)
     begin_shutdown(worker, signal.SIGQUIT)

@@ -261,7 +261,10 @@ EVENTS = {
 EXCHANGE_TYPES = {
     "direct": same("one task"),
     "topic": same("queues and exchanges"),
-    "fanout": same(BROADCAST, note="`StrategyConsumerMixin` refuses it."),
+    "fanout": same(
+        BROADCAST,
+        note="A worker that loses its lease loses its waiting copies. The Kombu mixin refuses it.",
+    ),
 }
 
 TRANSPORT_OPTIONS = {
@@ -270,7 +273,7 @@ TRANSPORT_OPTIONS = {
     "sep": same(
         SEPARATOR,
         DEMANDING,
-        note="Refused if it gives a queue the name of another queue's priority list, such as `a:1`.",
+        note="Refused if it gives a queue the name of another queue's priority list, such as `a:3`.",
     ),
     "priority_steps": same(SEPARATOR),
     "socket_timeout socket_connect_timeout health_check_interval": different(

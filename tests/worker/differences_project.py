@@ -8,6 +8,7 @@ from tests.support.project import app, write
 
 
 def custom_strategy(task, app, consumer):
+    consumer.timer.call_repeatedly(60, print)  # As celery-batches does. A slot has no such timer.
     return strategy.default(task, app, consumer)
 
 

@@ -45,9 +45,9 @@ def test_a_dead_workers_job_returns_through_the_custom_keys(
 
 
 def test_a_queue_with_the_name_of_a_priority_list_is_refused(start_worker):
-    worker = start_worker("shard,shard:1", broker_transport_options={"sep": ":"}, wait=False)
+    worker = start_worker("shard,shard:3", broker_transport_options={"sep": ":"}, wait=False)
     assert worker.wait() == 1
-    assert "makes queue 'shard:1' the list for priority 1 of queue 'shard'" in worker.log()
+    assert "makes queue 'shard:3' the list for priority 3 of queue 'shard'" in worker.log()
 
 
 @pytest.mark.parametrize("password", [None, "secret"])
@@ -113,3 +113,32 @@ def test_events_go_to_the_write_url_and_jobs_come_from_the_read_url(
         send_to(app, redis, "a")
         assert wait_until(events.get_message, "an event arrives")
     assert log.wait(1) == ["a"]
+
+
+def test_events_use_the_database_of_the_selected_server(start_redis, app, start_worker, log):
+    down, up = start_redis(keep=False), start_redis(keep=False)
+    down.stop()
+    up.url = up.url.removesuffix("0") + "1"
+    with up.client.pubsub(ignore_subscribe_messages=True) as events:
+        events.psubscribe("/1.celeryev/task.*")
+        start_worker("jobs", "-E", broker_url=f"{down.url};{up.url}")
+        send_to(app, up, "a")
+        assert wait_until(events.get_message, "an event arrives")
+
+
+@pytest.mark.parametrize(
+    ("value", "is_refused"), [("lambda *_: None", False), ("{'a': lambda: 1}", True)]
+)
+def test_a_transport_option_that_cannot_be_pickled(
+    start_worker, send, log, tmp_path, value, is_refused
+):
+    (tmp_path / "with_option.py").write_text(
+        f"from tests.support.project import app\napp.conf.broker_transport_options = {{'errback': {value}}}\n"
+    )
+    worker = start_worker(project="with_option", wait=not is_refused)
+    if is_refused:
+        assert worker.wait() == 1
+        assert "cannot be pickled for the sidecar process" in worker.log()
+    else:
+        send("a", countdown=0.1)
+        assert log.wait(1) == ["a"]

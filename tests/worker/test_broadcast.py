@@ -61,6 +61,12 @@ def test_broadcasts_resume_after_a_lost_connection(redis, start, announce, log, 
     assert log.wait(1) == [f"a on {worker.name}"]
 
 
+def test_every_worker_has_its_own_rate_limit_for_broadcasts(start, stock, announce, log):
+    workers = [start(stock=stock, task_default_rate_limit="1/h") for _ in range(2)]
+    announce("a")
+    assert set(log.wait(2)) == {f"a on {worker.name}" for worker in workers}
+
+
 def test_a_broadcast_goes_before_the_backlog(redis, start, send, announce, log):
     worker = start()
     send("busy", "jobs", "work", 1.5)

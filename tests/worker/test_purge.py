@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 
 import pytest
+from celery._state import _set_current_app
 from kombu import Connection, Queue
 
 from tests.support.waiting import wait_until
@@ -17,6 +19,8 @@ from tests.support.worker import project_environment
 )
 def backlog(request, redis, app, send, start_worker, log):
     """Leave one job each that is scheduled, throttled, classified, and in a priority level that Kombu lacks."""
+    app.set_current()  # With a custom separator, only the app tells which lists are priority levels.
+    request.addfinalizer(partial(_set_current_app, None))
     app.conf.update(
         broker_transport_options=request.param,
         strategies_fair_share=True,
@@ -83,6 +87,22 @@ def test_an_app_that_does_not_use_the_package_loses_no_other_queue_and_runs_no_s
         assert Queue("shard", channel=connection.default_channel).purge() == 1
     assert redis.client.keys() == ["shard:1"]
     assert "cmdstat_evalsha" not in redis.client.info("commandstats")
+
+
+def test_a_queue_with_the_name_of_an_unused_priority_list_survives(
+    redis, app, send, start_worker, log, command
+):
+    app.conf.broker_transport_options = {"sep": ":"}
+    send("scheduled", countdown=3600)
+    send("first")
+    worker = start_worker()
+    log.wait(1)
+    worker.end()
+    send("other", "jobs:1")
+    with app.connection() as connection:
+        assert connection.default_channel.queue_purge("jobs") == 1
+    command("purge jobs --force")
+    assert get_jobs(redis) == ["jobs:1"]
 
 
 def test_other_transports_are_unaffected():

@@ -46,6 +46,10 @@ def test_the_consumer_uses_a_tracer_that_was_replaced_after_its_import(monkeypat
     assert task.__trace__ == "traces work"
 
 
+def test_the_consumer_stores_a_tracer_as_the_slots_do():
+    assert "task.__trace__ = build_tracer(" in inspect.getsource(CeleryConsumer.update_strategies)
+
+
 def test_billiard_records_a_terminating_signal():
     with pytest.raises(SystemExit):
         common._shutdown_cleanup(signal.SIGWINCH, None)

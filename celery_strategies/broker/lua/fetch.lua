@@ -4,7 +4,7 @@
 --   for each queue in rank order: name, priorities (digits, such as '0369')
 -- Returns: {delivery tag, queue, message, fencing token, subqueue, ordered}, or nil if no job may run
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number
--- Safe to repeat: a reservation that the call does not ack is returned again.
+-- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
 -- `dequeue`, `limits`, `locks` and `settlement` are required only for queues with options, because loading them takes
 -- as long as a whole fetch from a plain queue.
@@ -36,7 +36,9 @@ end
 local previous = commands.decode(held, worker_key)
 if previous and previous.tag ~= acked_tag then
   call('HSET', worker_key, sequence_field, sequence)
-  return build_reply(previous, reservations.get_message(previous))
+  -- An acked job has started. Its final ack was lost in a failover, or went to another server of a failover list.
+  local message = reservations.get_message(previous)
+  return build_reply(previous, not reservations.is_acked(previous.tag) and message)
 end
 
 local uses_limits = previous and (previous.limits or previous.fencing_token or previous.share_by_time)

@@ -31,7 +31,11 @@ local crashed = max_deliveries and not info.stopping
 
 -- Return how far a reserved job got: 'not_started', 'started' or 'finished'. Without a report, it may have started.
 local function get_progress(reservation)
-  return known_progress and (known_progress[reservation.tag] or 'not_started') or 'started'
+  if not known_progress then
+    return 'started'
+  end
+  -- The report has each slot's last job. Another one is either newer, or else acked and older.
+  return known_progress[reservation.tag] or reservations.is_acked(reservation.tag) and 'finished' or 'not_started'
 end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
@@ -61,7 +65,7 @@ end
 -- Delete a batch of the worker's broadcast queue, and return whether the queue is gone. Its dead letters stay.
 local function delete_broadcast_queue()
   local queue = ids.broadcast_queue(worker_id)
-  if backlog.delete_batch(queue, BATCH_SIZE) > 0 then
+  if backlog.delete_batch(queue, '0', BATCH_SIZE) > 0 then
     return false
   end
   call('DEL', keys.state(queue), keys.wakeup(queue), keys.timers(queue), keys.unreported(queue))

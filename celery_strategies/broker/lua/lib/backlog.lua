@@ -7,14 +7,14 @@ local call = commands.call
 
 local backlog = {}
 
--- Delete a queue's new and scheduled messages, and up to `batch_size` of its subqueues. Returns the number of messages
--- deleted.
-function backlog.delete_batch(queue, batch_size)
+-- Delete a queue's scheduled messages, Kombu's lists of the `priorities` (a string of digits), and up to `batch_size`
+-- subqueues. Returns the number of messages deleted.
+function backlog.delete_batch(queue, priorities, batch_size)
   local remaining, deleted = batch_size, call('ZCARD', keys.scheduled(queue))
   call('UNLINK', keys.scheduled(queue))
   for priority = 0, 9 do
     local list, index = keys.kombu_list(queue, priority), keys.subqueues(queue, priority)
-    local length = commands.call_list('LLEN', list)
+    local length = priorities:find(priority) and commands.call_list('LLEN', list)
     if length then
       deleted = deleted + length
       commands.call_list('UNLINK', list)
