@@ -31,9 +31,7 @@ def save_on_signal() -> None:
 def measure(arguments: list[str]) -> int:
     """Run pytest, and return its exit code."""
     hook = Path(sysconfig.get_path("purelib"), "save_coverage.pth")
-    hook.write_text(
-        f"import os, runpy; 'TEST_PROJECT' in os.environ and runpy.run_path({__file__!r})['save_on_signal']()\n"
-    )
+    hook.write_text(f"import runpy; runpy.run_path({__file__!r})['save_on_signal']()\n")
     env = {
         **os.environ,
         "COVERAGE_PROCESS_START": os.environ["COVERAGE_RCFILE"],

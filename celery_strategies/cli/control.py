@@ -41,7 +41,9 @@ def _open_control(
             if tenant not in known:
                 matches = get_close_matches(tenant, known, n=1)
                 hint = f"; did you mean {matches[0]}?" if matches else ""
-                click.echo(f"Note: {tenant} currently has no jobs in {queue}{hint}", err=True)
+                click.echo(
+                    f"Note: {tenant} has no queued or running jobs in {queue}{hint}", err=True
+                )
         yield control
 
 

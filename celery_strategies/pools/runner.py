@@ -6,6 +6,7 @@ nothing itself, and runs each task synchronously in the slot that fetched it.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -88,6 +89,7 @@ class TaskRunner(Consumer):
     def __init__(
         self, app: Celery, context: SlotContext, stores: StorePool, time_limits: TimeLimits
     ) -> None:
+        """Set the attributes that Celery reads from a consumer, and build a handler for every task of the app."""
         # Consumer.__init__ is skipped, because it builds the blueprint that connects and consumes.
         self.app = app
         self.context = context
@@ -107,6 +109,7 @@ class TaskRunner(Consumer):
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
         self._required_header = get_required_header(context.settings)
+        self._rebuild_lock = threading.Lock()
         self.rebuild_handlers()
 
     @classmethod
@@ -116,17 +119,22 @@ class TaskRunner(Consumer):
 
     def rebuild_handlers(self) -> None:
         """Rebuild the message handlers, which cache task options. Other threads use the old ones until this is done."""
-        handlers: dict[str, MessageHandler] = {}
-        # Unlike update_strategies(), this calls no custom Strategy, which would expect a real consumer.
-        for name, task in self.app.tasks.items():
-            if has_custom_strategy(task):
-                handlers[name] = leave_to_stock_workers
-                continue
-            coroutines.wrap_async_task(task)
-            upstream.install_tracer(task, self.app, self.hostname)
-            handlers[name] = self._add_admission_checks(task, task.start_strategy(self.app, self))
-        self.strategies = handlers
-        self.handle_message = self.create_task_handler()
+        with self._rebuild_lock:
+            # The registry is copied, because pool_restart may be importing tasks in another thread.
+            tasks = self.app.tasks.copy()
+            self.strategies = {name: self._build_handler(task) for name, task in tasks.items()}
+            self.handle_message = self.create_task_handler()
+
+    def _build_handler(self, task: Task) -> MessageHandler:
+        """Return a task's handler. A custom Strategy is not called, because it would expect a real consumer.
+
+        Any other task is also changed: it gets its tracer and, if it is ``async def``, a wrapper.
+        """
+        if has_custom_strategy(task):
+            return leave_to_stock_workers
+        coroutines.wrap_async_task(task)
+        upstream.install_tracer(task, self.app, self.hostname)
+        return self._add_admission_checks(task, task.start_strategy(self.app, self))
 
     def _add_admission_checks(self, task: Task, handler: MessageHandler) -> MessageHandler:
         """Wrap a task's handler so that Celery sees only jobs that are due and within their limits."""
@@ -281,7 +289,10 @@ def leave_to_stock_workers(message: Message, *_: object) -> None:
 
 
 def is_discarded(fields: TaskFields) -> bool:
-    """Return whether Celery will discard a job as revoked or expired, so that it need not wait for anything."""
+    """Return whether Celery will discard a job as revoked or expired, so that it need not wait for anything.
+
+    Revokes by stamped headers are not checked.
+    """
     expires_at = parse_time(fields, "expires")
     return fields.get("id") in state.revoked or (
         expires_at is not None and expires_at < time.time()

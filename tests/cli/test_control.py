@@ -138,7 +138,7 @@ def test_a_possibly_mistyped_tenant_gets_a_note(command, send, store, fake_worke
     fake_worker().fetch()
     output = command("pause jobs acne")
     assert output.splitlines() == [
-        "Note: acne currently has no jobs in jobs; did you mean acme?",
+        "Note: acne has no queued or running jobs in jobs; did you mean acme?",
         "acne is paused indefinitely",
     ]
 
@@ -158,3 +158,12 @@ def test_dead_letters_can_be_retried_and_discarded(command, send, store, fake_wo
     assert [job["task_id"] for job in json.loads(command("dead-letters jobs --json"))] == [
         listed[2]["task_id"]
     ]
+
+
+def test_purging_a_tenant_finds_scheduled_jobs_whose_header_is_a_number(
+    command, send, store, fake_worker
+):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    send("a", headers={"fair_key": 42})
+    store.schedule(fake_worker().fetch(0).tag, time.time() + 60)
+    assert command("purge jobs 42 -f").endswith("\n1 job deleted\n")

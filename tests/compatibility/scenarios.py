@@ -161,6 +161,8 @@ def pool_grow_and_shrink(deployment: Deployment) -> Any:
 @scenario(("prefork",))
 def pool_shrink_to_zero(deployment: Deployment) -> Any:
     worker = start_extra_worker(deployment, slots=1)
+    # A stock worker hangs if it shrinks while its child is starting.
+    deployment.wait_for_state(deployment.send("noop", queue="life").id, "SUCCESS")
     observed = [get_reply(deployment, "pool_shrink", to=worker, n=1)]
     wait_until(
         lambda: not deployment.control("stats", to=worker)["pool"]["processes"], "no child is left"

@@ -41,7 +41,9 @@ class Program(StrategyConsumerMixin):
     def handle(self, queue: str, body: list[str], message: Any) -> None:
         name, action = body
         self.client.rpush("log", f"{queue}:{name}")
-        if action == "fail":
+        if action == "ack and fail":
+            message.ack()
+        if action.endswith("fail"):
             raise ConnectionError(name)  # On which Kombu's mixin continues.
         if message.delivery_info.get("redelivered"):
             action = "ack"

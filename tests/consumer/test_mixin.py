@@ -8,12 +8,13 @@ import subprocess
 import sys
 
 import pytest
-from kombu import Connection
+from kombu import Connection, Exchange, Queue
+from kombu.exceptions import OperationalError
 
 from celery_strategies import ImproperlyConfigured
 from tests.consumer.program import Program
 from tests.support.waiting import wait_until
-from tests.support.worker import ROOT
+from tests.support.worker import ROOT, save_coverage
 
 
 @pytest.fixture
@@ -40,6 +41,7 @@ def start_program(redis):
         return processes[-1]
 
     yield start
+    save_coverage(lambda: [process.pid for process in processes if process.poll() is None])
     for process in processes:
         process.kill()
         process.wait()
@@ -147,3 +149,45 @@ def test_invalid_configuration_prevents_startup():
     program.connection = Connection("memory://")
     with pytest.raises(ImproperlyConfigured, match="Redis only"):
         program.run()
+
+
+def test_a_message_stays_acknowledged_if_its_callback_then_raises(
+    redis, publish, start_program, log
+):
+    publish("a", "1", "ack and fail")
+    publish("a", "2")
+    start_program()
+    log.wait(2)
+    wait_until(lambda: is_drained(redis), "nothing is requeued")
+    assert log.read() == ["a:1", "a:2"]
+
+
+def test_a_message_that_is_not_kombus_becomes_a_dead_letter(redis, publish, start_program, log):
+    redis.client.lpush("a", json.dumps({"properties": {}}))
+    publish("a", "1")
+    start_program()
+    assert log.wait(1) == ["a:1"]
+    [(_, letter)] = redis.client.xrange("strategies:{a}:dead")
+    assert letter["reason"] == "not a Kombu message: KeyError('body')"
+
+
+def test_a_fanout_exchange_is_refused(redis):
+    class Listener(Program):
+        def get_consumers(self, consumer, channel):
+            return [consumer([Queue("news", Exchange("news", "fanout"))])]
+
+    with pytest.raises(ImproperlyConfigured, match="exchange type of queue 'news' = 'fanout'"):
+        Listener(redis.url).run()
+
+
+def test_run_raises_once_the_connection_attempts_are_used_up():
+    with pytest.raises(OperationalError):
+        Program("redis://127.0.0.1:1/0", connect_max_retries=1).run()
+
+
+def test_a_program_that_is_stopped_before_it_runs_takes_no_message(redis, publish):
+    publish("a", "1")
+    program = Program(redis.url)
+    program.should_stop = True
+    program.run()
+    assert redis.client.llen("a") == 1

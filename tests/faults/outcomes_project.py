@@ -7,7 +7,9 @@ import signal
 import time
 from pathlib import Path
 
-from celery.exceptions import Ignore, Reject
+from celery.exceptions import Ignore, Reject, WorkerTerminate
+from celery.worker.control import control_command
+from celery.worker.request import Request
 
 from tests.support.project import app, write
 
@@ -62,3 +64,26 @@ def describe_attempts(self):
 def large(name, payload):
     write(f"{name} {os.getpid()}")
     return payload
+
+
+class AckAtStart(Request):
+    def on_accepted(self, *args, **kwargs):
+        super().on_accepted(*args, **kwargs)
+        self.acknowledge()
+
+
+@app.task(name="acked_by_request", acks_late=True, Request=AckAtStart)
+def acked_by_request():
+    write("started")
+    time.sleep(100)
+
+
+@app.task(name="record_error")
+def record_error(request, error, traceback):
+    write(f"{request.task}: {type(error).__name__}")
+
+
+@control_command()
+def terminate_worker(panel):
+    """End the worker as a bootstep may, without the signal handler of a cold shutdown."""
+    raise WorkerTerminate

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from base64 import b64decode
 from functools import partial
 
 import pytest
@@ -60,3 +62,55 @@ def test_large_jobs_run_once_when_each_child_is_replaced_after_one_job(redis, ap
     assert sorted(names) == list("abcdef")
     assert len(set(pids)) == 6
     wait_until_done(redis)
+
+
+def test_a_message_that_names_no_task_is_kept(redis, app, start, send, log):
+    with app.producer_or_acquire() as producer:
+        producer.publish({"greeting": "hello"}, routing_key="jobs")
+    send("next")
+    start()
+    assert log.wait(1) == ["next"]
+    [(_, letter)] = redis.client.xrange("strategies:{jobs}:dead")
+    assert letter["reason"] == "not a task message"
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_poison_job_is_reported_to_its_errback_and_as_an_event(redis, app, start, log, protocol):
+    app.conf.update(task_protocol=protocol, strategies_max_deliveries=2)
+    events = redis.client.pubsub(ignore_subscribe_messages=True)
+    events.psubscribe("*celeryev/task.*")
+    start("jobs", "-E")
+    app.tasks["die"].apply_async(("a", 100), link_error=app.signature("record_error"))
+    assert log.wait(3, timeout=40) == ["a", "a", "die: WorkerLostError"]
+
+    def is_failure():
+        message = events.get_message()
+        return message and b"WorkerLostError" in b64decode(json.loads(message["data"])["body"])
+
+    wait_until(is_failure, "the event task-failed")
+    events.close()
+
+
+def test_a_job_of_an_unknown_task_runs_its_errback(app, start, log):
+    start(strategies_unknown_task_grace=0)
+    app.send_task("no.such.task", link_error=app.signature("record_error"), ignore_result=True)
+    assert log.wait(1) == ["no.such.task: NotRegistered"]
+
+
+def test_an_ack_by_a_custom_request_class_reaches_redis_before_the_job_starts(
+    redis, app, start, log
+):
+    start()
+    app.send_task("acked_by_request", ignore_result=True)
+    log.wait(1)
+    assert not redis.client.exists("unacked_index")
+
+
+def test_worker_terminate_ends_the_children_and_requeues_their_jobs(redis, app, start, send, log):
+    worker = start(slots=2)
+    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
+    send("a", "jobs", "late", 100)
+    log.wait(1)
+    app.control.broadcast("terminate_worker")
+    assert worker.wait() == 0
+    assert (log.read(), redis.client.llen("jobs")) == (["a"], 1)

@@ -8,6 +8,7 @@ import pytest
 from celery import Celery
 
 from celery_strategies.pools.overrides import override_app
+from celery_strategies.worker.autoscaler import BacklogAutoscaler
 
 
 @pytest.mark.parametrize(
@@ -28,3 +29,10 @@ def test_an_apps_own_settings_are_overridden_only_inside_the_block(namespace, pr
             {"socket_timeout": 9, "health_check_interval": 3},
         ]
     assert {name: app.conf[name] for name in settings} == settings
+
+
+def test_an_autoscaler_that_does_not_extend_celerys_is_left_alone():
+    class Unrelated:
+        pass
+
+    assert BacklogAutoscaler.extending(Unrelated) is Unrelated

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,17 @@ def project_environment(
         "PYTHONPATH": str(ROOT),
         "TEST_PROJECT": json.dumps({"log_url": log_url, "settings": settings, "stock": stock}),
     }
+
+
+def save_coverage(get_pids: Callable[[], Sequence[int]]) -> None:
+    """Under ``tox -e coverage``, make processes save their data, which SIGKILL would lose."""
+    if folder := os.environ.get("COVERAGE_CONFIRMATIONS"):
+        pids = get_pids()
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGWINCH)
+        with suppress(AssertionError):  # A process may be suspended, or may have exited.
+            wait_until(lambda: all(Path(folder, str(pid)).exists() for pid in pids), timeout=2)
 
 
 class Worker:
@@ -148,25 +159,15 @@ class Worker:
 
     def crash(self) -> None:
         """Kill all processes without letting any of them react, as when a container dies."""
-        self._save_coverage()
+        save_coverage(self.processes)
         for pid in self.processes():
             os.kill(pid, signal.SIGSTOP)
         self._kill()
 
     def close(self) -> None:
         """Kill all of the worker's processes."""
-        self._save_coverage()
+        save_coverage(self.processes)
         self._kill()
-
-    def _save_coverage(self) -> None:
-        """Under ``tox -e coverage``, make the processes save their data, which SIGKILL would lose."""
-        if folder := os.environ.get("COVERAGE_CONFIRMATIONS"):
-            pids = self.processes()
-            for pid in pids:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGWINCH)
-            with suppress(AssertionError):  # A process may be suspended, or may have exited.
-                wait_until(lambda: all(Path(folder, str(pid)).exists() for pid in pids), timeout=2)
 
     def _kill(self) -> None:
         """Send SIGKILL until no process is left."""

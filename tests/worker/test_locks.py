@@ -12,6 +12,8 @@ LOCK = "the single active consumer lock of queue jobs"
 
 
 def get_locks(app, worker):
+    # Celery's green control consumer subscribes after the worker has reported that it is ready.
+    wait_until(lambda: app.control.ping([worker.name]), "the worker replies")
     return app.control.inspect([worker.name], timeout=10).stats()[worker.name]["strategies_locks"]
 
 

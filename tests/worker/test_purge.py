@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from functools import partial
 
 import pytest
 from celery._state import _set_current_app
@@ -20,7 +19,6 @@ from tests.support.worker import project_environment
 def backlog(request, redis, app, send, start_worker, log):
     """Leave one job each that is scheduled, throttled, classified, and in a priority level that Kombu lacks."""
     app.set_current()  # With a custom separator, only the app tells which lists are priority levels.
-    request.addfinalizer(partial(_set_current_app, None))
     app.conf.update(
         broker_transport_options=request.param,
         strategies_fair_share=True,
@@ -38,6 +36,8 @@ def backlog(request, redis, app, send, start_worker, log):
     wait_until(lambda: len(redis.client.keys("*:jobs:1:*") + redis.client.keys("*:scheduled")) == 3)
     worker.end()
     send("urgent", priority=2)
+    yield
+    _set_current_app(None)
 
 
 def get_jobs(redis):

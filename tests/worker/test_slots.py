@@ -122,3 +122,19 @@ def test_the_jobs_of_a_group_never_overlap_on_two_workers(app, start_worker, log
     for group in "abc":
         expected = [f"{group}{number}{end}" for number in range(20) for end in ("", " done")]
         assert [entry for entry in entries if entry[0] == group] == expected
+
+
+def test_a_solo_worker_refuses_to_grow_or_shrink(start, control, send, log):
+    worker = start(pool="solo")
+    for command in ("pool_grow", "pool_shrink"):
+        assert "a solo worker has one slot" in control(worker, command, n=1)["error"]
+    send("a")
+    assert log.wait(1) == ["a"]
+
+
+def test_commands_that_cannot_be_carried_out_are_refused(start, control, send, log):
+    worker = start(pool="threads")
+    assert "can have at most" in control(worker, "pool_grow", n=10**6)["error"]
+    assert control(worker, "limit", to=1) == {"error": "limit: name or queue is required"}
+    send("a")
+    assert log.wait(1) == ["a"]

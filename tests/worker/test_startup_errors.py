@@ -49,3 +49,9 @@ def test_celery_multi_has_the_reason_in_its_log(start, tmp_path):
     output = wait_until(lambda: log.exists() and log.read_text(), "the error is logged")
     assert ERROR_MESSAGE in output
     assert "Traceback" not in output
+
+
+def test_a_green_pool_needs_its_own_pool_option(start_worker):
+    worker = start_worker(strategies_pool="gevent", wait=False)
+    assert worker.wait() == 1
+    assert "needs `celery worker -P gevent`" in worker.log()

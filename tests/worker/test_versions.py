@@ -75,7 +75,7 @@ def test_time_limits_deaths_and_revokes(app, start, send, log):
     worker = start()
     assert get_error(app.send_task("hang", soft_time_limit=0.5)) is SoftTimeLimitExceeded
     assert get_error(app.send_task("hang", time_limit=0.5)) is TimeLimitExceeded
-    send("dies once", task="die")
+    send("dies", task="die")
     log.wait(4)
     job = app.send_task("hang")
     log.wait(5)

@@ -61,7 +61,7 @@ function renderTenantSummary(row, target) {
   return [
     h("p", { class: "summary" }, row
       ? `${formatBacklog(row)}, ${formatNumber(row.running)} running.${share} Weight ${row.weight}.`
-      : "This tenant currently has no jobs in this queue."),
+      : "This tenant has no queued or running jobs in this queue."),
     h("p", {}, renderPauseToggle(row?.limit, target), renderActionButton("Weight", "weight", target),
       renderActionButton("Limit", "limit", target), renderActionButton("Purge", "purge", target)),
   ];

@@ -7,7 +7,12 @@ import signal
 import sys
 from importlib import import_module
 
-# The libraries are loaded first, so that they choose their implementations for the real platform.
+# redis-py looks for these when it is imported.
+for name in ("epoll", "poll"):
+    vars(select).pop(name, None)
+sys.modules.pop("selectors", None)
+
+# The libraries are loaded next, so that they choose their other implementations for the real platform.
 for name in (
     "asyncio",
     "celery.apps.worker",
@@ -31,7 +36,6 @@ for module, names in (
             "killpg",
         ),
     ),
-    (select, ("epoll", "poll")),
     (signal, ("SIGKILL", "SIGSTOP", "SIGCONT", "SIGUSR1")),
 ):
     for name in names:

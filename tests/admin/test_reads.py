@@ -1,0 +1,31 @@
+"""Reads of jobs and workers change nothing, and see all of a key that they read in batches."""
+
+from __future__ import annotations
+
+from celery_strategies.admin import JobState, collect_snapshot, find_live_workers, peek_jobs
+from celery_strategies.broker import batching
+
+
+def test_scans_continue_past_the_first_batch(redis, store):
+    names = {f"key:{n}" for n in range(3 * batching.BATCH_SIZE)}
+    redis.client.mset(dict.fromkeys(names, 1))
+    redis.client.zadd("members", dict.fromkeys(names, 1))
+    assert set(batching.scan_keys(store, "key:*")) == names
+    assert {name.decode() for name, _ in batching.scan_items(store, "ZSCAN", "members")} == names
+
+
+def test_peeking_returns_running_jobs_and_then_the_next_ones(redis, app, send, store, fake_worker):
+    for name in "abcd":
+        send(name, task_id=name)
+    fake_worker().fetch()
+    jobs = peek_jobs(store, collect_snapshot(app, store), "jobs", None, 2)
+    assert [job.task_id for job in jobs] == ["a", "b", "c"]
+    assert [job.state is JobState.RUNNING for job in jobs] == [True, False, False]
+    assert redis.client.llen("jobs") == 3
+
+
+def test_only_workers_with_a_lease_are_live(store, fake_worker):
+    fake_worker("alive")
+    fake_worker("dead").expire_lease()
+    assert [worker.name for worker in find_live_workers(store, "alive")] == ["alive"]
+    assert find_live_workers(store, "dead") == []
