@@ -64,6 +64,7 @@ class _DeadlineConnection(RedisConnection):
     """Forwards ``execute`` and ``pipeline`` to another connection until a deadline."""
 
     def __init__(self, delegate: RedisConnection, timeout: float) -> None:
+        """Start the *timeout*, in seconds. The base class is not initialized, so only queries work."""
         self._delegate = delegate
         self._deadline = time.monotonic() + timeout
 

@@ -123,7 +123,10 @@ class Broker:
         return self._selection.server_index if self._selection else 0
 
     def select_server(self, connection: Connection) -> None:
-        """Select the server to which Kombu has connected. Open connections to another one fail at their next call."""
+        """Select the server to which Kombu has connected. Open connections to another one fail at their next call.
+
+        Does nothing if the broker has no *selection*, or if the server is not in its list.
+        """
         for index, server in enumerate(self.servers):
             if self._selection and _get_address(server) == _get_address(connection):
                 self._selection.server_index = index

@@ -186,6 +186,8 @@ class TrackingConnection(RedisConnection):
     ) -> tuple[bool, list[bytes | None]]:
         """Ask Redis to report the next change to each of these keys.
 
+        Without a successful :meth:`enable_tracking`, this only reads them.
+
         Returns:
             Whether any of the lists has messages, and the values of the counters.
         """
@@ -228,6 +230,7 @@ class TrackingConnection(RedisConnection):
         return invalidated
 
     def _open(self) -> AbstractConnection:
+        """Connect, with RESP3 if possible, and install the invalidation handler. Tracking is not enabled yet."""
         raw = self._connector.connect(self._timeout, prefer_resp3=True)
         self._invalidated, self._has_resp3 = False, raw.protocol == 3
         if self._has_resp3:
@@ -235,4 +238,5 @@ class TrackingConnection(RedisConnection):
         return raw
 
     def _on_invalidation(self, push: object) -> None:
+        """Note for :meth:`wait_for_invalidation` that a tracked key has changed."""
         self._invalidated = True

@@ -42,6 +42,7 @@ class StorePool:
         connection_class: type[RedisConnection] = RedisConnection,
         idle: StoreQueue | None = None,
     ) -> None:
+        """Create all stores now. Each connects on first use."""
         self._idle: StoreQueue = idle or SimpleQueue[Store]()
         for _ in range(min(size, MAX_POOL_SIZE)):
             self._idle.put(broker.open_store(connection_class))

@@ -126,7 +126,10 @@ def get_queue_options(store: Store) -> dict[str, QueueOptions]:
 
 
 def get_bound_queues(store: Store) -> set[str]:
-    """Return the queues in Kombu's binding tables, which include those that only producers have declared."""
+    """Return the queues in Kombu's binding tables, which include those that only producers have declared.
+
+    The scan ends after ``BINDING_SCAN_TIMEOUT``, so the result may be incomplete.
+    """
     tables = [
         key
         for key in scan_keys(store, store.keys.kombu_bindings("*"), BINDING_SCAN_TIMEOUT)
@@ -231,6 +234,8 @@ def get_limits(
     store: Store, limit_ids: Sequence[LimitId], options: QueueOptions | None = None
 ) -> dict[LimitId, LimitRecord]:
     """Return the state of limits, as ``get_state`` in ``lua/lib/limits.lua`` computes it.
+
+    Unlike that, it does not cap a group's concurrency at 1, or reset a next start that is too far ahead.
 
     Args:
         store: The broker connection.

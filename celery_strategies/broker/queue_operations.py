@@ -26,7 +26,10 @@ class QueueOperations(ScriptClient):
     """Configure, pause, measure, purge and repair queues."""
 
     def set_queue_options(self, queue: str, options: QueueOptions) -> None:
-        """Replace the configured options of a queue, until the next heartbeat of one of its workers."""
+        """Replace the configured options of a queue, until the next heartbeat of one of its workers.
+
+        If the options have changed, also re-evaluates the queue's blocked subqueues.
+        """
         if self.run_script("set_queue_options", queue, options.encode()):
             self.unblock_tenants(queue)
 
@@ -35,7 +38,11 @@ class QueueOperations(ScriptClient):
         self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
 
     def override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
-        """Set a rule that takes precedence over code and settings. None clears the override."""
+        """Set a rule that takes precedence over code and settings. None clears the override.
+
+        Clearing restores no stored rule: a task limit has none until a slot next acquires it. For a queue or its
+        tenants, the jobs that are already running are counted at once.
+        """
         encoded = json.dumps(serialize_rule(rule or LimitRule()))
         self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
         if limit.queue is not None:

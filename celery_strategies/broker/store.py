@@ -201,14 +201,20 @@ class Store(QueueOperations):
         self.run_script("confirm_failure", failure.queue, failure.entry_id, int(delete))
 
     def replace_reserved_message(self, tag: DeliveryTag, queue: str, envelope: Envelope) -> None:
-        """Overwrite a message in Kombu's ``unacked`` hash, without waiting for a reply."""
+        """Overwrite a message in Kombu's ``unacked`` hash, without waiting for a reply.
+
+        Does not check that the reservation still exists.
+        """
         # The scripts cut off the end of the record by its length, so the queue is encoded as cjson does.
         name = json.dumps(queue, ensure_ascii=False).replace("/", r"\/")
         record = f'[{json.dumps(envelope)},"",{name}]'
         self.connection.send_nowait(("HSET", self.keys.unacked, tag.encode(), record))
 
     def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
-        """Return a reserved message (None if the reservation has ended), and whether it was acked early."""
+        """Return a reserved message (None if the reservation has ended), and whether it was acked early.
+
+        The second result is also True if the reservation has ended.
+        """
         record, score = self.connection.pipeline(
             ("HGET", self.keys.unacked, tag.encode()),
             ("ZSCORE", self.keys.unacked_index, tag.encode()),

@@ -41,6 +41,7 @@ class SlotContext(SharedState):
     """
 
     def __init__(self, config: WorkerConfig, connection: Connection, settings: Settings) -> None:
+        """Attach to the worker's shared files, and set up its broker without connecting."""
         super().__init__(config)
         self.broker = Broker(split_failover_list(connection), self.table.worker)
         self.settings = settings
@@ -70,6 +71,10 @@ class WorkerContext(SlotContext):
         pool: str | None = None,
         task_names: tuple[str, ...] = (),
     ) -> None:
+        """Create a worker id and the shared files, start the sidecar, and try to send a first heartbeat.
+
+        A Redis error in that heartbeat is ignored. The worker has no queues until :meth:`set_queues`.
+        """
         info = WorkerInfo(
             name=name,
             pid=os.getpid(),
@@ -105,7 +110,10 @@ class WorkerContext(SlotContext):
         return SidecarProcess(config, self.table.worker)
 
     def supervise_sidecar(self) -> None:
-        """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place."""
+        """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place.
+
+        Also answers the sidecar's request for credentials.
+        """
         self.sidecar.supervise()
         if self._credentials is not None:
             self._credentials.answer(self.broker.fetch_credentials)
@@ -125,7 +133,11 @@ class WorkerContext(SlotContext):
         send_heartbeat(self.store, self.config, self.table, options)
 
     def set_queues(self, queues: Mapping[QueueSpec, QueueOptions]) -> None:
-        """Make all slots consume exactly these queues, in this order, once Redis has their options."""
+        """Make all slots consume exactly these queues, in this order, once Redis has their options.
+
+        Unless nothing has changed, sends a heartbeat, whose errors propagate, and wakes the slots and the sidecar.
+        Slots are told only about queues that are new, removed or have new options: the others keep their order.
+        """
         if list(queues.items()) == list(self.queues.items()):
             return
         self._send_heartbeat(queues)

@@ -88,7 +88,10 @@ class MessageSlot(Slot):
         return self.table.phases[self.index] >= Phase.RUNNING
 
     def handle(self, reservation: Reservation) -> None:
-        """Decode and receive a message. A message that is neither acked nor rejected is requeued."""
+        """Decode and receive a message. A message that is neither acked nor rejected is requeued.
+
+        A malformed message becomes a dead letter, and a suspect that may not start yet is postponed.
+        """
         self.released, self.reject_as = False, None
         message = self._decode(reservation)
         if message is None:
@@ -145,7 +148,10 @@ class MessageSlot(Slot):
         )
 
     def ack_early(self) -> bool:
-        """Ack the message in Redis now. Return False if the reservation has ended, because the lease was lost."""
+        """Ack the message in Redis now. Return False if the reservation has ended, because the lease was lost.
+
+        The slot keeps the reservation, and ``pending_ack`` is unchanged. ``released`` is set only with False.
+        """
         self.released = not self.call_with_retry(
             lambda store: store.ack_early(self.reservation.tag)
         )
@@ -161,12 +167,15 @@ class MessageSlot(Slot):
             self.ack()
 
     def requeue(self, reason: RequeueReason) -> None:
-        """Return the current message to its queue."""
+        """End the reservation and return its message to the queue.
+
+        A job that has started and was acked early, or that has crashed too often, becomes a dead letter instead.
+        """
         max_deliveries = self.context.settings.max_deliveries
         self._release(lambda store: store.requeue(self.reservation.tag, reason, max_deliveries))
 
     def schedule(self, due_at: float, placement: Placement) -> None:
-        """Hold the current message back in Redis, with the arguments of ``Store.schedule``."""
+        """Hold the current message back in Redis, with the arguments of ``Store.schedule``, and wake the sidecar."""
         self._release(lambda store: store.schedule(self.reservation.tag, due_at, placement))
         self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
 
@@ -183,6 +192,9 @@ class MessageSlot(Slot):
         )
 
     def _release(self, operation: Callable[[Store], object]) -> None:
-        """Run an operation that ends the reservation, until Redis has confirmed it."""
+        """Run an operation that ends the reservation, until Redis has confirmed it.
+
+        Then sets ``released`` and clears ``pending_ack``.
+        """
         self.call_with_retry(operation)
         self.released, self.pending_ack = True, None

@@ -47,7 +47,10 @@ class ConsumerSlot(MessageSlot):
         self.consumers: dict[str, Consumer] = {}
 
     def receive(self, message: Message) -> None:
-        """Run the consumer's callbacks. An exception requeues the message, and propagates."""
+        """Run the consumer's callbacks. An exception requeues the message, and propagates.
+
+        A message that is already acked or rejected is not requeued. With ``no_ack``, it is acked before the callbacks.
+        """
         self.table.set_label(self.index, f"a message of queue {self.reservation.queue}")
         consumer: Any = self.consumers[self.reservation.queue]
         if consumer.no_ack:
@@ -66,7 +69,10 @@ class ConsumerSlot(MessageSlot):
             raise
 
     def ack(self) -> None:
-        """Ack the message in Redis at once, since the callback may keep running."""
+        """Ack the message in Redis at once, since the callback may keep running.
+
+        Also marks the slot as finished. The reservation lasts until the next fetch.
+        """
         super().ack()
         self.table.phases[self.index] = Phase.FINISHED
         self.ack_early()
@@ -108,6 +114,7 @@ class StrategyConsumerMixin(ConsumerMixin):
 
     @should_stop.setter
     def should_stop(self, value: bool) -> None:
+        """Set the flag. While `run()` is active, also set the worker's `stopping` flag and wake the slot."""
         self._should_stop = value
         if self._slot is not None:
             self._slot.table.worker.stopping = value

@@ -69,6 +69,8 @@ class Slot(ABC):
     def call_with_retry(self, operation: Callable[[Store], T]) -> T:
         """Repeat an operation until Redis has confirmed it.
 
+        A refused call is repeated too. A child whose main process has died raises ConnectionLost at the first error.
+
         Raises:
             ConnectionLost: The worker is stopping. For a job that has started, only after ``FINAL_ACK_TIMEOUT``.
         """
@@ -114,7 +116,10 @@ class Slot(ABC):
             self.context.slot_wakeup.notify()
 
     def run_once(self) -> bool:
-        """Fetch and handle one message. Return False if there was nothing to do, or if the slot must stop."""
+        """Fetch and handle one message. Return False if there was nothing to do, or if the slot must stop.
+
+        First applies new control commands, and reports one dead letter if any is waiting, which also gives True.
+        """
         self.context.control_log.replay(self.apply)
         if self.state.should_stop or self.table.worker.stopping or self._is_orphan():
             self.on_idle()
@@ -144,7 +149,10 @@ class Slot(ABC):
         return True
 
     def _report_next_failure(self) -> bool:
-        """Claim and report one dead letter of the worker's queues, and return whether there was one."""
+        """Claim and report one dead letter of the worker's queues, and return whether there was one.
+
+        Sets ``has_unreported_failures`` to the result. If reporting raises, that is logged and the claim expires.
+        """
         self.table.worker.has_unreported_failures = False
         queues, claim_ms = (
             self.context.control_log.options,
@@ -185,7 +193,10 @@ class Slot(ABC):
         return reservation
 
     def _wake_next_slot(self) -> None:
-        """After finding a job, wake another idle slot, since the sidecar wakes only one however many jobs arrive."""
+        """After finding a job, wake another idle slot, since the sidecar wakes only one however many jobs arrive.
+
+        Does so only if this slot was woken or the sidecar is not tracking. A woken slot also sets ``wakeup_found_job``.
+        """
         if self._woken:
             self.table.worker.wakeup_found_job = True
         if (self._woken or not self.table.worker.tracking) and self.table.has_idle_slot():
@@ -193,7 +204,7 @@ class Slot(ABC):
         self._woken = False
 
     def on_idle(self) -> None:
-        """Ask the sidecar to track the queues for new jobs. Called before the slot sleeps or stops."""
+        """Wake the sidecar to track the queues, unless it is tracking. Called before the slot sleeps or stops."""
         if not self.table.worker.tracking:
             self.context.sidecar_wakeup.notify()
 

@@ -84,7 +84,7 @@ class ControlLog:
         self.options: dict[str, QueueOptions] = {}
 
     def broadcast(self, command: ControlCommand) -> None:
-        """Append a command. Only the main process may call this."""
+        """Append a command, and compact the log if that is due. Wakes no reader. For the main process only."""
         frame = encode_frame(command)
         os.pwrite(self.fd, frame, self._worker.control_log_size)
         self._worker.control_log_size += len(frame)
@@ -92,7 +92,10 @@ class ControlLog:
             self._compact()
 
     def replay(self, apply: Callable[[ControlCommand], None]) -> None:
-        """Call *apply* with each command that is new here and not superseded. Other threads wait until that is done."""
+        """Call *apply* with each command that is new here and not superseded. Other threads wait until that is done.
+
+        Updates ``queues`` and ``options`` first. After a compaction the whole log is new, so commands may repeat.
+        """
         worker = self._worker
         if self._offset == worker.control_log_size and self._version == worker.control_log_version:
             return

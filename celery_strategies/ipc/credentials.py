@@ -31,7 +31,10 @@ class CredentialRelay:
         self._last_error: str | None = None
 
     def request(self) -> Credentials:
-        """Return the current credentials, or the previous ones if the main process is busy. For the sidecar."""
+        """Return the current credentials, or the previous ones if the main process is busy. For the sidecar.
+
+        Blocks for up to ``REQUEST_TIMEOUT``. Before the first answer, the previous credentials are empty.
+        """
         self._worker.needs_credentials = True
         deadline = time.monotonic() + REQUEST_TIMEOUT
         while self._worker.needs_credentials and time.monotonic() < deadline:
@@ -40,7 +43,10 @@ class CredentialRelay:
         return pickle.loads(data) if data else Credentials(None, None)
 
     def answer(self, get_credentials: Callable[[], Credentials]) -> None:
-        """Answer the sidecar's request, if there is one. For the main process."""
+        """Answer the sidecar's request, if there is one. For the main process.
+
+        If *get_credentials* raises, the error is logged unless it is a repeat, and the previous answer stands.
+        """
         if not self._worker.needs_credentials:
             return
         try:

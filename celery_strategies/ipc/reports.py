@@ -27,12 +27,13 @@ class ReportWriter:
     """The sidecar's end of the pipe. Never blocks, so that a stuck main process cannot delay a heartbeat."""
 
     def __init__(self, fd: int) -> None:
+        """Attach to the pipe's write end, and make it non-blocking."""
         os.set_blocking(fd, False)
         self._fd = fd
         self._buffer = bytearray()
 
     def send(self, report: Report) -> None:
-        """Send a report, or buffer it if the pipe is full."""
+        """Send a report, or buffer it if the pipe is full. Drop it if the buffer is full too."""
         if len(self._buffer) < MAX_BUFFERED_BYTES:
             self._buffer += encode_frame(report)
         self.flush()
@@ -48,12 +49,13 @@ class ReportReader:
     """The main process's end of the pipe."""
 
     def __init__(self, fd: int) -> None:
+        """Attach to the pipe's read end, and make it non-blocking."""
         os.set_blocking(fd, False)
         self._fd = fd
         self._partial_frame = b""
 
     def receive(self) -> list[Report]:
-        """Return the reports that have arrived, without waiting."""
+        """Return the complete reports that have arrived, reading up to 64 KiB without waiting."""
         data = self._partial_frame + read_nowait(self._fd, 65536)
         reports, self._partial_frame = decode_frames(data)
         return reports

@@ -47,6 +47,7 @@ class SharedState:
     """One process's handles on the slot table, the control log and the wakeup pipes."""
 
     def __init__(self, config: WorkerConfig) -> None:
+        """Attach to the files and pipes of *config*, whose descriptors must be open in this process."""
         self.config = config
         self.worker_id = config.worker_id
         self.info = config.info

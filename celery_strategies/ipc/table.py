@@ -127,6 +127,7 @@ class SlotTable:
     def __init__(
         self, capacity: int, task_names: Iterable[str] = (), fd: int | None = None
     ) -> None:
+        """Map the table's file, growing it with zeros if it is too small. Existing contents are kept."""
         self.capacity = capacity
         self._task_columns = {name: column for column, name in enumerate(task_names)}
         slots_offset = ctypes.sizeof(WorkerState)
@@ -168,7 +169,10 @@ class SlotTable:
         ]
 
     def set_label(self, slot: int, label: str) -> None:
-        """Record the name of the job that a slot is about to start, for the log."""
+        """Record the name of the job that a slot is about to start, for the log.
+
+        Only the last ``MAX_LABEL_SIZE`` bytes are kept.
+        """
         self.slots[slot].label = label.encode(errors="replace")[-MAX_LABEL_SIZE:]
 
     def is_ready(self) -> bool:
@@ -176,7 +180,7 @@ class SlotTable:
         return max(self.phases) > Phase.STARTING or not self.worker.target_slots
 
     def record_start(self, slot: int, task_name: str) -> None:
-        """Count that a slot has started a job of a task."""
+        """Count that a slot has started a job of a task. A task that is not in *task_names* is ignored."""
         column = self._task_columns.get(task_name)
         if column is not None:
             self._start_counts[slot * len(self._task_columns) + column] += 1
@@ -188,7 +192,10 @@ class SlotTable:
         return {name: sum(counts[column::width]) for name, column in self._task_columns.items()}
 
     def get_progress(self, tag: DeliveryTag) -> JobProgress:
-        """Return how far a slot got with a job that Redis has reserved for it."""
+        """Return how far a slot got with a job that Redis has reserved for it.
+
+        Any job other than the slot's current or last one counts as not started.
+        """
         phase = self.phases[tag.slot]
         if self.slots[tag.slot].job != tag.fetched_at_us or phase == Phase.FETCHED:
             return JobProgress.NOT_STARTED

@@ -22,6 +22,7 @@ class WakeupPipe:
     """
 
     def __init__(self, fds: tuple[int, int] | None = None) -> None:
+        """Attach to *fds* or create a pipe, and make both ends non-blocking."""
         self.fds = self.reader, self.writer = fds or os.pipe()
         for fd in self.fds:
             os.set_blocking(fd, False)

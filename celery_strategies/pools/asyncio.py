@@ -150,7 +150,10 @@ class AsyncSlot(CancellableSlot):
         return job.result()
 
     def cancel_job(self) -> None:
-        """Cancel the running coroutine. A thread cannot be cancelled, but a stopping worker abandons it."""
+        """Cancel the running coroutine. A thread cannot be cancelled, but a stopping worker abandons it.
+
+        That sets ``is_abandoned`` and clears ``interrupted``. In a running worker, a job in a thread is unaffected.
+        """
         coroutine_job = self.coroutine_job
         if coroutine_job is not None:
             coroutine_job.cancel(GreenletExit())

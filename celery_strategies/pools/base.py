@@ -64,7 +64,10 @@ class SlotPool(BasePool, Generic[Handle]):
     event_dispatcher: EventDispatcher | None = None
 
     def on_start(self) -> None:
-        """Register the worker, and start its sidecar and slots."""
+        """Register the worker, and start its sidecar and slots.
+
+        Also applies the app overrides, and starts the watchdog thread.
+        """
         self.time_limits = TimeLimits(self.options["soft_timeout"], self.options["timeout"])
         #: By slot index.
         self.slots: dict[int, Handle] = {}
@@ -120,7 +123,10 @@ class SlotPool(BasePool, Generic[Handle]):
             self.slots[index] = self.start_slot(index)
 
     def supervise(self) -> None:
-        """Reap and replace slots that have exited, and supervise the sidecar. Called several times a second."""
+        """Reap and replace slots that have exited, and supervise the sidecar. Called several times a second.
+
+        Returns at once if a supervision is already in progress.
+        """
         # The lock also keeps a fork from copying the state of another thread's half-finished supervision.
         if not self._supervise_lock.acquire(blocking=False):
             return
@@ -167,17 +173,23 @@ class SlotPool(BasePool, Generic[Handle]):
                 store.ack(held.tag)
 
     def on_job_lost(self, tag: DeliveryTag) -> None:
-        """Requeue a job whose slot exited while running it, and count the crash."""
+        """Requeue a job whose slot exited while running it, and count the crash.
+
+        After ``max_deliveries`` crashes, or if it was acked early, the job becomes a dead letter instead.
+        """
         self.context.store.requeue(tag, RequeueReason.CRASHED, self.settings.max_deliveries)
 
     def stop_slots(self, indexes: Iterable[int]) -> None:
-        """Ask slots to exit after their current job."""
+        """Ask slots to exit after their current job, and wake all idle slots and the sidecar. Does not wait."""
         for index in indexes:
             self.table.slots[index].should_stop = True
         self.context.wake_all()
 
     def sync_worker_state(self) -> None:
-        """Update the main process's view of the slots. Its own slots update ``celery.worker.state`` directly."""
+        """Merge the main process's event clock with that of the slots.
+
+        Slots in the main process update ``celery.worker.state`` directly, so nothing else is copied here.
+        """
         SharedClock(self.table.worker).merge(vars(self.app)["clock"])
 
     def get_demand(self) -> int:
@@ -200,7 +212,7 @@ class SlotPool(BasePool, Generic[Handle]):
         self.supervise()
 
     def shrink(self, n: int = 1) -> None:
-        """Stop *n* slots after their current job, idle slots first."""
+        """Lower the target size by *n*, and stop the surplus slots after their current job, idle slots first."""
         active = [index for index in list(self.slots) if not self.table.slots[index].should_stop]
         n = max(0, min(n, self.limit))
         self.limit -= n

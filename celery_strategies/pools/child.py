@@ -88,7 +88,10 @@ class Child:
         return message if self.is_running(job_id) else None
 
     def signal_job(self, job_id: int, signum: int, *, to_group: bool = False) -> bool:
-        """Send a signal as :meth:`send_signal` does if the child is still running this job. Return whether it was."""
+        """Send a signal as :meth:`send_signal` does if the child is still running this job. Return whether it was.
+
+        The child is suspended during the check. A signal that is sent is recorded in ``sent_signal``.
+        """
         with self._lock:
             if not self.is_alive():
                 return False
@@ -109,7 +112,11 @@ class Child:
             return is_running
 
     def enforce_time_limits(self) -> None:
-        """Send SIGUSR1 after the job's soft time limit. After the hard one, send SIGTERM and then SIGKILL."""
+        """Send SIGUSR1 after the job's soft time limit. After the hard one, send SIGTERM and then SIGKILL.
+
+        The hard limit also sets ``should_stop`` and ``exceeded_time_limit``. A child that has not initialized by its
+        startup deadline is killed.
+        """
         state, job_id, now = self.state, self.state.job, time.monotonic()
         with self._lock:
             if now > self._startup_deadline:
@@ -146,7 +153,7 @@ class Child:
                 (os.killpg if to_group and os.getpgid(pid) == pid else os.kill)(pid, signum)
 
     def close(self) -> None:
-        """Wait for the process to exit, and free its message file."""
+        """Wait for the process to exit, clear its pid in the slot table, and free its message file."""
         with self._lock:
             self.process.join()
             self.state.pid = 0

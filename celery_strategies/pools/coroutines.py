@@ -47,6 +47,7 @@ class CoroutineJob:
     """A task's coroutine, as a handle for the slot that waits for it."""
 
     def __init__(self, coroutine: Coroutine[object, object, object], name: str) -> None:
+        """Start the process's event loop if necessary, raising any lifespan's error. The coroutine is not started."""
         self.loop = event_loop.start()
         self._coroutine = coroutine
         self._name = name
@@ -85,7 +86,10 @@ class CoroutineJob:
         return self._task.result()
 
     def publish_retries(self) -> None:
-        """Publish the deferred retries. If that fails, raise Reject, as ``Task.retry()`` does."""
+        """Publish the deferred retries. If that fails, raise Reject, as ``Task.retry()`` does.
+
+        From then on, :func:`defer_retry` defers nothing for this job.
+        """
         retries, self.deferred_retries = self.deferred_retries or [], None
         try:
             for publish in retries:
@@ -188,6 +192,7 @@ class EventLoopThread:
     """The event loop of a process, which runs in a daemon thread inside the registered lifespans."""
 
     def __init__(self) -> None:
+        """Start nothing yet, and arrange for a forked child to forget its parent's loop."""
         self.lifespans: list[Callable[[], AbstractAsyncContextManager[None]]] = []
         self._reset()
         if hasattr(os, "register_at_fork"):  # On Windows, stock workers import this module too.

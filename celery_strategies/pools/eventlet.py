@@ -15,7 +15,10 @@ class EventletSlot(CancellableSlot):
     """A slot that runs each job in an eventlet greenlet."""
 
     def execute(self, trace: Trace) -> TraceResult | None:
-        """Run the tracer in a new greenlet. Return None if the job was cancelled."""
+        """Run the tracer in a new greenlet. Return None if the job was cancelled.
+
+        Sends ``eventlet_pool_apply`` first. Enforces no time limit.
+        """
         signals.eventlet_pool_apply.send(sender=self.runner, target=trace, args=(), kwargs={})
         self.greenlet = eventlet.spawn(trace_in_greenlet, trace)
         try:

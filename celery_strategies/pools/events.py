@@ -40,6 +40,7 @@ class SlotEventDispatcher:
     """
 
     def __init__(self, app: Celery, context: SlotContext, stores: StorePool) -> None:
+        """Create an enabled Celery dispatcher, and give it a locked ``send``, the shared clock and the main pid."""
         self._stores = stores
         self._buffer = EventBuffer()
         self._lock = threading.RLock()

@@ -117,6 +117,7 @@ class AsyncWakeupPipe(WakeupPipe):
     """A view of a wakeup pipe that the event loop polls on behalf of the waiting greenlets."""
 
     def __init__(self, loop: AbstractEventLoop, pipe: WakeupPipe) -> None:
+        """Share the descriptors of *pipe*, and make *loop* start reading its notifications. Thread-safe."""
         super().__init__(pipe.fds)
         self._notifications = AsyncQueue[bool]()
         loop.call_soon_threadsafe(loop.add_reader, self.reader, self._on_readable)

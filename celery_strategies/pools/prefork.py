@@ -138,7 +138,10 @@ class ProcessPool(SlotPool[Child]):
     # Running jobs
 
     def get_running_job(self, child: Child) -> DetachedJob | None:
-        """Return the job that a child is running, or was running when it died."""
+        """Return the job that a child is running, or was running when it died.
+
+        Builds the job from the child's message file on first use, and keeps it in ``child.job`` and ``child.job_id``.
+        """
         job_id = child.state.job
         if child.job_id != job_id and (message := child.read_message(job_id)):
             envelope = json.loads(message)
@@ -188,7 +191,10 @@ class ProcessPool(SlotPool[Child]):
     # Exited children
 
     def report_exit(self, index: int) -> None:
-        """Report a child's death to the request of the job that it was running, once."""
+        """Report a child's death to the request of the job that it was running, once.
+
+        Also logs an unexpected exit. An error while reporting is logged and kept in ``child.report_error``.
+        """
         child = self.slots[index]
         if child.exit_reported:
             return

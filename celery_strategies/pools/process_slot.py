@@ -91,7 +91,10 @@ class ProcessSlot(TaskSlot):
             self._is_tracing = False
 
     def on_soft_timeout(self, signum: int, frame: FrameType | None) -> None:
-        """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job."""
+        """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job.
+
+        If the soft deadline has passed, the request's ``on_timeout`` is called first.
+        """
         is_overdue = self.state.soft_deadline <= time.monotonic()
         if (is_overdue or self._is_tracing) and self.state.soft_timeout_job == self.state.job:
             if is_overdue:
@@ -119,6 +122,7 @@ class SlotWorker(Worker):
     """
 
     def __init__(self, config: ChildConfig, is_spawned: bool = False) -> None:
+        """Set up billiard's worker with Celery's process hooks and no pipes. Starts no process."""
         self.config = config
         self._is_spawned = is_spawned
         super().__init__(
@@ -131,6 +135,7 @@ class SlotWorker(Worker):
         )
 
     def __reduce__(self) -> tuple[object, ...]:
+        """Pickle the worker for a child that is being spawned, and make that child inherit the shared files."""
         for fd in (*self.config.worker.inherited_fds, self.config.message_fd):
             DupFd(fd)  # Makes the process that is being spawned inherit the descriptor.
         # Unlike pickle, cloudpickle accepts the lambdas that settings such as strategies_fair_share often are.

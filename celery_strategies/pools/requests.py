@@ -34,6 +34,7 @@ class DetachedJob:
         envelope: Envelope,
         event_dispatcher: EventDispatcher | None = None,
     ) -> None:
+        """Build the request from the envelope, without running it. Raise KeyError for an unknown task."""
         #: Whether Celery has rejected the message and asked for its redelivery.
         self.should_requeue = False
         message = build_message(envelope, self)

@@ -40,7 +40,10 @@ class SoloPool(SlotPool[TaskSlot]):
         self.context.slot_wakeup.notify()  # The reset may have dropped a retry timer.
 
     def run_time_slice(self) -> None:
-        """Run jobs until there are none, the time slice is over, or a shutdown begins."""
+        """Run jobs until there are none, the time slice is over, or a shutdown begins.
+
+        Unless the slot ran out of jobs, a wakeup makes the event loop call this again: after a Redis error, later.
+        """
         self.slot.consume_wakeup()
         deadline = time.monotonic() + TIME_SLICE
         try:

@@ -98,7 +98,11 @@ class TaskSlot(MessageSlot):
         return report_failure(self.runner.app, failure, self.runner.event_dispatcher)
 
     def receive(self, message: Message) -> None:
-        """Pass a message to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
+        """Pass a message to Celery's task handler. If that raises, keep the job: its outcome may not be recorded.
+
+        It becomes a dead letter, except that it is acked if it has published a retry, and requeued if it has started
+        and is unacked at a MemoryError. Only ConnectionLost propagates, and exceptions such as SystemExit.
+        """
         message.accept = self.runner.accept_content
         self.has_retried = False
         try:
@@ -133,7 +137,11 @@ class TaskSlot(MessageSlot):
         return True
 
     def postpone_unknown_task(self, fields: TaskFields) -> bool:
-        """Leave a job whose task is unknown here to other workers. Return False once the grace period is over."""
+        """Leave a job whose task is unknown here to other workers. Return False once the grace period is over.
+
+        The job is then left to the caller. Postponing also releases the queue's single active consumer lock, and a job
+        with a future ETA is only scheduled.
+        """
         if self.schedule_if_not_due(fields):
             return True
         job = self.reservation.queue, str(fields.get("id")), str(fields["task"])
@@ -164,7 +172,10 @@ class TaskSlot(MessageSlot):
         self.schedule(self._last_offer_at, Placement.KOMBU_LIST)
 
     def acquire_limits(self, limits: list[TaskLimit]) -> bool:
-        """Acquire the current job's task limits. Return False if the job was throttled in Redis instead."""
+        """Acquire the current job's task limits. Return False if the job was throttled in Redis instead.
+
+        Then ``released`` is set and the sidecar is woken. The same happens if the reservation had already ended.
+        """
         worker_id = self.context.worker_id
         if self.reservation.queue == get_broadcast_queue(worker_id).name:
             # Every worker runs its own copy, so none may use another's share of Celery's rate_limit.
@@ -184,13 +195,17 @@ class TaskSlot(MessageSlot):
         return trace()
 
     def publish_retry(self, publish: Callable[[], object]) -> object:
-        """Call a blocking function that publishes the current job's retry, and return its result."""
+        """Call a blocking function that publishes the job's retry, then set ``has_retried`` and return the result."""
         result = publish()
         self.has_retried = True  # With retry(throw=False), the outcome does not show it.
         return result
 
     def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
-        """Ack a job unless it has ``acks_late``, run it, and report the outcome to its request."""
+        """Ack a job unless it has ``acks_late``, run it, and report the outcome to its request.
+
+        The job does not run if the early ack finds its reservation ended, or if the worker is stopping, which requeues
+        it.
+        """
         self.table.set_label(self.index, f"{request.type}[{request.id}]")
         if not request.task.acks_late and not self.ack_early():
             task_ready(request)  # The worker has lost its lease, and the job is back in its queue.
@@ -253,7 +268,10 @@ class TaskSlot(MessageSlot):
             self.dead_letter(f"rejected: {truncate_line(repr(reason))}", REJECT_CAUSE)
 
     def _preserve_retry_order(self) -> None:
-        """If the job is ordered and has published a retry, put the retry first while the job still blocks the rest."""
+        """If the job is ordered, put any retry that it has published first, while the job still blocks the rest.
+
+        Does not check ``has_retried``: the queue's new messages are classified either way.
+        """
         if self.reservation.ordered:
             self.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
 

@@ -60,7 +60,10 @@ class CancellableSlot(TaskSlot):
         self._ack_if_terminated()
 
     def _ack_if_terminated(self) -> None:
-        """Ack a terminated job once Celery's consumer has stored the outcome, which a crash would otherwise lose."""
+        """Ack a terminated job once Celery's consumer has stored the outcome, which a crash would otherwise lose.
+
+        Waits for up to ``TERMINATION_TIMEOUT``, and then makes the job a dead letter instead.
+        """
         if (request := self.terminated_request) is None:
             return
         deadline = time.monotonic() + TERMINATION_TIMEOUT
@@ -87,7 +90,11 @@ class CancellablePool(ThreadPool):
     task_join_will_block = False
 
     def terminate_job(self, pid: int, signum: int | None = None) -> None:
-        """Cancel the job with this ``pid``, if it is still running."""
+        """Cancel the job with this ``pid``, if it is still running.
+
+        *signum* is ignored. Sets the slot's ``interrupted`` if the worker is stopping and the job is not revoked, else
+        its ``terminated_request``.
+        """
         for index, slot in cast("dict[int, CancellableSlot]", self.slots.copy()).items():
             if self.table.phases[index] == Phase.RUNNING and slot.pid == pid:
                 slot.interrupted = (

@@ -36,6 +36,7 @@ class SidecarContext(SharedState):
     """The sidecar's handles on the worker's shared state, and its one Redis connection."""
 
     def __init__(self, config: SidecarConfig, reports: ReportWriter) -> None:
+        """Attach to the worker's inherited files, and create a store that connects on first use."""
         super().__init__(config.worker)
         self.max_deliveries = config.max_deliveries
         self.reports = reports

@@ -27,7 +27,10 @@ def send_heartbeat(
     *,
     renew_locks: bool = False,
 ) -> HeartbeatReply:
-    """Send a worker's current state to Redis. If the worker had lost its lease, log the jobs that this affects."""
+    """Send a worker's current state to Redis. If the worker had lost its lease, log the jobs that this affects.
+
+    Stores the reply's lease id in *table*.
+    """
     info = replace(
         config.info,
         queues=tuple(queues),
@@ -71,7 +74,11 @@ class Heartbeat:
         )
 
     def send(self, now: float) -> HeartbeatReply | None:
-        """Send a heartbeat and return the reply, or None while the main process is suspended."""
+        """Send a heartbeat and return the reply, or None while the main process is suspended.
+
+        Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply, reports a
+        changed lock state, flags unreported failures, wakes a slot if work may be waiting, and logs problems.
+        """
         context, table = self._context, self._context.table
         self.next_run = now + HEARTBEAT_INTERVAL
         self._reported_stopping = table.worker.stopping
@@ -95,7 +102,10 @@ class Heartbeat:
         return reply
 
     def _has_responsive_idle_slot(self) -> bool:
-        """Return whether a slot is idle, unless a wakeup is unread and no slot has fetched since the last call."""
+        """Return whether a slot is idle, unless a wakeup is unread and no slot has fetched since the last call.
+
+        Records the number of fetches for the next call.
+        """
         table = self._context.table
         previous, self._fetch_count = self._fetch_count, table.count_fetches()
         is_stuck = self._fetch_count == previous and self._context.slot_wakeup.is_pending()

@@ -31,6 +31,7 @@ class Sidecar:
     """Run the duties for one worker until its main process exits."""
 
     def __init__(self, context: SidecarContext) -> None:
+        """Create the duties, and a notifier for the main process's exit if there is one. Does not connect."""
         self.context = context
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
@@ -62,7 +63,7 @@ class Sidecar:
         return os.getppid() == self.context.info.pid and not self.context.table.worker.stopped
 
     def _connect(self) -> None:
-        """Connect, and make a heartbeat due at once."""
+        """Connect, enable tracking, wake a slot, and make a heartbeat due at once."""
         self.heartbeat.next_run = 0.0
         self.waker.on_connect()
 
@@ -100,7 +101,10 @@ class Sidecar:
             )
 
     def _wait(self) -> None:
-        """Sleep until a duty is due, a tracked key changes, a slot sends a notification, or the worker exits."""
+        """Sleep until a duty is due, a tracked key changes, a slot sends a notification, or the worker exits.
+
+        A changed key then wakes a slot. A notification makes the promoter due, and plans when tracking resumes.
+        """
         duties = (self.heartbeat, self.promoter, self.classifier, self.batches, self.waker)
         timeout = min(duty.next_run for duty in duties) - time.monotonic()
         if self.context.connection.wait_for_invalidation(timeout, self._interrupt_fds):

@@ -39,7 +39,10 @@ class Recoverer:
                 logger.warning("Cannot restore the jobs of dead stock workers: %r", error)
 
     def recover_own_worker(self) -> None:
-        """Kill the children of this sidecar's dead main process, and requeue their jobs."""
+        """Kill the children of this sidecar's dead main process, and requeue their jobs.
+
+        Unregisters the worker, retrying for up to ``stale_after``. Unless it was stopping, this counts as a crash.
+        """
         context = self._context
         # Only Linux kills them by itself, and not if a task has changed its process's user.
         for slot in context.table.slots:

@@ -43,13 +43,13 @@ class Waker:
         self._wake_slot()
 
     def on_queues_changed(self) -> None:
-        """Track the new set of queues at once."""
+        """Mark tracking as off, so that :meth:`run_if_due` tracks the new queues as soon as a slot is idle."""
         self._worker.tracking = False
         self._resume_at = 0.0
         self._counters = []
 
     def on_invalidation(self) -> None:
-        """Wake a slot, because a tracked key has changed."""
+        """Wake a slot, because a tracked key has changed, and suspend tracking until a slot is idle again."""
         if any(self._counters):
             # Read before the slot fetches, so that any later increment is noticed.
             self._counters = self._context.connection.read_counters(self._get_counter_keys())
@@ -68,7 +68,10 @@ class Waker:
         self._resume_at = time.monotonic() + self._backoff * random.random()
 
     def run_if_due(self, now: float) -> None:
-        """Resume tracking the queues, and wake a slot if they changed while they were not tracked."""
+        """Resume tracking the queues, and wake a slot if they changed while they were not tracked.
+
+        Does nothing before ``next_run``. Where Redis refuses tracking, this is one poll, and plans the next.
+        """
         if now < self.next_run:
             return
         context, previous = self._context, self._counters

@@ -13,6 +13,7 @@ class BacklogAutoscaler(Autoscaler):
     """Scale toward one slot for each running or waiting job."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        """Initialize Celery's autoscaler, and tell the pool the maximum for which to make room."""
         super().__init__(*args, **kwargs)
         self.pool.autoscale_max = self.max_concurrency  # Celery starts the pool after this.
 

@@ -132,7 +132,10 @@ class ControlHandlers:
             self.context.store.set_default_limit(LimitId.for_task(rate_limit.name), rate_limit.rule)
 
     def _propagate_revoked(self, queues: Sequence[str] = ()) -> None:
-        """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due."""
+        """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due.
+
+        Redis keeps them for ``REVOKE_RETENTION`` beyond that. If it refuses the call, they are not stored later.
+        """
         revoked = set(state.revoked)
         new, self._known_revoked = list(revoked - self._known_revoked), revoked
         if new:

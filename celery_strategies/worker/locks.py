@@ -21,12 +21,16 @@ class ConsumerLocks:
     """Track and release the locks of one worker."""
 
     def __init__(self, context: WorkerContext) -> None:
+        """Start without locks, and make :meth:`update` the sidecar's ``on_lock_state`` callback."""
         self._context = context
         self.state = LockState()
         context.sidecar.on_lock_state = self.update
 
     def update(self, state: LockState) -> None:
-        """Store the state that a heartbeat has returned, and log how it differs from the previous state."""
+        """Store the state that a heartbeat has returned, and log how it differs from the previous state.
+
+        Does nothing once the worker is stopping.
+        """
         if self._context.table.worker.stopping:
             return  # A stopping worker is no longer a standby, but it is not taking over either.
         previous, self.state = self.state, state

@@ -30,6 +30,7 @@ class QueueDeclarer(Consumer):
     _queues: dict[str, Queue]
 
     def __init__(self, context: WorkerContext, *args: Any, **kwargs: Any) -> None:
+        """Initialize Kombu's consumer, which declares the queues by default. Slots get them in :meth:`consume`."""
         self.context = context
         super().__init__(*args, **kwargs)
 

@@ -61,7 +61,11 @@ class SlotsStep(bootsteps.StartStopStep):
                 step.box.loop = partial(run_with_reconnect, step.box.loop)
 
     def start(self, consumer: Consumer) -> None:
-        """Install the remote control handlers, and start the timers."""
+        """Install the remote control handlers, and start the timers.
+
+        Also sends the revokes and the event setting to the slots, and gives the pool the event dispatcher. The first
+        start warns about Redis settings that can lose jobs.
+        """
         pool = consumer.pool
         if not self.timers:
             warn_about_data_loss(pool.context.store)

@@ -63,7 +63,7 @@ standby = commands.decode(standby, worker_key)
 local is_standby_poll = false
 
 -- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each backoff period,
--- a fetch polls such queues anyway.
+-- a fetch polls such queues anyway. Sets `is_standby_poll` when that poll is due.
 local function is_backing_off(queue)
   if not standby or not standby.queues[queue] then
     return false
@@ -73,7 +73,7 @@ local function is_backing_off(queue)
 end
 
 -- Pop the next job of the queue at a position, highest priority first. Returns the message and a partial reservation,
--- or nil if no job of the queue may run.
+-- or nil if no job of the queue may run. Sets `uses_limits` if the queue has options.
 local function pop_queue(position)
   local queue, digits = queue_names[position], priorities[position]
   if is_backing_off(queue) then
@@ -105,7 +105,8 @@ local function get_length(position)
   return length
 end
 
--- Return the positions of the queues in the order in which the strategy tries them. Rank breaks ties.
+-- Return the positions of the queues in the order in which the strategy tries them. Rank breaks ties. max_len and
+-- min_len leave out empty plain queues.
 local function order_queues()
   local order = {}
   if strategy == 'priority' or strategy == 'round_robin' then
@@ -128,7 +129,8 @@ local function order_queues()
   return order
 end
 
--- Reserve a job from the first queue, in strategy order, that has one which may run. Returns the reply, or nil.
+-- Reserve a job from the first queue, in strategy order, that has one which may run. Returns the reply, or nil. Also
+-- stores the sequence number and the round robin position, and acquires the lock of a single-active queue.
 local function reserve_next()
   for _, position in ipairs(order_queues()) do
     local message, reservation = pop_queue(position)

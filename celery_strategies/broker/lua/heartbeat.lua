@@ -25,7 +25,8 @@ local STANDBY_BACKOFF_FACTOR = 3
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
 
--- If the server's clock was set back since any worker's last heartbeat, move all leases back by as much.
+-- If the server's clock was set back since any worker's last heartbeat, move all leases back by as much. That also lets
+-- reconcile_running.lua run at once. Always records the current time for the next check.
 local function shift_leases_after_clock_step()
   local step = (tonumber(call('GET', keys.clock)) or now) - now
   call('SET', keys.clock, now, 'PX', clock.DAY_MS)
@@ -47,7 +48,8 @@ local function expire_deadlines()
 end
 
 -- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat
--- may have delayed theirs, so they get a grace period as long as the delay, up to one lease.
+-- may have delayed theirs, so they get a grace period as long as the delay, up to one lease. Also registers the worker,
+-- stores its info, and extends the visibility timeout of its reserved messages.
 local function renew_lease()
   local last_heartbeat = workers.get_last_heartbeat(worker_id)
   if last_heartbeat and last_heartbeat > now then
@@ -103,7 +105,7 @@ local function get_queues_with_options()
 end
 
 -- Release this worker's locks on queues where it is a standby or that need no lock any more, and renew the others if
--- the caller asked for that. Returns the fencing tokens of the remaining locks by queue.
+-- the caller asked for that. Returns the fencing tokens of the remaining locks by queue. The tokens are strings.
 local function refresh_locks(queue_names, standby)
   local held = {}
   for _, queue in ipairs(queue_names) do

@@ -20,8 +20,8 @@ local RECHECK_MS = 500
 -- How many more messages and timers this call may handle.
 local remaining = 100
 
--- Put a queue's due messages before their tenants' backlogs, or at the end of their ordered sequences. Returns the
--- milliseconds until the next call is needed.
+-- Put a queue's due messages before their tenants' backlogs, or at the back of Kombu's list if they are ordered or
+-- marked for it. Returns the milliseconds until the next call is needed, or math.huge if nothing is scheduled.
 local function promote_messages(queue)
   local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, function(priority, message, for_kombu)
     local options = queues.get_options(queue) or {}
@@ -38,7 +38,7 @@ end
 
 -- Re-evaluate the next batch of a queue's timers if queues.request_timer_review() has asked for that. Drops each rule
 -- whose author has left and, after a clock step, each retry delay. The slot that fetches the job then stores the
--- current value. Returns whether more batches remain.
+-- current value. Returns false, or if more batches remain, a truthy value (the cursor when `remaining` is used up).
 local function review_timers(queue)
   local cursor, clock_stepped = unpack(call('HMGET', keys.state(queue), 'review_cursor', 'review_clock'))
   if not cursor or remaining <= 0 then
@@ -62,7 +62,8 @@ local function review_timers(queue)
   return next_cursor ~= '0'
 end
 
--- Unblock the waiters of a queue's limits whose timer is due. Returns the milliseconds until the next call is needed.
+-- Delete a queue's due timers, run review_timers(), and unblock the waiters of those limits. Returns the milliseconds
+-- until the next call is needed: 0 or less for at once, math.huge if there are no timers.
 local function fire_timers(queue)
   local key = keys.timers(queue)
   for _, limit_id in ipairs(call('ZRANGEBYSCORE', key, '-inf', clock.now_ms, 'LIMIT', 0, math.max(0, remaining))) do

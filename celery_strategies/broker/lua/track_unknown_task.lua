@@ -10,7 +10,7 @@ local queue, task_id, quoted_name, grace_ms = ARGV[2], ARGV[3], ARGV[4], tonumbe
 -- How many of the queue's workers are asked, and how long a job's record outlives its last fetch.
 local MAX_SAMPLED_WORKERS, RECORD_TTL_MS = 200, 3600000
 
--- Return whether a registered consumer of the queue has the task.
+-- Return whether any of up to MAX_SAMPLED_WORKERS random consumers of the queue has the task.
 local function is_known_to_any_worker()
   for _, worker_id in ipairs(call('ZRANDMEMBER', keys.consumers(queue), MAX_SAMPLED_WORKERS) or {}) do
     if (call('HGET', keys.worker(worker_id), 'tasks') or ''):find(quoted_name, 1, true) then

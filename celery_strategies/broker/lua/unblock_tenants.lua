@@ -17,7 +17,8 @@ local wait_lists = require('wait_lists')
 local queue, priority = ARGV[2], ARGV[3]
 local options = queues.get_options(queue) or {}
 
--- Unblock a tenant's main subqueue, unless it must wait for the tenant's limit or behind a throttled job.
+-- Unblock a tenant's main subqueue, unless it must wait for the tenant's limit or behind a throttled job. In the first
+-- case, put it at the back of that limit's wait list.
 local function review_main(tenant)
   local limit_id = ids.tenant_limit(queue, tenant)
   if tenant ~= ids.NO_TENANT and not limits.get_state(limit_id, options).has_capacity then
@@ -27,7 +28,8 @@ local function review_main(tenant)
   end
 end
 
--- Return a throttled subqueue to its position on the wait list of its task limit, unless it is unblocked.
+-- Return a throttled subqueue to its position on the wait list of its task limit, unless it is unblocked. If it is
+-- returned, marks the limit as changed.
 local function review_throttled(subqueue, tenant, limit_id)
   if not call('ZSCORE', keys.unblocked(queue, priority, tenant), subqueue) then
     wait_lists.add(limit_id, queue, priority, subqueue, wait_lists.get_position(queue, priority, subqueue))

@@ -51,7 +51,8 @@ end)
 local is_first_batch = call('HDEL', worker_key, 'registered') == 1
 local ran_alone = is_first_batch and started_count == 1
 
--- Return why a started job of this worker must not run again, or nil if it may. Counts the crash against the job.
+-- Return why a started job of this worker must not run again, or nil if it may. If the worker crashed and the job was
+-- not acked, counts the crash against the job. Only a job that ran alone or isolated can be found to be poison.
 local function get_failure_reason(reservation, message)
   if reservations.is_acked(reservation.tag) then
     return 'worker lost: ' .. (info.name or worker_id) .. ' exited after the job had started and was acked'
@@ -62,7 +63,8 @@ local function get_failure_reason(reservation, message)
   end
 end
 
--- Delete a batch of the worker's broadcast queue, and return whether the queue is gone. Its dead letters stay.
+-- Delete a batch of the worker's broadcast queue. Only a call that finds no jobs deletes the queue's other keys and
+-- returns true. Its dead letters stay.
 local function delete_broadcast_queue()
   local queue = ids.broadcast_queue(worker_id)
   if backlog.delete_batch(queue, '0', BATCH_SIZE) > 0 then

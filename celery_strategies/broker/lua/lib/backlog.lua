@@ -8,7 +8,7 @@ local call = commands.call
 local backlog = {}
 
 -- Delete a queue's scheduled messages, Kombu's lists of the `priorities` (a string of digits), and up to `batch_size`
--- subqueues. Returns the number of messages deleted.
+-- subqueues. Returns the number of messages deleted. Subqueues of all priorities count toward the batch.
 function backlog.delete_batch(queue, priorities, batch_size)
   local remaining, deleted = batch_size, call('ZCARD', keys.scheduled(queue))
   call('UNLINK', keys.scheduled(queue))

@@ -12,7 +12,8 @@ local call = commands.call
 local classifier = {}
 
 -- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
--- whose order matters goes to the front. Returns the number moved.
+-- whose order matters goes to the front. Returns the number moved. Stops early when the byte budget is spent. Also
+-- records the weight headers, and lists new tenants in the index.
 function classifier.classify(queue, priority, options, batch_size)
   local source, count = keys.kombu_list(queue, priority), 0
   while count < batch_size and budget.has_remaining() do

@@ -6,7 +6,8 @@ local keys = require('keys')
 local dead_letters = {}
 
 -- Append a reserved message to its queue's dead letter stream. `cause` is a FailureCause of models.py. Unless that is
--- 'reported', the letter also waits for a slot to take Celery's failure path: see claim_failure.lua.
+-- 'reported', the letter also waits for a slot to take Celery's failure path: see claim_failure.lua. The caller must
+-- still release the reservation.
 function dead_letters.add(reservation, message, reason, cause)
   local queue = reservation.queue
   local fields = { 'reason', reason, 'cause', cause, 'priority', reservation.priority, 'message', message }
@@ -16,7 +17,8 @@ function dead_letters.add(reservation, message, reason, cause)
   end
 end
 
--- Return the fields of a dead letter by name, or nil if the stream has no such entry.
+-- Return the fields of a dead letter by name, as strings, or nil if the id is malformed or the stream has no such
+-- entry.
 function dead_letters.get(queue, entry_id)
   local entry = entry_id:find('^%d+%-%d+$') and call('XRANGE', keys.dead(queue), entry_id, entry_id)[1]
   if not entry then

@@ -10,8 +10,9 @@ local declarations = {}
 -- Larger than any time in milliseconds, so that strictness outranks a worker's start time.
 local STRICTNESS_SCALE = 1e13
 
--- Replace the configured options of a queue with `encoded` (JSON), unless they are already stored. Pauses and overrides
--- stay. Returns whether unblock_tenants.lua must run. That is stored too, because the reply may be lost.
+-- Replace the configured options of a queue with `encoded` (JSON) and wake its workers, unless they are already stored.
+-- Pauses and overrides stay. Returns `needs_unblock`, which is truthy (true or 'in progress') if unblock_tenants.lua
+-- must run. That is stored too, because the reply may be lost.
 function declarations.apply(queue, encoded)
   local stored = call('HGET', keys.queues, queue)
   local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil
@@ -36,7 +37,8 @@ function declarations.apply(queue, encoded)
 end
 
 -- Record a worker's options for a queue, and apply them if they take precedence over those of the other workers.
--- Ordering options win over others, any options over none, and then the latest start. Returns the result of apply().
+-- Ordering options win over others, any options over none, and then the latest start. Returns the result of apply(), or
+-- false if another worker wins. A winner that is no longer registered loses its declaration, for the next call.
 function declarations.declare(queue, encoded, worker_id, started_at_ms)
   local key, options = keys.declarations(queue), cjson.decode(encoded)
   if next(options) then

@@ -21,7 +21,8 @@ local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
 local blocks_left = 100
 
 -- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
--- The second result is the tenant's first unblocked subqueue, if any.
+-- The second result is the tenant's first unblocked subqueue, if any. In an ordered sequence, unblocked jobs precede
+-- due ones.
 local function select_subqueue(queue, priority, tenant, options)
   local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), 0, 0)[1]
   if not unblocked then
@@ -44,7 +45,8 @@ local function check_limits(limit_ids, options)
 end
 
 -- Make fetches skip a subqueue, and put it on the wait list of an exhausted limit. On its own task limit's list, it
--- regains its position.
+-- regains its position. A throttled subqueue leaves its tenant's unblocked set, and its task limit is marked as
+-- changed; for a main subqueue, the tenant becomes BLOCKED.
 local function block(queue, priority, subqueue, limit_id)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local position = limit_id == throttled_by and wait_lists.get_position(queue, priority, subqueue) or clock.precise_ms
@@ -58,7 +60,7 @@ local function block(queue, priority, subqueue, limit_id)
 end
 
 -- Pop a subqueue's next message and charge its tenant. Returns the message (false if the lists were deleted from
--- outside) and a partial reservation.
+-- outside) and a partial reservation. A throttled subqueue then rejoins its wait list, or is removed if it is empty.
 local function pop_and_charge(queue, priority, subqueue, finish_time)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local cost, weight = fair_share.charge(queue, priority, tenant, finish_time)
@@ -75,7 +77,8 @@ local function pop_and_charge(queue, priority, subqueue, finish_time)
   return message, { subqueue = subqueue, due = due, cost = cost, weight = weight }
 end
 
--- Acquire each limit in `states` that has a rule, and record it in the reservation.
+-- Acquire each limit in `states` that has a rule, and add it to the reservation, which is not saved here. The caller
+-- must have checked the capacity.
 local function acquire_limits(reservation, states)
   for limit_id, state in pairs(states) do
     if state.has_rule then
@@ -87,7 +90,7 @@ local function acquire_limits(reservation, states)
 end
 
 -- Pop the next job of the tenant whose turn it is and acquire its limits, or else block the subqueue that has the job.
--- Returns the message and a partial reservation, or nil.
+-- Returns the message and a partial reservation, or nil. Either way, marks the limits that it checks as changed.
 local function serve_tenant(queue, priority, tenant, finish_time, options)
   local subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
   local _, throttled_by = ids.parse_subqueue(subqueue)
@@ -114,8 +117,8 @@ local function serve_tenant(queue, priority, tenant, finish_time, options)
   end
 end
 
--- Pop the next job of a priority's subqueues in fair share order. Returns the message and a partial reservation, or
--- nil.
+-- Pop the next job of a priority's subqueues in fair share order, blocking those that must wait. Returns the message
+-- and a partial reservation, or nil. Also gives up when `blocks_left` runs out; limits.finish() then wakes the workers.
 local function pop_eligible(queue, priority, options)
   while true do
     local tenant, finish_time = fair_share.peek(queue, priority)
@@ -148,7 +151,9 @@ local function classify_new(queue, priorities, lists, options)
 end
 
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
--- each. Returns the message and a reservation without tag and queue, or nil if no job may run.
+-- each. Returns the message and a reservation without tag and queue, or nil if no job may run. The caller stores the
+-- reservation, acquires the lock if there is a fencing token, and calls limits.finish(). On the way, this may classify
+-- new messages, block the queue or its subqueues, and drop unused empty options.
 function dequeue.pop(worker_id, queue, priorities, lists, options)
   local fencing_token = options.single_active and require('locks').check(queue, worker_id)
   if options.single_active and not fencing_token then

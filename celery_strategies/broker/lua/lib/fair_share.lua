@@ -29,7 +29,8 @@ local function weight_field(priority, tenant)
 end
 
 -- Return the virtual time that one job costs a tenant, the priority's current virtual time, and the tenant's weight
--- header, if any. When sharing by time, the cost is for `run_time_ms`, which defaults to the tenant's mean.
+-- header, if any. When sharing by time, the cost is for `run_time_ms`, which defaults to the tenant's mean. All are
+-- numbers. The cost uses an operator's weight override, else the header, else 1.
 function fair_share.get_cost(queue, priority, tenant, run_time_ms)
   local fields = { 'time:' .. priority, 'weight_override:' .. tenant, weight_field(priority, tenant), 'share_by_time' }
   local virtual_time, override, weight, share_by_time = unpack(call('HMGET', keys.state(queue), unpack(fields)))
@@ -42,19 +43,20 @@ function fair_share.get_cost(queue, priority, tenant, run_time_ms)
   return TIE_RANGE * math.max(1, units), tonumber(virtual_time) or 0, tonumber(weight)
 end
 
--- Remember the weight header of a tenant's message. With `if_absent`, keep a weight from a newer message.
+-- Remember the weight header of a tenant's message. With `if_absent`, keep a weight from a newer message. Does nothing
+-- if `weight` is nil.
 function fair_share.record_weight(queue, priority, tenant, weight, if_absent)
   if weight then
     call(if_absent and 'HSETNX' or 'HSET', keys.state(queue), weight_field(priority, tenant), weight)
   end
 end
 
--- Delete the recorded weight header of a tenant that has no more jobs in a priority.
+-- Delete a tenant's recorded weight header. The caller must check that the tenant has no more jobs in the priority.
 function fair_share.forget_weight(queue, priority, tenant)
   call('HDEL', keys.state(queue), weight_field(priority, tenant))
 end
 
--- Return the tenant with the lowest virtual finish time and that time, or nil if no tenant is eligible.
+-- Return the tenant with the lowest virtual finish time and that time as a number, or nil if no tenant is eligible.
 function fair_share.peek(queue, priority)
   local tenant, finish_time = unpack(call('ZRANGE', keys.subqueues(queue, priority), 0, 0, 'WITHSCORES'))
   if tenant and finish_time ~= fair_share.BLOCKED then
@@ -62,13 +64,14 @@ function fair_share.peek(queue, priority)
   end
 end
 
--- Return a subqueue's score in the index: a virtual finish time, BLOCKED, or false if it is not listed.
+-- Return a subqueue's score in the index as a string (a virtual finish time or BLOCKED), or false if it is not listed.
 function fair_share.get_score(queue, priority, subqueue)
   return call('ZSCORE', keys.subqueues(queue, priority), subqueue)
 end
 
--- Make a new or blocked tenant eligible, one job's cost after the current virtual time: the tenant neither waits for
--- another's backlog nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order.
+-- Make a tenant eligible, one job's cost after the current virtual time: the tenant neither waits for another's backlog
+-- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
+-- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
 function fair_share.activate(queue, priority, tenant)
   local index = keys.subqueues(queue, priority)
   local cost, virtual_time = fair_share.get_cost(queue, priority, tenant)
@@ -78,6 +81,7 @@ function fair_share.activate(queue, priority, tenant)
 end
 
 -- List a subqueue in the index as BLOCKED, so that fetches skip it. Returns whether it was not listed before.
+-- Overwrites any score, and does not put the subqueue on a wait list.
 function fair_share.block(queue, priority, subqueue)
   return call('ZADD', keys.subqueues(queue, priority), fair_share.BLOCKED, subqueue) == 1
 end
@@ -92,7 +96,7 @@ function fair_share.charge(queue, priority, tenant, finish_time)
   return cost, weight
 end
 
--- Add `delta` to the virtual finish time of a tenant, if the tenant is eligible.
+-- Add `delta` to the virtual finish time of a tenant. A blocked tenant stays blocked, and an unlisted one unlisted.
 function fair_share.adjust(queue, priority, tenant, delta)
   call('ZADD', keys.subqueues(queue, priority), 'XX', 'INCR', delta, tenant)
 end

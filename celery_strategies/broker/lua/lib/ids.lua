@@ -22,7 +22,8 @@ function ids.retry_limit(queue, priority, tenant)
   return 'retry:' .. queue .. '\n' .. priority .. ':' .. tenant
 end
 
--- Return a limit id's scope (LimitScope in models.py), and for the limits of queues and tenants, those names.
+-- Return a limit id's scope (LimitScope in models.py), then its queue for the scopes 'queue', 'tenants' and 'tenant',
+-- then its tenant for 'tenant'. Other scopes, including 'retry', give no queue.
 function ids.parse_limit(limit_id)
   local scope, target = limit_id:match('^(%a+):(.*)$')
   if scope == 'tenant' then
@@ -51,7 +52,7 @@ function ids.waiter(priority, subqueue)
   return priority .. subqueue
 end
 
--- Return the priority and the subqueue of a wait list member.
+-- Return the priority, as a one-digit string, and the subqueue of a wait list member.
 function ids.parse_waiter(waiter)
   return waiter:sub(1, 1), waiter:sub(2)
 end

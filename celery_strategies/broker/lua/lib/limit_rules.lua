@@ -21,7 +21,9 @@ function limit_rules.refresh_expiry(limit_id, needed_ms)
 end
 
 -- Replace a limit's rule with {concurrency, interval_ms, burst, workers, author}, all optional. `source` is 'default'
--- (from code; ignored while an override exists), 'override' (from an operator) or 'cleared' (removes the override).
+-- (from code; ignored while an override exists), 'override' (from an operator) or 'cleared' (removes the override and
+-- writes `rule`; no earlier default is kept). If more than the author changes, refreshes the expiry and marks the limit
+-- as changed: limits.finish() unblocks the waiters. Also sets `rule.override` in the caller's table.
 function limit_rules.set(limit_id, rule, source)
   local key = keys.limit(limit_id)
   local stored = call('HMGET', key, unpack(RULE_FIELDS))
@@ -48,7 +50,7 @@ function limit_rules.set(limit_id, rule, source)
 end
 
 -- Remove a task limit's rule if the worker that stored it has left. A throttled job is then fetched, and its slot
--- stores the rule of the current code before the job can start.
+-- stores the rule of the current code before the job can start. An override stays.
 function limit_rules.drop_if_orphaned(limit_id)
   local author = call('HGET', keys.limit(limit_id), 'author')
   if author and not call('ZSCORE', keys.workers, author) then
@@ -56,14 +58,15 @@ function limit_rules.drop_if_orphaned(limit_id)
   end
 end
 
--- Let no job of a limit start until a Unix time in milliseconds.
+-- Let no job of a limit start until a Unix time in milliseconds, replacing any other pause. Refreshes the limit's
+-- expiry and marks it as changed. For a queue or tenant, the caller must also call queues.enable_limits().
 function limit_rules.pause(limit_id, until_ms)
   call('HSET', keys.limit(limit_id), 'paused_until', until_ms)
   limit_rules.refresh_expiry(limit_id, 0)
   limits.mark_changed(limit_id)
 end
 
--- End the pause of a limit.
+-- End the pause of a limit, refresh its expiry and mark it as changed. limits.finish() unblocks the waiters.
 function limit_rules.resume(limit_id)
   call('HDEL', keys.limit(limit_id), 'paused_until')
   limit_rules.refresh_expiry(limit_id, 0)

@@ -34,10 +34,11 @@ end
 
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
 --   has_capacity  whether a job may start now
---   saturated     whether the concurrency is used up
+--   saturated     whether the concurrency is used up; nil if there is no concurrency
 --   available_at  the time (ms) from which rate and pause allow a start
 --   has_rule      whether there is a concurrency or a rate
---   interval_ms, next_start (the theoretical arrival time of GCRA), override
+--   interval_ms, next_start (the theoretical arrival time of GCRA), override (the string '1', or false)
+-- A queue or tenant limit without a stored rule takes the rule from the options.
 function limits.get_state(limit_id, options)
   local _, queue, tenant = ids.parse_limit(limit_id)
   options = queue and (options or queues.get_options(queue)) or {}
@@ -69,7 +70,8 @@ function limits.get_state(limit_id, options)
   }
 end
 
--- Count a starting job toward a limit's concurrency and rate. `state` comes from get_state(), and has capacity.
+-- Count a starting job toward a limit's concurrency and rate, and mark the limit as changed. Unless it is overridden,
+-- renew its expiry. `state` comes from get_state(); the caller must have checked that it has capacity.
 function limits.acquire(limit_id, state)
   local key = keys.limit(limit_id)
   call('HINCRBY', keys.running, limit_id, 1)
@@ -84,7 +86,8 @@ function limits.acquire(limit_id, state)
   changed[limit_id] = true
 end
 
--- Stop counting a job toward a limit's concurrency. With `refund`, also return the rate that the job consumed.
+-- Stop counting a job toward a limit's concurrency. With `refund`, also return the rate that the job consumed. Marks
+-- the limit as changed: finish() unblocks the waiters.
 function limits.release(limit_id, refund)
   if call('HINCRBY', keys.running, limit_id, -1) <= 0 then
     call('HDEL', keys.running, limit_id)
@@ -96,14 +99,16 @@ function limits.release(limit_id, refund)
   changed[limit_id] = true
 end
 
--- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity.
+-- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
+-- limit as changed.
 function limits.block_queue(limit_id, queue)
   call('SADD', keys.blocked_queues(limit_id), queue)
   changed[limit_id] = true
 end
 
 -- If a limit has capacity, unblock its first waiter in each queue; fetching that job unblocks the next waiter. If only
--- a rate or a pause is in the way, set a timer instead.
+-- a rate or a pause is in the way, set a timer instead. A blocked queue without waiters has its workers woken at once,
+-- when there is capacity.
 local function unblock_waiters(limit_id)
   local blocked_queues = call('SMEMBERS', keys.blocked_queues(limit_id))
   if #blocked_queues == 0 then

@@ -14,8 +14,8 @@ local locks = {}
 -- How long an owner without a running job keeps the lock if it does not renew it.
 local LOCK_TTL_MS = 2000
 
--- Return the fencing token under which a worker may fetch, or nil if a job is running, another worker holds the lock,
--- or the worker is a standby. Writes nothing: the lock is acquired only together with a job.
+-- Return the fencing token (a string) under which a worker may fetch, or nil if a job is running, another worker holds
+-- the lock, or the worker is a standby. Writes nothing: the lock is acquired only together with a job.
 function locks.check(queue, worker_id)
   local owner, renewed_at, token, active_tag =
     unpack(call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at', 'fencing_token', 'active_tag'))
@@ -33,19 +33,20 @@ function locks.check(queue, worker_id)
   return string.format('%.0f', math.max((tonumber(token) or 0) + 1, clock.now_ms))
 end
 
--- Restart the TTL of a queue's lock.
+-- Restart the TTL of a queue's lock. The caller must check that its worker is the owner.
 function locks.renew(queue)
   call('HSET', keys.state(queue), 'lock_renewed_at', clock.now_ms)
 end
 
--- Make a worker the owner of the lock, and the reserved job the queue's one running job.
+-- Make a worker the owner of the lock, and the reserved job the queue's one running job. Overwrites any owner, so the
+-- reservation's fencing token must come from check().
 function locks.acquire(worker_id, reservation)
   local state, token = keys.state(reservation.queue), reservation.fencing_token
   call('HSET', state, 'lock_owner', worker_id, 'fencing_token', token, 'active_tag', reservation.tag)
   locks.renew(reservation.queue)
 end
 
--- Return the fencing token of a queue's lock if this worker is the owner, else nil.
+-- Return the fencing token (a string) of a queue's lock if this worker is the owner, even past the TTL, else nil.
 function locks.get_token(queue, worker_id)
   local owner, token = unpack(call('HMGET', keys.state(queue), 'lock_owner', 'fencing_token'))
   return owner == worker_id and tonumber(token) and token or nil
@@ -57,7 +58,8 @@ function locks.clear_active_job(queue)
   queues.wake_workers(queue)
 end
 
--- Give up a queue's lock, and wake idle workers. A running job still blocks the queue until it ends.
+-- Give up a queue's lock, and wake idle workers. A running job still blocks the queue until it ends. The caller must
+-- check that its worker is the owner.
 function locks.release(queue)
   call('HDEL', keys.state(queue), 'lock_owner', 'lock_renewed_at')
   queues.wake_workers(queue)

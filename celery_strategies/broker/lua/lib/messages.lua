@@ -7,6 +7,7 @@ local messages = {}
 local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
+-- Otherwise return the message unchanged.
 local function strip_body(message)
   local _, opening = message:find('^{"body": ?"')
   local closing = opening and message:find('"', opening + 1, true)
@@ -33,6 +34,8 @@ local function decode_headers(message)
 end
 
 -- Return a message's tenant, its weight (nil if absent), and whether it is a Celery retry. `options` name the headers.
+-- The tenant is always a string: NO_TENANT if the header is absent or invalid. The weight is a number, clamped to
+-- MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive.
 function messages.read_headers(message, options)
   local headers = decode_headers(message)
   local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
@@ -57,7 +60,8 @@ local function find_after_last(message, text)
   end
 end
 
--- Return the message with Kombu's `redelivered` flag set, and otherwise unchanged.
+-- Return the message with Kombu's `redelivered` flag set, and otherwise unchanged. A message without `delivery_info` is
+-- returned as it is.
 function messages.mark_redelivered(message)
   local position = find_after_last(message, '"delivery_info":')
   local start = position and message:match('^%s*{()', position)

@@ -7,7 +7,8 @@ local call = commands.call
 
 local queues = {}
 
--- Return the options of a queue, or nil for a plain queue, which has only Kombu's lists.
+-- Return the options of a queue, or nil for a plain queue, which has only Kombu's lists. Invalid options are reported,
+-- and also give nil.
 function queues.get_options(queue)
   return commands.decode(call('HGET', keys.queues, queue), keys.queues)
 end
@@ -31,7 +32,8 @@ function queues.has_subqueues(queue)
   return call('EXISTS', unpack(indexes)) > 0
 end
 
--- Delete a queue's empty options if it has no subqueues, so that fetches take the faster path again.
+-- Delete a queue's options if it has no subqueues, so that fetches take the faster path again. The caller must check
+-- that the options are empty.
 function queues.drop_options_if_unused(queue)
   if not queues.has_subqueues(queue) then
     call('HDEL', keys.queues, queue)
@@ -49,7 +51,7 @@ function queues.keeps_order(options, tenant)
 end
 
 -- Make promote_scheduled.lua re-evaluate all timers of a queue, after its workers have changed or the clock has
--- stepped.
+-- stepped. Only sets flags, and does nothing if the queue has no timers.
 function queues.request_timer_review(queue, clock_stepped)
   if call('EXISTS', keys.timers(queue)) == 1 then
     call('HSET', keys.state(queue), 'review_cursor', 0)

@@ -24,7 +24,8 @@ function reservations.build_tag(worker_id, slot)
   return worker_id .. ':' .. slot .. ':' .. clock.now_us
 end
 
--- Return the worker id, the slot and the fetch time (microseconds) of a delivery tag.
+-- Return a delivery tag's worker id, slot (a string) and fetch time (a number of microseconds); nils if it is
+-- malformed.
 function reservations.parse_tag(tag)
   local worker_id, slot, fetched_at_us = tag:match('^(.*):(%d+):(%d+)$')
   return worker_id, slot, tonumber(fetched_at_us)
@@ -49,7 +50,7 @@ function reservations.list(worker_id)
   return found
 end
 
--- Store a changed reservation.
+-- Store a changed reservation, overwriting whatever its slot holds.
 function reservations.save(reservation)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
   call('HSET', keys.worker(worker_id), slot, cjson.encode(reservation))
@@ -74,7 +75,8 @@ function reservations.extend_visibility(tag, lease_seconds)
   redis.pcall('ZADD', keys.unacked_index, 'XX', clock.now_seconds + lease_seconds, tag)
 end
 
--- Return whether a reserved job was acked early, which removes it from Kombu's index.
+-- Return whether a reserved job was acked early, which removes it from Kombu's index. Also true for any other tag that
+-- is not in the index, such as that of a message which a stock worker has restored.
 function reservations.is_acked(tag)
   return not redis.call('ZSCORE', keys.unacked_index, tag)
 end

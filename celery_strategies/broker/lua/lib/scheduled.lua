@@ -12,15 +12,17 @@ local scheduled = {}
 
 local FOR_KOMBU = ':kombu'
 
--- Add a reserved message that is due at a Unix time in milliseconds. drain() passes `for_kombu` on.
+-- Add a reserved message that is due at a Unix time in milliseconds. drain() passes `for_kombu` on. The caller must
+-- still release the reservation.
 function scheduled.add(reservation, message, due_ms, for_kombu)
   local id = clock.now_us .. ':' .. reservation.tag .. (for_kombu and FOR_KOMBU or '')
   local entry = id .. ' ' .. reservation.priority .. ' ' .. message
   call('ZADD', keys.scheduled(reservation.queue), due_ms, entry)
 end
 
--- Remove up to `batch_size` messages that are due by `until_ms`, earliest first, passing each to
--- `enqueue(priority, message, for_kombu)`. Returns the number removed, and the score of the next message if known.
+-- Remove up to `batch_size` messages that are due by `until_ms`, earliest first, passing each to `enqueue(priority,
+-- message, for_kombu)`; the priority is a string. Returns the number removed, and the due time (ms) of the next
+-- message: math.huge if there is none, nil if the batch or the byte budget ran out first.
 function scheduled.drain(queue, until_ms, batch_size, enqueue)
   local key, count = keys.scheduled(queue), 0
   while count < batch_size and budget.has_remaining() do

@@ -16,7 +16,8 @@ local settlement = {}
 -- scheduled, throttled or expired jobs would keep its turn until the slots had worked through all of them.
 local UNSTARTED_JOBS_PER_TURN = 100
 
--- Give a tenant back the turn that a fetch charged, in the queue and on the wait list of the job's task limit.
+-- Give a tenant back the turn that a fetch charged, in the queue and on the wait list of the job's task limit. Clears
+-- `reservation.cost`, so that release() does not refund or charge it again.
 local function refund_turn(reservation)
   local queue, priority, cost = reservation.queue, reservation.priority, reservation.cost
   local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
@@ -28,7 +29,8 @@ local function refund_turn(reservation)
 end
 
 -- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has
--- not `started` is refunded to its rate limits and to its tenant's share.
+-- not `started` is refunded to its rate limits and to its tenant's share. A started job is charged for its run time if
+-- the queue shares by time. The caller must call limits.finish() to unblock the waiters.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
   reservations.delete_message(reservation.tag)
@@ -48,7 +50,8 @@ function settlement.release(reservation, started)
   end
 end
 
--- Add a reserved message to its tenant's throttled subqueue for a limit: at the front if it came from there.
+-- Add a reserved message to its tenant's throttled subqueue for a limit: at the front if it came from there. The caller
+-- must still release the reservation.
 function settlement.throttle(reservation, message, limit_id)
   local subqueue = ids.throttled_subqueue(ids.parse_subqueue(reservation.subqueue), limit_id)
   local placement = { front = subqueue == reservation.subqueue, due = reservation.due, weight = reservation.weight }
@@ -56,7 +59,7 @@ function settlement.throttle(reservation, message, limit_id)
 end
 
 -- Put a reserved message before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the
--- tenant's turn.
+-- tenant's turn. The caller must still release the reservation.
 function settlement.requeue_front(reservation, message, keep_charge)
   local queue, priority, subqueue = reservation.queue, reservation.priority, reservation.subqueue
   local options = queues.get_options(queue) or {}

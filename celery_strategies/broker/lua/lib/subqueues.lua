@@ -51,7 +51,9 @@ function subqueues.adjust_size(queue, delta)
   end
 end
 
--- List a non-empty subqueue in the index, unless it is listed. A throttled subqueue also joins its limit's wait list.
+-- List a subqueue in the index, unless it is listed; the caller must check that it is not empty. A main subqueue
+-- becomes eligible. A throttled one is listed as BLOCKED and joins its limit's wait list, and the limit is marked as
+-- changed.
 function subqueues.register(queue, priority, subqueue)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if not throttled_by then
@@ -66,7 +68,7 @@ function subqueues.register(queue, priority, subqueue)
 end
 
 -- Add a message to the back of a subqueue. `placement` may have `front`, `due` (use the list of due jobs), and `weight`
--- (the message's weight header).
+-- (the message's weight header). Also counts the job, enables the queue's subqueues and calls register().
 function subqueues.push(queue, priority, subqueue, message, placement)
   local list = (placement.due and keys.due or keys.jobs)(queue, priority, subqueue)
   call(placement.front and 'RPUSH' or 'LPUSH', list, message)
@@ -84,7 +86,8 @@ function subqueues.push_to_kombu(queue, priority, message, front)
   end
 end
 
--- Pop a subqueue's next message. Returns the message (false if there is none), and true if it had come due.
+-- Pop a subqueue's next message, due jobs first, and update the queue's size. Returns the message (false if there is
+-- none), and true if it had come due, else nil. An emptied subqueue stays in the index.
 function subqueues.pop(queue, priority, subqueue)
   local due_message = call('RPOP', keys.due(queue, priority, subqueue))
   local message = due_message or call('RPOP', keys.jobs(queue, priority, subqueue))
@@ -92,7 +95,8 @@ function subqueues.pop(queue, priority, subqueue)
   return message, due_message and true or nil
 end
 
--- Remove a tenant from the index if it has neither jobs in its main subqueue nor an unblocked throttled subqueue.
+-- Remove a tenant from the index if it has neither jobs in its main subqueue nor an unblocked throttled subqueue. If it
+-- has no throttled jobs in the priority either, also forget its weight header.
 function subqueues.remove_tenant_if_idle(queue, priority, tenant)
   local jobs, due = keys.jobs(queue, priority, tenant), keys.due(queue, priority, tenant)
   if call('EXISTS', jobs, due, keys.unblocked(queue, priority, tenant)) == 0 then
@@ -103,8 +107,9 @@ function subqueues.remove_tenant_if_idle(queue, priority, tenant)
   end
 end
 
--- Remove every reference to a throttled subqueue that is empty. If it was the tenant's last, unblock the jobs that
--- waited behind it to keep their order.
+-- Remove a throttled subqueue from the index and the unblocked set, and forget its position. The caller must check that
+-- it is empty and on no wait list. If it was the tenant's last in the priority, unblock the tenant in every priority
+-- where it is blocked, since jobs may have waited behind it to keep their order.
 function subqueues.remove_throttled(queue, priority, subqueue)
   local tenant = ids.parse_subqueue(subqueue)
   local field = throttled_field(priority, tenant)
@@ -126,7 +131,8 @@ function subqueues.reset_throttled(queue, priority, tenant)
   call('HDEL', keys.state(queue), throttled_field(priority, tenant))
 end
 
--- Delete a subqueue with its jobs and every reference to it. Returns the number of jobs deleted.
+-- Delete a subqueue with its jobs and every reference to it. Returns the number of jobs deleted. Marks its tenant limit
+-- and task limit as changed.
 function subqueues.delete(queue, priority, subqueue)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local deleted = subqueues.get_length(queue, priority, subqueue)

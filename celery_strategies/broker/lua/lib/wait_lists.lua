@@ -30,13 +30,14 @@ local function time_field(queue, priority)
   return 'time:' .. priority .. ':' .. queue
 end
 
--- Add a subqueue to a limit's wait list, at a position within its priority.
+-- Add a subqueue to a limit's wait list, or move it, at a position within its priority. Also adds the queue to the
+-- limit's blocked queues. Does not block the subqueue in the index.
 function wait_lists.add(limit_id, queue, priority, subqueue, position)
   call('ZADD', keys.wait_list(queue, limit_id), priority * PRIORITY_SCALE + position, ids.waiter(priority, subqueue))
   call('SADD', keys.blocked_queues(limit_id), queue)
 end
 
--- Return a throttled subqueue's virtual finish time on the wait list of its task limit.
+-- Return a throttled subqueue's virtual finish time on the wait list of its task limit, or 0 if none is stored.
 function wait_lists.get_position(queue, priority, subqueue)
   return tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue))) or 0
 end
@@ -53,7 +54,8 @@ function wait_lists.join(queue, priority, subqueue)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
 end
 
--- Advance the virtual time of a task limit's wait list to the position of the throttled subqueue just served.
+-- Advance the virtual time of a task limit's wait list to the position of the throttled subqueue just served. The time
+-- never goes back.
 function wait_lists.advance_time(queue, priority, subqueue)
   local _, limit_id = ids.parse_subqueue(subqueue)
   local key, field = keys.limit(limit_id), time_field(queue, priority)
@@ -77,7 +79,7 @@ function wait_lists.refund(queue, priority, subqueue, cost)
   end
 end
 
--- Remove a queue from a limit's blocked queues if the queue's wait list is empty.
+-- If a limit's wait list in a queue is empty, remove the queue from the limit's blocked queues, and delete the timer.
 local function prune(limit_id, queue)
   if call('EXISTS', keys.wait_list(queue, limit_id)) == 0 then
     call('SREM', keys.blocked_queues(limit_id), queue)
@@ -85,20 +87,21 @@ local function prune(limit_id, queue)
   end
 end
 
--- Remove a subqueue from a limit's wait list.
+-- Remove a subqueue from a limit's wait list without unblocking it. If it was the last waiter, prune() the queue.
 function wait_lists.remove(limit_id, queue, priority, subqueue)
   if call('ZREM', keys.wait_list(queue, limit_id), ids.waiter(priority, subqueue)) == 1 then
     prune(limit_id, queue)
   end
 end
 
--- Delete the stored position of a throttled subqueue that is empty.
+-- Delete the stored position of a throttled subqueue. The caller must check that the subqueue is empty.
 function wait_lists.forget_position(queue, priority, subqueue)
   call('HDEL', keys.state(queue), position_field(priority, subqueue))
 end
 
 -- Take the first subqueue off a limit's wait list, and make its tenant eligible. A throttled subqueue joins its
--- tenant's unblocked set, and is served in the tenant's turn. Returns false if the wait list was empty.
+-- tenant's unblocked set, and is served in the tenant's turn. Returns false if the wait list was empty. The caller must
+-- check that the limit has capacity. Calls prune() in either case.
 function wait_lists.unblock_first(limit_id, queue)
   local waiter = call('ZPOPMIN', keys.wait_list(queue, limit_id))[1]
   prune(limit_id, queue)
@@ -114,7 +117,8 @@ function wait_lists.unblock_first(limit_id, queue)
   return true
 end
 
--- Make a tenant eligible, unless it already is. If its own limit has no capacity, the next fetch blocks it again.
+-- Make a tenant eligible, unless it already is. If its own limit has no capacity, the next fetch blocks it again. A
+-- blocked tenant leaves that limit's wait list. Always adds the queue to fair_share.activated_queues.
 function wait_lists.unblock_tenant(queue, priority, tenant)
   local score = fair_share.get_score(queue, priority, tenant)
   if score == fair_share.BLOCKED then

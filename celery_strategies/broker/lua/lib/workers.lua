@@ -22,7 +22,8 @@ function workers.get_last_heartbeat(worker_id)
   return tonumber(call('HGET', keys.worker(worker_id), 'heartbeat_at'))
 end
 
--- Register a worker as a consumer of exactly these queues, with its consumer priority.
+-- Register a worker as a consumer of exactly these queues, with its consumer priority. Requests a timer review for each
+-- new queue, and withdraws the worker's declared options from each queue that it leaves.
 function workers.set_queues(worker_id, queue_names, consumer_priority)
   local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
   for _, queue in ipairs(queue_names) do
