@@ -82,6 +82,6 @@ def _parse_tenant(message: bytes, header: str) -> str | None:
     """Return the tenant of a stored message, formatting numbers as the Lua scripts do."""
     headers = parse_envelope(message).get("headers")
     value = headers.get(header) if isinstance(headers, dict) else None
-    if isinstance(value, (int, float)):
+    if isinstance(value, (int, float)) and not isinstance(value, bool):
         return format(value, ".0f")
-    return str(value) if value else None
+    return value if value and isinstance(value, str) else None

@@ -235,7 +235,7 @@ def get_limits(
 ) -> dict[LimitId, LimitRecord]:
     """Return the state of limits, as ``get_state`` in ``lua/lib/limits.lua`` computes it.
 
-    Unlike that, it does not cap a group's concurrency at 1, or reset a next start that is too far ahead.
+    Unlike that function, this one does not reset a next start that is too far ahead.
 
     Args:
         store: The broker connection.
@@ -253,6 +253,8 @@ def get_limits(
         )
         if options and concurrency is None and interval_ms is None:
             concurrency, interval_ms, burst = _get_configured_rule(limit_id, options) or LimitRule()
+        if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
+            concurrency = 1 if concurrency is None else min(concurrency, 1)
         rule = LimitRule(
             concurrency=None if concurrency is None else int(concurrency),
             interval_ms=(interval_ms or 0) / (workers or 1),  # Celery's rate_limit is per worker.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from celery_strategies.admin import JobState, collect_snapshot, find_live_workers, peek_jobs
-from celery_strategies.broker import batching
+from celery_strategies.broker import batching, queries
+from celery_strategies.broker.models import LimitId, QueueOptions
 
 
 def test_scans_continue_past_the_first_batch(redis, store):
@@ -29,3 +30,11 @@ def test_only_workers_with_a_lease_are_live(store, fake_worker):
     fake_worker("dead").expire_lease()
     assert [worker.name for worker in find_live_workers(store, "alive")] == ["alive"]
     assert find_live_workers(store, "dead") == []
+
+
+def test_an_override_cannot_raise_the_reported_concurrency_of_a_group(store, command):
+    options = QueueOptions(tenant_header="fair_key", ordered=True)
+    store.set_queue_options("jobs", options)
+    command("limit jobs acme --to 5")
+    limit_id = LimitId.for_tenant("jobs", "acme")
+    assert queries.get_limits(store, [limit_id], options)[limit_id].rule.concurrency == 1

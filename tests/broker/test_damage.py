@@ -55,6 +55,19 @@ def test_a_foreign_key_in_the_place_of_a_queue_stops_no_other(fleet: Fleet, stra
     assert fleet.client.get("jobs") == "foreign"
 
 
+def test_a_dead_letter_that_is_retried_beside_a_foreign_key_wakes_the_workers(fleet: Fleet):
+    heartbeat(fleet)
+    fleet.publish("a*1")
+    assert fleet.fetch() == "a1"
+    fleet.store.dead_letter(fleet.slots["a1"].pop_tag(), "a reason")
+    fleet.client.set("jobs", "foreign")
+    [(entry_id, _)] = fleet.client.xrange("strategies:{jobs}:dead")
+    wakeups = fleet.client.get("strategies:{jobs}:wakeup")
+    fleet.store.retry_dead_letter("jobs", entry_id)
+    assert fleet.client.get("strategies:{jobs}:wakeup") != wakeups
+    assert fleet.drain() == "a1"
+
+
 def test_invalid_values_stop_only_their_queue_until_the_next_heartbeat(fleet: Fleet):
     fleet.client.hset("strategies:queues", "jobs", "{broken")
     fleet.client.hset("strategies:{jobs}:state", mapping={"size": "x", "time:0": "x"})

@@ -160,10 +160,11 @@ def test_dead_letters_can_be_retried_and_discarded(command, send, store, fake_wo
     ]
 
 
-def test_purging_a_tenant_finds_scheduled_jobs_whose_header_is_a_number(
+def test_purging_a_tenant_reads_the_headers_of_scheduled_jobs_as_a_fetch_does(
     command, send, store, fake_worker
 ):
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
-    send("a", headers={"fair_key": 42})
-    store.schedule(fake_worker().fetch(0).tag, time.time() + 60)
-    assert command("purge jobs 42 -f").endswith("\n1 job deleted\n")
+    for header in (1, True):  # Only the number names a tenant.
+        send("a", headers={"fair_key": header})
+        store.schedule(fake_worker().fetch(0).tag, time.time() + 60)
+    assert command("purge jobs 1 -f").endswith("\n1 job deleted\n")

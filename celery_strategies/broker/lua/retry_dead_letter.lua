@@ -5,6 +5,7 @@
 local call = require('commands').call
 local dead_letters = require('dead_letters')
 local keys = require('keys')
+local limits = require('limits')
 local subqueues = require('subqueues')
 
 local queue, entry_id = ARGV[2], ARGV[3]
@@ -16,4 +17,5 @@ subqueues.push_to_kombu(queue, letter.priority, letter.message)
 call('XDEL', keys.dead(queue), entry_id)
 call('ZREM', keys.unreported(queue), entry_id)
 dead_letters.reset_crashes(letter.message)
+limits.finish()
 return 1
