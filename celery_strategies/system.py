@@ -1,16 +1,20 @@
-"""The system calls that differ between Linux and macOS, each with its fallback."""
+"""The system calls that differ between Linux and macOS, each with its fallback, and those that green pools replace."""
 
 from __future__ import annotations
 
+import _thread
 import os
 import platform
 import select
 import selectors
 import subprocess
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
+
+from kombu.utils.compat import detect_environment
 
 from celery_strategies.errors import ImproperlyConfigured
 
@@ -82,3 +86,15 @@ def get_process_state(pid: int) -> str | None:
             or None
         )
     return None
+
+
+def start_native_thread(function: Callable[[], object]) -> None:
+    """Call *function* in a daemon thread of the operating system, even if gevent or eventlet has patched threads."""
+    match detect_environment():
+        case "gevent":
+            start = import_module("gevent.monkey").get_original("_thread", "start_new_thread")
+        case "eventlet":
+            start = import_module("eventlet.patcher").original("_thread").start_new_thread
+        case _:
+            start = _thread.start_new_thread
+    start(function, ())

@@ -196,9 +196,11 @@ class Broker:
         """Return a new, open Kombu connection to a server. Raise OperationalError if that fails."""
         # The user's own timeouts are meant for blocking commands.
         timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
-        overrides: dict[str, Any] = {
-            "transport_options": {**(server.transport_options or {}), **timeouts}
-        }
+        options: dict[str, Any] = {**(server.transport_options or {}), **timeouts}
+        # redis-py applies the timeouts above to Sentinels only if they have no options of their own.
+        if options.get("sentinel_kwargs") is not None:
+            options["sentinel_kwargs"] = {**options["sentinel_kwargs"], **timeouts}
+        overrides: dict[str, Any] = {"transport_options": options}
         if self._get_credentials:
             overrides["userid"], overrides["password"] = self._get_credentials()
         return server.clone(**overrides).ensure_connection(max_retries=0)

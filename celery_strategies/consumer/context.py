@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from contextvars import copy_context
+from functools import partial
 
 from kombu import Connection
 
@@ -23,7 +24,7 @@ from celery_strategies.settings import Settings
 from celery_strategies.sidecar.context import SidecarConfig
 from celery_strategies.sidecar.heartbeat import HEARTBEAT_INTERVAL, send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
-from celery_strategies.system import create_anonymous_file
+from celery_strategies.system import create_anonymous_file, start_native_thread
 
 logger = logging.getLogger(__name__)
 
@@ -94,7 +95,6 @@ class WorkerContext(SlotContext):
         self.store = self.broker.open_store()
         self.store.connection.retry_stale = True
         self._next_heartbeat = 0.0
-        self._credentials: CredentialRelay | None = None
         self.sidecar = self._start_sidecar()
         self.supervise_sidecar()
 
@@ -105,18 +105,16 @@ class WorkerContext(SlotContext):
         if any(getattr(server, "credential_provider", None) for server in servers):
             servers = [server.clone(credential_provider=None) for server in servers]
             credentials_fd = create_anonymous_file()
-            self._credentials = CredentialRelay(self.table.worker, credentials_fd)
+            relay = CredentialRelay(self.table.worker, credentials_fd)
+            # A job that blocks a green pool must not cost the lease, nor a slow provider delay supervision.
+            answer = partial(relay.answer, self.broker.fetch_credentials)
+            self.run_in_background(answer, "Credentials", native=True)
         config = SidecarConfig(self.config, servers, credentials_fd, self.settings.max_deliveries)
         return SidecarProcess(config, self.table.worker)
 
     def supervise_sidecar(self) -> None:
-        """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place.
-
-        Also answers the sidecar's request for credentials.
-        """
+        """Keep the sidecar running, and while it starts, wake slots and renew the lease in its place."""
         self.sidecar.supervise()
-        if self._credentials is not None:
-            self._credentials.answer(self.broker.fetch_credentials)
         worker = self.table.worker
         if worker.sidecar_started or worker.stopped:
             return
@@ -156,8 +154,13 @@ class WorkerContext(SlotContext):
         self.slot_wakeup.notify(self.table.count_slots())
         self.sidecar_wakeup.notify()
 
-    def run_in_background(self, function: Callable[[], None], name: str) -> None:
-        """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped."""
+    def run_in_background(
+        self, function: Callable[[], None], name: str, *, native: bool = False
+    ) -> None:
+        """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped.
+
+        Under gevent and eventlet, the thread is a greenlet unless *native* is set.
+        """
 
         def run_until_stopped() -> None:
             """Call the function periodically, logging its errors, until the worker has stopped."""
@@ -169,9 +172,11 @@ class WorkerContext(SlotContext):
                 time.sleep(BACKGROUND_INTERVAL)
 
         # Children that the thread forks inherit the context variables of the main thread.
-        threading.Thread(
-            target=copy_context().run, args=(run_until_stopped,), name=name, daemon=True
-        ).start()
+        target = partial(copy_context().run, run_until_stopped)
+        if native:
+            start_native_thread(target)
+        else:
+            threading.Thread(target=target, name=name, daemon=True).start()
 
     def close(self) -> None:
         """Stop the sidecar and unregister the worker, requeuing unfinished jobs. Call this after the slots stop."""

@@ -31,7 +31,7 @@ class CredentialRelay:
         self._last_error: str | None = None
 
     def request(self) -> Credentials:
-        """Return the current credentials, or the previous ones if the main process is busy. For the sidecar.
+        """Return the current credentials, or the previous ones if no answer comes in time. For the sidecar.
 
         Blocks for up to ``REQUEST_TIMEOUT``. Before the first answer, the previous credentials are empty.
         """

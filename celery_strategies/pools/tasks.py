@@ -144,6 +144,9 @@ class TaskSlot(MessageSlot):
         """
         if self.schedule_if_not_due(fields):
             return True
+        if fields["task"] in self.context.config.task_names:
+            # Only this process lacks the task, as a spawned child may. The job would wait for this very worker.
+            return False
         job = self.reservation.queue, str(fields.get("id")), str(fields["task"])
         grace = self.context.settings.unknown_task_grace
         waited_ms = self.call_with_retry(

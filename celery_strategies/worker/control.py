@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from celery.utils.collections import AttributeDict
 from celery.utils.functional import maybe_list
 from celery.worker import state
 from celery.worker.consumer import Consumer
 from celery.worker.control import Panel, control_command, nok, ok
+from kombu import Queue
 
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import LimitId
+from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.ipc.control_log import RevokeStamps, RevokeTasks, SetEvents, UpdateTask
 from celery_strategies.pools.base import SlotHandle, SlotPool
@@ -76,12 +79,22 @@ class ControlHandlers:
             # Slots keep fetching while the handler calls the result backend for each id, and the handler may raise.
             task_ids = set(maybe_list(arguments.get("task_id")) or ())
             self.context.control_log.broadcast(RevokeTasks(list(task_ids)))
+        elif command == "add_consumer":
+            self._validate_new_queue(**arguments)
         self.pool.sync_worker_state()
         if command in ("scheduled", "dump_schedule"):
             return self.list_scheduled()
         reply = handler(panel, **arguments)
         self._propagate_changes(command, arguments)
         return reply
+
+    def _validate_new_queue(self, queue: Any, **options: object) -> None:
+        """Raise ImproperlyConfigured for a queue that would be refused at startup.
+
+        Celery adds the queue only after it has replied, when an error would end the worker.
+        """
+        queues = {queue: Queue.from_dict(queue, **options), **self.pool.app.amqp.queues}
+        validate_queue_names(queues.values(), self.context.settings, self.context.broker.servers[0])
 
     def list_scheduled(self) -> list[dict[str, object]]:
         """Return the scheduled jobs of the worker's queues, in the format of ``inspect scheduled``."""

@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from celery.exceptions import NotRegistered
 
 from tests.support.worker import MACOS, WINDOWS, project_environment
 
@@ -24,6 +25,12 @@ def parent():
 @app.task(name="child", bind=True)
 def child(self):
     write(self.request.headers["fair_key"])
+"""
+#: A spawned child gets a copy of the app, without the tasks that were registered in this way.
+PROJECT_WITH_TASK_CLASS = """
+from tests.support.project import app
+
+app.register_task(type("Registered", (app.Task,), {"name": "registered", "run": lambda self: None})())
 """
 
 
@@ -92,3 +99,10 @@ def test_a_producer_on_windows_publishes_with_tenant_and_priority(redis):
     )
     [message] = redis.client.lrange("jobs\x06\x162", 0, -1)
     assert '"fair_key": "a"' in message
+
+
+def test_a_task_that_a_spawned_child_lacks_fails_at_once(start_worker, app, tmp_path):
+    (tmp_path / "with_class.py").write_text(PROJECT_WITH_TASK_CLASS)
+    start_worker(project="with_class", strategies_unknown_task_grace=300, **SETTINGS)
+    with pytest.raises(NotRegistered):
+        app.send_task("registered").get(timeout=60)

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import redis
 from celery import current_app
 
-from tests.support.project import app  # noqa: F401
+from tests.support.project import app, write
 
 
 class TokenProvider(redis.CredentialProvider):
     def get_credentials(self):
         return "worker", Path(current_app.conf.token_file).read_text()
+
+
+@app.task(name="compute", acks_late=True)
+def compute():
+    """Keep a green pool's event loop from running."""
+    write("started")
+    deadline = time.monotonic() + 100
+    while time.monotonic() < deadline:
+        pass

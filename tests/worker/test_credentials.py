@@ -2,37 +2,73 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+import pytest
+
 from tests.support.waiting import wait_until
 
 
-def test_a_credential_provider_may_depend_on_the_app(
-    start_redis, app, start_worker, send, log, tmp_path
-):
-    server, token = start_redis(keep=False), tmp_path / "token"
+@pytest.fixture
+def server(start_redis, app):
+    server = start_redis(keep=False)
+    app.conf.broker_url = server.url
+    return server
+
+
+@pytest.fixture
+def rotate(server, tmp_path):
+    """Change the workers' password, and close their connections."""
 
     def rotate(password):
-        token.write_text(password)
+        (tmp_path / "token").write_text(password)
         server.client.execute_command(
             "ACL", "SETUSER", "worker", "on", "resetpass", f">{password}", "~*", "&*", "+@all"
         )
         server.client.execute_command("CLIENT", "KILL", "USER", "worker")
 
-    def is_sidecar_connected():
-        return any(
-            client["user"] == "worker" and "t" in client["flags"]
-            for client in server.client.client_list()
-        )
-
     rotate("one")
-    app.conf.broker_url = server.url
-    worker = start_worker(
+    return rotate
+
+
+@pytest.fixture
+def start(start_worker, server, tmp_path):
+    return partial(
+        start_worker,
         project="tests.worker.credentials_project",
         broker_url=f"{server.url}?credential_provider=tests.worker.credentials_project.TokenProvider",
-        token_file=str(token),
+        token_file=str(tmp_path / "token"),
     )
-    wait_until(is_sidecar_connected, "the sidecar has connected")
+
+
+def wait_for_sidecar(server):
+    wait_until(
+        lambda: any(
+            client["user"] == "worker" and "t" in client["flags"]
+            for client in server.client.client_list()
+        ),
+        "the sidecar has connected",
+    )
+
+
+def test_a_credential_provider_may_depend_on_the_app(server, rotate, start, send, log):
+    worker = start()
+    wait_for_sidecar(server)
     rotate("two")
-    wait_until(is_sidecar_connected, "the sidecar has connected again")
+    wait_for_sidecar(server)
     send("a", countdown=0.2)  # Only the sidecar promotes a scheduled job.
     assert log.wait(1) == ["a"]
     assert "sidecar process exited" not in worker.log()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_the_sidecar_gets_credentials_while_a_job_blocks_the_event_loop(
+    server, rotate, start, app, log, pool
+):
+    app.send_task("compute", ignore_result=True)
+    start(pool=pool, wait=False)
+    log.wait(1, timeout=90)
+    wait_for_sidecar(server)
+    rotate("two")
+    wait_for_sidecar(server)

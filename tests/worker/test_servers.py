@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from kombu import Connection
 
+from celery_strategies.broker.connect import open_store
+from celery_strategies.broker.connection import ConnectionLost
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
 
@@ -109,3 +114,15 @@ def test_valkeys_scheme_is_refused_with_a_hint(start_worker):
     assert worker.wait() == 1
     assert "rediss:// (for TLS)" in worker.log()
     assert "Traceback" not in worker.log()
+
+
+def test_a_silent_sentinel_times_out_despite_sentinel_kwargs():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        connection = Connection(
+            f"sentinel://127.0.0.1:{silent.getsockname()[1]}",
+            transport_options={"master_name": "jobs", "sentinel_kwargs": {"password": "secret"}},
+        )
+        # Closing the socket ends a call that has no timeout, so that the test fails instead of hanging.
+        with ThreadPoolExecutor(1) as executor, silent:
+            ping = executor.submit(open_store(connection, timeout=0.1).connection.execute, "PING")
+            assert isinstance(ping.exception(timeout=20), ConnectionLost)

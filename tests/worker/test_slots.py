@@ -138,3 +138,21 @@ def test_commands_that_cannot_be_carried_out_are_refused(start, control, send, l
     assert control(worker, "limit", to=1) == {"error": "limit: name or queue is required"}
     send("a")
     assert log.wait(1) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ({"queue": "jobs:3"}, "the list for priority 3 of queue 'jobs'"),
+        ({"queue": "new", "queue_arguments": {"x-max-priority": "10"}}, "x-max-priority"),
+    ],
+)
+def test_add_consumer_refuses_a_queue_that_would_be_refused_at_startup(
+    app, start, control, send, log, arguments, error
+):
+    app.conf.broker_transport_options = {"sep": ":"}
+    worker = start(pool="threads")
+    assert error in control(worker, "add_consumer", **arguments)["error"]
+    assert [queue["name"] for queue in control(worker, "active_queues")] == ["jobs"]
+    send("a")
+    assert log.wait(1) == ["a"]
