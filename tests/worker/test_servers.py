@@ -120,7 +120,7 @@ def test_a_silent_sentinel_times_out_despite_sentinel_kwargs():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         connection = Connection(
             f"sentinel://127.0.0.1:{silent.getsockname()[1]}",
-            transport_options={"master_name": "jobs", "sentinel_kwargs": {"password": "secret"}},
+            transport_options={"master_name": "jobs", "sentinel_kwargs": {"socket_timeout": None}},
         )
         # Closing the socket ends a call that has no timeout, so that the test fails instead of hanging.
         with ThreadPoolExecutor(1) as executor, silent:
