@@ -191,3 +191,29 @@ def test_a_program_that_is_stopped_before_it_runs_takes_no_message(redis, publis
     program.should_stop = True
     program.run()
     assert redis.client.llen("a") == 1
+
+
+@pytest.mark.parametrize("action", ["ack", "reject"])
+def test_settling_a_message_after_its_callback_does_not_affect_the_next_one(redis, publish, action):
+    class Late(Program):
+        previous = None
+
+        def handle_a(self, body, message):
+            if self.previous:
+                getattr(self.previous, action)()
+                self.should_stop = True
+            self.previous = message
+
+    publish("a", "1 2")
+    Late(redis.url).run()
+    assert (
+        redis.client.llen("a") == 2
+    )  # Neither was settled in its callback, so both were requeued.
+
+
+def test_a_dead_letter_is_kept_after_it_has_been_reported(redis, publish, start_program):
+    publish("a", "1", serializer="pickle")
+    start_program()
+    wait_until(lambda: redis.client.xlen("strategies:{a}:dead"), "a dead letter")
+    wait_until(lambda: not redis.client.exists("strategies:{a}:unreported"), "it is reported")
+    assert redis.client.xlen("strategies:{a}:dead") == 1

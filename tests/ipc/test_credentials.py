@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
+from kombu import Connection
 
-from celery_strategies.broker.connect import Credentials
+from celery_strategies.broker.connect import Broker, Credentials
 from celery_strategies.ipc import credentials
 from celery_strategies.ipc.table import WorkerState
 from celery_strategies.system import create_anonymous_file
@@ -47,3 +48,8 @@ def test_the_previous_credentials_are_used_if_the_provider_fails_or_the_main_pro
     assert caplog.messages == ["The Redis credential provider has failed"]
     monkeypatch.setattr(credentials, "REQUEST_TIMEOUT", 0.05)
     assert relay.request() == (None, "old")
+
+
+def test_a_server_without_a_provider_has_the_credentials_of_its_url():
+    broker = Broker([Connection("redis://user:secret@127.0.0.1:1/0")])
+    assert broker.fetch_credentials() == ("user", "secret")
