@@ -70,7 +70,10 @@ def search_reserved(store: Store, substring: bytes) -> Iterator[ReservedMessage]
 def search_scheduled(
     store: Store, queue: str, substring: bytes
 ) -> Iterator[tuple[Envelope, float]]:
-    """Yield the scheduled messages that contain *substring*, each with its due time in Unix milliseconds."""
+    """Yield the scheduled messages that contain *substring*, each with its due time in Unix milliseconds.
+
+    The messages come in no particular order, and may repeat.
+    """
     for entry, due_at_ms in scan_items(store, "ZSCAN", store.keys.scheduled(queue)):
         if substring in entry:
             yield parse_envelope(parse_scheduled_entry(entry)), float(due_at_ms)

@@ -84,7 +84,7 @@ class RedisConnection:
         return reply
 
     def pipeline(self, *commands: Command) -> list[Reply]:
-        """Run commands in one round trip.
+        """Run commands in one round trip. With ``retry_stale``, they are resent once if an open connection fails.
 
         Returns:
             One reply for each command. The reply to a refused command is a ``ResponseError``.

@@ -29,8 +29,8 @@ local function refund_turn(reservation)
 end
 
 -- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has
--- not `started` is refunded to its rate limits and to its tenant's share. A started job is charged for its run time if
--- the queue shares by time. The caller must call limits.finish() to unblock the waiters.
+-- not `started` is refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started
+-- job is charged for its run time if the queue shares by time. The caller must call limits.finish() to unblock waiters.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
   reservations.delete_message(reservation.tag)
