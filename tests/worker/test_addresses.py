@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kombu import Connection
+from kombu.exceptions import OperationalError
 
 from tests.support.waiting import wait_until
 
@@ -58,6 +59,12 @@ def test_a_server_without_resp3_is_polled(
     if password:
         server.client.config_set("requirepass", password)
     app.conf.broker_url = server.url.replace("//", f"//:{password}@" if password else "//")
+    try:
+        with app.connection_for_read() as connection:
+            connection.ensure_connection(max_retries=0)
+    except OperationalError:
+        # Valkey 9 answers an unknown command with NOAUTH, on which redis-py 8 does not fall back to RESP2.
+        pytest.skip("Kombu itself cannot connect to this server")
     app.conf.strategies_fair_share = True
     worker = start_worker(slots=2)
     send("a", tenant="acme", countdown=0.5)
