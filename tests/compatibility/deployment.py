@@ -311,6 +311,9 @@ class Deployment:
         events = [
             event for event in tuple(self._events[source]) if event["type"].startswith(prefix)
         ]
+        if self.pool in ("threads", "gevent", "eventlet"):
+            # Slots that share a process also share an event buffer, and publish it on different connections.
+            events.sort(key=lambda event: event["timestamp"])
         return sorted(events, key=lambda event: event["type"] != "task-sent")
 
     def get_event_types(self, source: str, prefix: str = "task-") -> list[str]:

@@ -117,7 +117,9 @@ def add_and_cancel_consumer(deployment: Deployment) -> Any:
         queues(),
     ]
     observed += [get_reply(deployment, "add_consumer", queue="extra")]
-    observed += [get_reply(deployment, "cancel_consumer", queue="extra"), queues()]
+    observed += [get_reply(deployment, "cancel_consumer", queue="extra")]
+    wait_until(lambda: "extra" not in queues(), "the queue is cancelled")  # Celery replies first.
+    observed += [queues()]
     waiting = deployment.send("noop", queue="extra")
     deployment.run("noop")
     observed += [
@@ -161,8 +163,9 @@ def pool_grow_and_shrink(deployment: Deployment) -> Any:
 @scenario(("prefork",))
 def pool_shrink_to_zero(deployment: Deployment) -> Any:
     worker = start_extra_worker(deployment, slots=1)
-    # A stock worker hangs if it shrinks while its child is starting.
+    # A stock worker hangs if it shrinks while its child is starting, and refuses while the child is busy.
     deployment.wait_for_state(deployment.send("noop", queue="life").id, "SUCCESS")
+    wait_until(lambda: deployment.control("active", to=worker) == [], "the child is idle")
     observed = [get_reply(deployment, "pool_shrink", to=worker, n=1)]
     wait_until(
         lambda: not deployment.control("stats", to=worker)["pool"]["processes"], "no child is left"

@@ -334,6 +334,9 @@ BEHAVIOUR = {
         "It fails only after `strategies_unknown_task_grace`, and is kept as a dead letter."
     ),
     "An undecodable or invalid message": different("It is kept as a dead letter."),
+    "The order of a task's events": different(
+        "If slots share a process, the events may arrive out of order. Their timestamps are in order."
+    ),
     "Task events while Redis is unreachable": different(
         "They are dropped. A stock worker buffers them."
     ),
