@@ -210,7 +210,7 @@ COMMANDS = {
     "conf": same("inspect worker", note="It also shows the settings that the worker has changed."),
     "stats": same(
         "statistics",
-        note="It also has `strategies` and `strategies_locks`, and lacks the pool's pipes.",
+        note="It also has sections for the strategy and the locks, and lacks the pool's pipes.",
     ),
     "active": same("inspect tasks"),
     "reserved": different("Empty, because a worker holds only its running jobs."),
