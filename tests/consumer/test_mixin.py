@@ -206,9 +206,8 @@ def test_settling_a_message_after_its_callback_does_not_affect_the_next_one(redi
 
     publish("a", "1 2")
     Late(redis.url).run()
-    assert (
-        redis.client.llen("a") == 2
-    )  # Neither was settled in its callback, so both were requeued.
+    # Neither message was settled in its own callback, so both were requeued.
+    assert redis.client.llen("a") == 2
 
 
 def test_a_dead_letter_is_kept_after_it_has_been_reported(redis, publish, start_program):

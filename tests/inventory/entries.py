@@ -331,7 +331,8 @@ BEHAVIOUR = {
         "It needs a stock worker, and its jobs stay queued for one. Reported at startup."
     ),
     "An unknown task": different(
-        "It fails only after `strategies_unknown_task_grace`, and is kept as a dead letter."
+        "The job fails only after `strategies_unknown_task_grace`, and is kept as a dead letter. "
+        "If only a spawned child lacks the task, the job fails at once."
     ),
     "An undecodable or invalid message": different("It is kept as a dead letter."),
     "The order of a task's events": different(

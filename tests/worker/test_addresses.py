@@ -62,8 +62,10 @@ def test_a_server_without_resp3_is_polled(
     try:
         with app.connection_for_read() as connection:
             connection.ensure_connection(max_retries=0)
-    except OperationalError:
+    except OperationalError as error:
         # Valkey 9 answers an unknown command with NOAUTH, on which redis-py 8 does not fall back to RESP2.
+        if not (password and "Authentication required" in str(error)):
+            raise
         pytest.skip("Kombu itself cannot connect to this server")
     app.conf.strategies_fair_share = True
     worker = start_worker(slots=2)
