@@ -81,10 +81,8 @@ def get_process_state(pid: int) -> str | None:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1].decode() or None
     with suppress(OSError):
         command = ["ps", "-o", "state=", "-p", str(pid)]
-        return (
-            subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()[:1]
-            or None
-        )
+        output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        return output.strip()[:1] or None
     return None
 
 

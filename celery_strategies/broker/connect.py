@@ -64,7 +64,7 @@ def get_kombu_names(connection: Connection) -> KombuNames:
 
 
 def split_failover_list(connection: Connection) -> list[Connection]:
-    """Return a connection for each server in a broker URL. A list of Sentinels counts as one: they choose."""
+    """Return a connection for each server in a broker URL. A list of Sentinels counts as one server."""
     # The user's functions, such as an errback, are for Kombu's own retries, and the sidecar could not load them.
     options = {
         name: value

@@ -41,12 +41,13 @@ def is_broadcast(queue: Queue) -> bool:
 def validate_queue_names(
     queues: Collection[Queue], settings: Settings, connection: Connection
 ) -> None:
-    """Raise ImproperlyConfigured if a custom ``sep`` gives a queue the name of another queue's priority list."""
+    """Raise ImproperlyConfigured if a custom ``sep`` gives a queue the name of another queue's priority list.
+
+    An invalid ``x-max-priority`` raises the same error.
+    """
     keys = Keys(get_kombu_names(connection)._replace(global_keyprefix=""))
-    names, steps = (
-        {queue.name for queue in queues},
-        (connection.transport_options or {}).get("priority_steps"),
-    )
+    names = {queue.name for queue in queues}
+    steps = (connection.transport_options or {}).get("priority_steps")
     for queue in queues:
         for priority in filter(None, settings.get_priority_steps(queue, steps)):
             if (other := keys.kombu_list(queue.name, priority)) in names:

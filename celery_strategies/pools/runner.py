@@ -202,7 +202,7 @@ class TaskRunner(Consumer):
 
     @cached_property
     def _events(self) -> SlotEventDispatcher:
-        """Created once, because running jobs keep their dispatcher while events are turned off and on."""
+        """The process's event dispatcher. Created once, because running jobs keep it while events are toggled."""
         return SlotEventDispatcher(self.app, self.context, self.stores)
 
     def flush_events(self) -> None:
