@@ -39,6 +39,12 @@ SETTINGS = {
 }
 #: The final event for each final task state.
 FINAL_EVENTS = {"SUCCESS": "task-succeeded", "FAILURE": "task-failed", "REVOKED": "task-revoked"}
+#: The event for an attempt that ends with each of these signals.
+ATTEMPT_EVENTS = {
+    "postrun SUCCESS": "task-succeeded",
+    "postrun FAILURE": "task-failed",
+    "postrun RETRY": "task-retried",
+}
 #: Prefixes of the signals that mark the end of a delivery.
 FINAL_SIGNALS = (
     "postrun",
@@ -391,6 +397,11 @@ class Deployment:
         terminated = TERMINATED in signals
         return (
             FINAL_EVENTS.get(meta["status"], "task-rejected") in event_types
+            # The state describes only the last attempt, and each attempt sends its event after its signal.
+            and all(
+                event_types.count(event) >= signals.count(signal)
+                for signal, event in ATTEMPT_EVENTS.items()
+            )
             and event_types.count("task-sent") > retries
             and event_types.count("task-retried") >= retries
             and (not timed_out or event_types.count("task-failed") >= 2)
