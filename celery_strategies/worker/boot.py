@@ -150,7 +150,8 @@ def _validate_picklable(
     try:
         dumps(value)
     except Exception as error:  # Pickling raises many kinds.
-        raise invalid_setting(setting, value, rule) from error
+        # Only the type is shown, because any setting may hold a password.
+        raise invalid_setting(setting, type(value), rule) from error
 
 
 def _create_pool_class(settings: Settings, consumer_class: type[Consumer]) -> type[BasePool]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from celery.utils.collections import AttributeDict
 from celery.utils.functional import maybe_list
+from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.consumer import Consumer
 from celery.worker.control import Panel, control_command, nok, ok
@@ -23,6 +24,8 @@ from celery_strategies.pools.base import SlotHandle, SlotPool
 from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.settings import parse_limit_rule
+
+logger = get_logger(__name__)
 
 #: The priority of ETA entries in a stock worker's timer, which ``inspect scheduled`` reports.
 ETA_TIMER_PRIORITY = 6
@@ -147,14 +150,21 @@ class ControlHandlers:
     def _propagate_revoked(self, queues: Sequence[str] = ()) -> None:
         """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due.
 
-        Redis keeps them for ``REVOKE_RETENTION`` beyond that. If it refuses the call, they are not stored later.
+        Redis keeps them for ``REVOKE_RETENTION`` beyond that. If that fails, the next call sends the ids again.
         """
         revoked = set(state.revoked)
-        new, self._known_revoked = list(revoked - self._known_revoked), revoked
-        if new:
+        if new := list(revoked - self._known_revoked):
             self.context.control_log.broadcast(RevokeTasks(new))
-            with suppress(ResponseError):
+            try:
                 self.context.store.add_revoked(new, *REVOKE_RETENTION, queues)
+            except ResponseError as error:
+                logger.warning(
+                    "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
+                    len(new),
+                    error,
+                )
+                return
+        self._known_revoked = revoked
 
     def _broadcast_event_setting(self) -> None:
         """Turn the slots' task events on or off to match the main process's event dispatcher."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 
@@ -13,7 +14,11 @@ from tests.support.project import app, write
 
 class TokenProvider(redis.CredentialProvider):
     def get_credentials(self):
-        return "worker", Path(current_app.conf.token_file).read_text()
+        token = Path(current_app.conf.token_file)
+        if token.with_name(f"hang-{os.getpid()}").exists():
+            write("hanging")
+            time.sleep(100)
+        return "worker", token.read_text()
 
 
 @app.task(name="compute", acks_late=True)

@@ -136,7 +136,7 @@ def test_events_use_the_database_of_the_selected_server(start_redis, app, start_
 
 
 @pytest.mark.parametrize(
-    ("value", "is_refused"), [("lambda *_: None", False), ("{'a': lambda: 1}", True)]
+    ("value", "is_refused"), [("lambda *_: None", False), ("{'secret': lambda: 1}", True)]
 )
 def test_a_transport_option_that_cannot_be_pickled(
     start_worker, send, log, tmp_path, value, is_refused
@@ -147,7 +147,8 @@ def test_a_transport_option_that_cannot_be_pickled(
     worker = start_worker(project="with_option", wait=not is_refused)
     if is_refused:
         assert worker.wait() == 1
-        assert "cannot be pickled for the sidecar process" in worker.log()
+        assert "['errback'] = <class 'dict'>: cannot be pickled for the sidecar" in worker.log()
+        assert "secret" not in worker.log()
     else:
         send("a", countdown=0.1)
         assert log.wait(1) == ["a"]

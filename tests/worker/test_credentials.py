@@ -42,13 +42,15 @@ def start(start_worker, server, tmp_path):
 
 
 def wait_for_sidecar(server):
-    wait_until(
-        lambda: any(
-            client["user"] == "worker" and "t" in client["flags"]
+    """Return the sidecar's entry in ``CLIENT LIST``. Only that connection tracks keys."""
+    return wait_until(
+        lambda: [
+            client
             for client in server.client.client_list()
-        ),
+            if client["user"] == "worker" and "t" in client["flags"]
+        ],
         "the sidecar has connected",
-    )
+    )[0]
 
 
 def test_a_credential_provider_may_depend_on_the_app(server, rotate, start, send, log):
@@ -59,6 +61,16 @@ def test_a_credential_provider_may_depend_on_the_app(server, rotate, start, send
     send("a", countdown=0.2)  # Only the sidecar promotes a scheduled job.
     assert log.wait(1) == ["a"]
     assert "sidecar process exited" not in worker.log()
+
+
+def test_a_child_is_replaced_while_the_provider_hangs(server, rotate, start, send, log, tmp_path):
+    worker = start()
+    sidecar = wait_for_sidecar(server)
+    (tmp_path / f"hang-{worker.process.pid}").touch()
+    server.client.client_kill_filter(_id=sidecar["id"])
+    assert log.wait(1) == ["hanging"]
+    send("a", "jobs", "die")
+    assert log.wait(3) == ["hanging", "a", "a"]
 
 
 @pytest.mark.slow

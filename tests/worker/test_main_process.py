@@ -77,3 +77,17 @@ def test_timers_of_custom_bootsteps_survive_a_lost_connection(
         "the worker logs the lost connection",
     )
     log.wait(len(log.read()) + 20)
+
+
+def test_a_revoke_that_redis_refuses_is_logged_and_stored_with_the_next(
+    start_redis, app, start_worker
+):
+    server = start_redis(keep=False)
+    app.conf.broker_url = server.url
+    worker = start_worker()
+    server.client.execute_command("ACL", "SETUSER", "default", "-zrevrange")
+    app.control.revoke("first")
+    worker.wait_for_line("Cannot store 1 revoked task ids")
+    server.client.execute_command("ACL", "SETUSER", "default", "+zrevrange")
+    app.control.revoke("second")
+    wait_until(lambda: server.client.zcard("strategies:revoked") == 2, "both revokes are stored")
