@@ -87,6 +87,7 @@ MUTATIONS = {
         "self.wait_for_work()\n                except REDIS_ERRORS as error:",
         "self.wait_for_work()\n                except REDIS_ERRORS as error:\n"
         "                    self.pending_ack = None",
-        lambda config: "cut:short" in config.faults,
+        # A job with a late ack must end during the cut, which outlasts most jobs only with the longer lease.
+        lambda config: "cut:short" in config.faults and "late" in config.acks and config.lease == 5,
     ),
 }
