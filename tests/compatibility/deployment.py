@@ -289,6 +289,12 @@ class Deployment:
         """Wait until a task has that state."""
         wait_until(lambda: self.get_state(task_id) == state, f"the task is {state}")
 
+    def wait_for_active(self, count: int, worker: Worker | None = None) -> None:
+        """Wait until a worker lists *count* running jobs. A stock worker's main process lags behind its children."""
+        wait_until(
+            lambda: len(self.control("active", to=worker)) == count, f"{count} jobs are active"
+        )
+
     # Events
 
     def _receive_events(self) -> None:

@@ -89,6 +89,7 @@ def inspect_tasks(deployment: Deployment) -> Any:
     scheduled = deployment.send("echo", 1, countdown=3600)
     wait_until(lambda: deployment.control("scheduled"), "the task is scheduled")
     gate, running = deployment.fill_slots()
+    deployment.wait_for_active(len(running))
     observed = {
         "active": sorted(get_reply(deployment, "active"), key=repr),
         "reserved": get_reply(deployment, "reserved"),
@@ -165,7 +166,7 @@ def pool_shrink_to_zero(deployment: Deployment) -> Any:
     worker = start_extra_worker(deployment, slots=1)
     # A stock worker hangs if it shrinks while its child is starting, and refuses while the child is busy.
     deployment.wait_for_state(deployment.send("noop", queue="life").id, "SUCCESS")
-    wait_until(lambda: deployment.control("active", to=worker) == [], "the child is idle")
+    deployment.wait_for_active(0, worker)
     observed = [get_reply(deployment, "pool_shrink", to=worker, n=1)]
     wait_until(
         lambda: not deployment.control("stats", to=worker)["pool"]["processes"], "no child is left"
@@ -217,6 +218,7 @@ def events_off_and_on(deployment: Deployment) -> Any:
     observed = [get_reply(deployment, "disable_events"), get_reply(deployment, "disable_events")]
     silent = deployment.send("noop")
     deployment.wait_for_state(silent.id, "SUCCESS")
+    deployment.wait_for_active(0)  # The result is stored before the event would be sent.
     observed += [get_reply(deployment, "enable_events"), get_reply(deployment, "enable_events")]
     return [*observed, deployment.run("noop"), deployment.get_event_types(silent.id)]
 
@@ -229,15 +231,19 @@ def event_fields(deployment: Deployment) -> Any:
         deployment.send("noop", expires=-10),
     ]
     deployment.wait_for_outcome(*results)
-    before = len(deployment.get_events(deployment.worker.name, "worker-heartbeat"))
+
+    def get_heartbeats() -> dict[bool, Any]:
+        """Return one heartbeat of each kind. Unlike the periodic ones, a requested one has no statistics."""
+        events = deployment.get_events(deployment.worker.name, "worker-heartbeat")
+        return {"active" in event: normalize(event) for event in events}
+
     deployment.control("heartbeat", timeout=0.3)
-    wait_until(
-        lambda: len(deployment.get_events(deployment.worker.name, "worker-heartbeat")) > before
-    )
-    heartbeat = deployment.get_events(deployment.worker.name, "worker-heartbeat")[-1]
-    return [
+    wait_until(lambda: len(get_heartbeats()) == 2, "a heartbeat is requested")
+    wait_until(lambda: get_heartbeats()[True]["active"] == 0, "a heartbeat counts no job")
+    events = [
         [normalize(event) for event in deployment.get_events(result.id)] for result in results
-    ] + [normalize(heartbeat)]
+    ]
+    return [*events, get_heartbeats()]
 
 
 # Revoking
