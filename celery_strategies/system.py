@@ -87,12 +87,11 @@ def get_process_state(pid: int) -> str | None:
 
 
 def start_native_thread(function: Callable[[], object]) -> None:
-    """Call *function* in a daemon thread of the operating system, even if gevent or eventlet has patched threads."""
-    match detect_environment():
-        case "gevent":
-            start = import_module("gevent.monkey").get_original("_thread", "start_new_thread")
-        case "eventlet":
-            start = import_module("eventlet.patcher").original("_thread").start_new_thread
-        case _:
-            start = _thread.start_new_thread
+    """Call *function* in a daemon thread of the operating system, even if gevent has patched threads.
+
+    Under eventlet this starts a greenlet, because its locks, such as those of log handlers, fail across threads.
+    """
+    start = _thread.start_new_thread
+    if detect_environment() == "gevent":
+        start = import_module("gevent.monkey").get_original("_thread", "start_new_thread")
     start(function, ())

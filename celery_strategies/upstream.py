@@ -7,7 +7,7 @@ They are collected here so that an upstream change affects one module.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias
 
@@ -21,6 +21,18 @@ TaskSender: TypeAlias = Callable[..., object]
 
 #: The tasks that are executing in the current thread, outermost first.
 task_stack = _task_stack
+
+
+@contextmanager
+def override_item(mapping: MutableMapping[str, Any], key: str, value: object) -> Iterator[None]:
+    """Set an item inside the block, and restore or remove it afterwards."""
+    previous = {key: mapping[key]} if key in mapping else {}
+    mapping[key] = value
+    try:
+        yield
+    finally:
+        mapping.pop(key, None)
+        mapping.update(previous)
 
 
 def patch_task_sender(wrap: Callable[[Celery, TaskSender], TaskSender]) -> None:
@@ -43,15 +55,18 @@ def has_queue_selection(app: Celery) -> bool:
 
 
 @contextmanager
-def override_priority_steps(producer: Any, steps: Sequence[int]) -> Iterator[None]:
-    """Make a producer map priorities to Redis lists with custom steps inside the block.
+def override_priority_steps(
+    producer: Any, get_steps: Callable[[str], Sequence[int] | None]
+) -> Iterator[None]:
+    """Make a producer map priorities to Redis lists with each queue's own steps inside the block.
 
-    The channel is modified only during each publish attempt, because other apps and queues share
-    it and because Kombu replaces it before a retry.
+    The channel is modified only during each publish attempt, because other apps share it and
+    because Kombu replaces it before a retry.
 
     Args:
         producer: A ``kombu.Producer``. Producers of other transports are unaffected.
-        steps: The priorities that have their own list, in ascending order.
+        get_steps: Called with the name of each queue that receives the message. Returns the
+            priorities that have their own list, in ascending order, or None for the transport's.
     """
     publish = producer._publish
 
@@ -61,17 +76,21 @@ def override_priority_steps(producer: Any, steps: Sequence[int]) -> Iterator[Non
         original_steps = getattr(channel, "priority_steps", None)
         if original_steps is None:
             return publish(*args)
-        channel.priority_steps = steps
+        put = channel._put
+
+        def put_with_steps(queue: str, message: object, **options: object) -> None:
+            """Add the message to one queue. An exchange may route it to several."""
+            channel.priority_steps = get_steps(queue) or original_steps
+            put(queue, message, **options)
+
         try:
-            return publish(*args)
+            with override_item(vars(channel), "_put", put_with_steps):
+                return publish(*args)
         finally:
             channel.priority_steps = original_steps
 
-    producer._publish = publish_with_steps
-    try:
+    with override_item(vars(producer), "_publish", publish_with_steps):
         yield
-    finally:
-        vars(producer).pop("_publish", None)
 
 
 @contextmanager

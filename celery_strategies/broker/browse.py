@@ -12,7 +12,12 @@ from itertools import count
 from typing import NamedTuple
 
 from celery_strategies.broker.batching import BATCH_SIZE, execute_batched, scan_items
-from celery_strategies.broker.models import DeliveryTag, Envelope, parse_scheduled_entry
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    Envelope,
+    decode_envelope,
+    parse_scheduled_entry,
+)
 from celery_strategies.broker.queries import JobList
 from celery_strategies.broker.store import Store
 
@@ -38,8 +43,8 @@ class DeadLetterRecord(NamedTuple):
 def parse_envelope(raw: bytes) -> Envelope:
     """Decode a stored message. Return an empty envelope if it is not a JSON object."""
     try:
-        envelope = json.loads(raw)
-    except (ValueError, RecursionError):
+        envelope = decode_envelope(raw)
+    except Exception:  # A typed value may be invalid in any way.
         return {}
     return envelope if isinstance(envelope, dict) else {}
 
@@ -59,12 +64,12 @@ def search_reserved(store: Store, substring: bytes) -> Iterator[ReservedMessage]
     """Yield the reserved messages that contain *substring*, including those of stock workers."""
     for field, record in scan_items(store, "HSCAN", store.keys.unacked):
         if substring in record:
-            envelope, _exchange, queue = json.loads(record)
+            stored, _exchange, queue = json.loads(record)
             try:
                 tag = DeliveryTag.parse(field.decode())
             except ValueError:
                 tag = None
-            yield ReservedMessage(envelope, queue, tag)
+            yield ReservedMessage(parse_envelope(json.dumps(stored).encode()), queue, tag)
 
 
 def search_scheduled(

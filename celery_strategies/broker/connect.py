@@ -131,6 +131,14 @@ class Broker:
             if self._selection and _get_address(server) == _get_address(connection):
                 self._selection.server_index = index
 
+    def start_at_selected_server(self, connection: Connection) -> None:
+        """Make a new Kombu connection with this failover list try the selected server first."""
+        index = self.server_index
+        if 0 < index < len(connection.alt) and _get_address(connection) == _get_address(
+            self.servers[0]
+        ):
+            connection.switch(connection.alt[index])
+
     def open_store(
         self,
         connection_class: type[RedisConnection] = RedisConnection,

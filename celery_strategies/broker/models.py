@@ -11,6 +11,8 @@ from dataclasses import asdict, dataclass, field, fields
 from enum import Enum
 from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
+from kombu.utils import json as kombu_json
+
 from celery_strategies.settings import ALL_TENANTS, DEFAULT_PRIORITY_STEPS, LimitRule, Strategy
 
 #: Every priority that Kombu supports, highest first.
@@ -23,6 +25,16 @@ Envelope: TypeAlias = dict[str, Any]
 #: What a limit applies to. ``tenants`` is the rule for each tenant of a queue that has no rule of its own.
 #: ``retry`` delays the first job of an ordered sequence.
 LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants", "retry"]
+
+
+def decode_envelope(raw: bytes) -> Any:
+    """Decode a stored message as Kombu does, which restores UUIDs, dates and other typed values in its headers.
+
+    Raises:
+        Exception: ValueError for invalid JSON, or whatever the decoder of a typed value raises.
+    """
+    # Kombu's decoder takes twice as long, and few messages need it.
+    return kombu_json.loads(raw) if b'"__type__"' in raw else json.loads(raw)
 
 
 class QueueSpec(NamedTuple):
@@ -189,6 +201,19 @@ class QueueOptions:
         return cls(**options)
 
 
+#: The header of a retry that holds the ``sequence_id`` of the job that has published it. A retry that arrives in that
+#: sequence goes to its front. In any other, it is a new job.
+SEQUENCE_HEADER = "fair_sequence"
+
+
+def with_sequence_header(
+    headers: Mapping[str, Any] | None, sequence_id: str | None
+) -> dict[str, Any]:
+    """Return a copy of *headers* whose ``SEQUENCE_HEADER`` is set, or for None removed: retries inherit headers."""
+    others = {name: value for name, value in (headers or {}).items() if name != SEQUENCE_HEADER}
+    return {**others, SEQUENCE_HEADER: sequence_id} if sequence_id else others
+
+
 class Reservation(NamedTuple):
     """The one message that a slot holds, as a fetch returns it."""
 
@@ -200,8 +225,8 @@ class Reservation(NamedTuple):
     fencing_token: int | None
     #: The task limit that the job waited for, and that the fetch has acquired.
     throttled_by: LimitId | None
-    #: Whether the job is the first of an ordered sequence: a group, or a queue with a single active consumer.
-    ordered: bool
+    #: The ordered sequence in which the job is first, if any: a group, or a queue with a single active consumer.
+    sequence_id: str | None
 
 
 class ReservationRecord(NamedTuple):

@@ -16,6 +16,7 @@ from celery_strategies.broker.models import (
     QueueOptions,
     QueueSpec,
     SubqueueId,
+    decode_envelope,
     parse_scheduled_entry,
     serialize_rule,
 )
@@ -78,7 +79,7 @@ class QueueOperations(ScriptClient):
     def get_scheduled(self, queue: str) -> list[Envelope]:
         """Return the messages that wait for their ETA, earliest first."""
         entries = self._read_sorted_set(self.keys.scheduled(queue))
-        return [json.loads(parse_scheduled_entry(entry)) for entry in entries]
+        return [decode_envelope(parse_scheduled_entry(entry)) for entry in entries]
 
     def get_backlog(self, queue: QueueSpec) -> int:
         """Return the number of waiting, throttled and paused jobs in a queue."""

@@ -8,6 +8,8 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 
+from kombu.utils import json as kombu_json
+
 from celery_strategies.broker.client import PAGE_SIZE
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
@@ -79,14 +81,14 @@ class Store(QueueOperations):
         reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
         if not reply:
             return None
-        tag, queue, message, fencing_token, subqueue, ordered = reply
+        tag, queue, message, fencing_token, subqueue, sequence_id = reply
         return Reservation(
             DeliveryTag.parse(tag.decode()),
             queue.decode(),
             message,
             int(fencing_token) if fencing_token else None,
             SubqueueId.parse(subqueue.decode(errors="replace")).limit if subqueue else None,
-            bool(ordered),
+            sequence_id.decode(errors="replace") if sequence_id else None,
         )
 
     def acquire_limits(self, tag: DeliveryTag, limits: Iterable[TaskLimit]) -> bool:
@@ -207,7 +209,7 @@ class Store(QueueOperations):
         """
         # The scripts cut off the end of the record by its length, so the queue is encoded as cjson does.
         name = json.dumps(queue, ensure_ascii=False).replace("/", r"\/")
-        record = f'[{json.dumps(envelope)},"",{name}]'
+        record = f'[{kombu_json.dumps(envelope)},"",{name}]'
         self.connection.send_nowait(("HSET", self.keys.unacked, tag.encode(), record))
 
     def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
@@ -328,7 +330,7 @@ class Store(QueueOperations):
                 ttl,
                 max_records,
                 json.dumps(queues),
-                *task_ids[start : start + PAGE_SIZE],
+                *map(str, task_ids[start : start + PAGE_SIZE]),
             )
 
     def prune_and_get_revoked(self, ttl: int, max_records: int) -> list[str]:

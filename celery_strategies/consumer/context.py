@@ -106,7 +106,7 @@ class WorkerContext(SlotContext):
             servers = [server.clone(credential_provider=None) for server in servers]
             credentials_fd = create_anonymous_file()
             relay = CredentialRelay(self.table.worker, credentials_fd)
-            # A job that blocks a green pool must not cost the lease, nor a slow provider delay supervision.
+            # A job that blocks a gevent pool must not cost the lease, nor a slow provider delay supervision.
             answer = partial(relay.answer, self.broker.fetch_credentials)
             self.run_in_background(answer, "Credentials", native=True)
         config = SidecarConfig(self.config, servers, credentials_fd, self.settings.max_deliveries)
@@ -159,7 +159,7 @@ class WorkerContext(SlotContext):
     ) -> None:
         """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped.
 
-        Under gevent and eventlet, the thread is a greenlet unless *native* is set.
+        Under eventlet the thread is a greenlet, and so it is under gevent unless *native* is set.
         """
 
         def run_until_stopped() -> None:

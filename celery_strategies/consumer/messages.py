@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 import time
 from abc import abstractmethod
@@ -18,6 +17,7 @@ from celery_strategies.broker.models import (
     Placement,
     RequeueReason,
     Reservation,
+    decode_envelope,
 )
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.slot import Slot
@@ -120,7 +120,7 @@ class MessageSlot(Slot):
         """
         assert reservation.message is not None
         try:
-            envelope = json.loads(reservation.message)
+            envelope = decode_envelope(reservation.message)
             envelope["properties"]["delivery_tag"] = reservation.tag.encode()
             if "body" not in envelope:
                 raise KeyError("body")

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
-from celery_strategies.broker.models import DeliveryTag, Failure, Reservation
+from celery_strategies.broker.models import DeliveryTag, Failure, RequeueReason, Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import SlotContext
@@ -126,6 +126,10 @@ class Slot(ABC):
             self._running = False
             return False
 
+        if self.table.worker.starting:
+            self.table.phases[self.index] = Phase.IDLE
+            return False
+
         has_reported = self.table.worker.has_unreported_failures and self._report_next_failure()
         previous_ack = self._last_ack
         reservation = self._fetch()
@@ -144,9 +148,18 @@ class Slot(ABC):
         else:
             # A command that preceded the message, such as a revoke, must apply to it.
             self.context.control_log.replay(self.apply)
-            self.handle(reservation)
+            self._handle_unless_cancelled(reservation)
         self.table.phases[self.index] = Phase.FINISHED
         return True
+
+    def _handle_unless_cancelled(self, reservation: Reservation) -> None:
+        """Handle a message, or requeue it if the worker has stopped consuming its queue during the fetch."""
+        if reservation.queue in self.context.control_log.options:
+            self.handle(reservation)
+        else:
+            self.call_with_retry(
+                lambda store: store.requeue(reservation.tag, RequeueReason.NOT_STARTED)
+            )
 
     def _report_next_failure(self) -> bool:
         """Claim and report one dead letter of the worker's queues, and return whether there was one.

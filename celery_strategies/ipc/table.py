@@ -76,6 +76,8 @@ class WorkerState(SharedStruct):
     tracking: bool
     #: Whether a slot has found a job since the sidecar last woke one.
     wakeup_found_job: bool
+    #: Whether slots must not start jobs yet, because Celery has not sent ``worker_ready``.
+    starting: bool
     #: Whether a shutdown has begun.
     stopping: bool
     #: Whether all slots have stopped, so that the sidecar may exit.

@@ -84,11 +84,17 @@ class SlotPool(BasePool, Generic[Handle]):
             task_names=tuple(self.app.tasks),
         )
         self.table = self.context.table
+        self.table.worker.starting = True
         signals.worker_shutting_down.connect(self.on_close)
         self._cleanup.callback(signals.worker_shutting_down.disconnect, self.on_close)
         self.start_missing_slots()
         self._supervised_at = time.monotonic()
         self.context.run_in_background(self._supervise_if_overdue, "Watchdog")
+
+    def on_ready(self) -> None:
+        """Let the slots start jobs. Called when the receivers of ``worker_ready`` have returned."""
+        self.table.worker.starting = False
+        self.context.wake_all()
 
     def get_capacity(self) -> int:
         """Return the number of slots for which a starting pool makes room."""
@@ -221,9 +227,13 @@ class SlotPool(BasePool, Generic[Handle]):
 
     def restart(self) -> None:
         """Replace every slot after its current job. Celery calls this after it has reloaded the task modules."""
+        self.rebuild_handlers()
+        self.stop_slots(list(self.slots))
+
+    def rebuild_handlers(self) -> None:
+        """Make the slots in the main process, if there are any, see changes to the app's tasks."""
         if "runner" in vars(self):
             self.runner.rebuild_handlers()
-        self.stop_slots(list(self.slots))
 
     def on_close(self, **_: object) -> None:
         """Stop fetching. Called from the signal handler as soon as a shutdown begins."""

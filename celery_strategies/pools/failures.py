@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
 from typing import Any
+from uuid import UUID
 
 from billiard.einfo import ExceptionInfo
 from celery import Celery, signals, states
@@ -15,7 +15,7 @@ from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
 from celery.worker.strategy import proto1_to_proto2
 from kombu.serialization import prepare_accept_content
 
-from celery_strategies.broker.models import Failure, FailureCause
+from celery_strategies.broker.models import Failure, FailureCause, decode_envelope
 from celery_strategies.consumer.messages import build_message
 from celery_strategies.errors import StrategiesError
 
@@ -100,7 +100,7 @@ def _build_request(app: Celery, raw_message: bytes) -> Context | None:
     fields: dict[str, Any] = {}
     # The message may be malformed in any way, and the dead letter says how.
     with suppress(Exception):
-        message = build_message(json.loads(raw_message), None)
+        message = build_message(decode_envelope(raw_message), None)
         message.accept = prepare_accept_content(app.conf.accept_content)
         fields.update(
             message.headers,
@@ -114,5 +114,5 @@ def _build_request(app: Celery, raw_message: bytes) -> Context | None:
             fields.update(headers)
         args, kwargs, callbacks = body
         fields.update(callbacks or {}, args=args, kwargs=kwargs)
-    is_task = isinstance(fields.get("id"), str) and isinstance(fields.get("task"), str)
+    is_task = isinstance(fields.get("id"), (str, UUID)) and isinstance(fields.get("task"), str)
     return Context(fields) if is_task else None

@@ -14,7 +14,7 @@ class GeventSlot(CancellableSlot):
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Run the tracer in a new greenlet. Return None if the job was cancelled or reached its hard time limit."""
-        self.greenlet = gevent.spawn(trace_in_greenlet, trace)
+        self.greenlet = gevent.spawn(trace_in_greenlet, trace, gevent.GreenletExit)
         try:
             result = self.greenlet.get(timeout=self.time_limits.hard or None)
         except gevent.Timeout:

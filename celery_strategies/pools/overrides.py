@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import Any
@@ -13,8 +13,10 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.pools.coroutines import defer_retry
 from celery_strategies.pools.running import running_slots
+from celery_strategies.upstream import override_item
 
 logger = get_logger(__name__)
 
@@ -48,18 +50,6 @@ def override_app(app: Celery) -> Iterator[None]:
             stack.enter_context(override_item(changes, _get_first_key(app, name), value))
         stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
         yield
-
-
-@contextmanager
-def override_item(mapping: MutableMapping[str, Any], key: str, value: object) -> Iterator[None]:
-    """Set an item inside the block, and restore or remove it afterwards."""
-    previous = {key: mapping[key]} if key in mapping else {}
-    mapping[key] = value
-    try:
-        yield
-    finally:
-        mapping.pop(key, None)
-        mapping.update(previous)
 
 
 def _get_first_key(app: Celery, setting: str) -> str:
@@ -98,10 +88,14 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         return send_task(name, *args, **options)
 
     @wraps(send_task)
-    def send_task_and_record_retry(name: str, *args: object, **options: object) -> object:
+    def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
         """Publish a task. A running job's retry goes through its slot, and in a coroutine is deferred."""
         # Before the publish, after which another slot may run the retry under the same id.
         slot = running_slots.get(str(options.get("task_id"))) if options.get("retries") else None
+        if slot is not None:
+            # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
+            sequence_id = None if name == "celery.chord_unlock" else slot.reservation.sequence_id
+            options["headers"] = with_sequence_header(options.get("headers"), sequence_id)
         publish = partial(send_task_persistently, name, *args, **options)
         if slot is None:
             return publish()

@@ -7,7 +7,6 @@ pools, which all children would otherwise share.
 from __future__ import annotations
 
 import gc
-import json
 import math
 import os
 import signal
@@ -26,7 +25,12 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 from kombu.asynchronous import Hub
 
-from celery_strategies.broker.models import DeliveryTag, FailureCause
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    FailureCause,
+    decode_envelope,
+    with_sequence_header,
+)
 from celery_strategies.errors import truncate_line
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools.base import SlotPool
@@ -143,9 +147,11 @@ class ProcessPool(SlotPool[Child]):
         Builds the job from the child's message file on first use, and keeps it in ``child.job`` and ``child.job_id``.
         """
         job_id = child.state.job
-        if child.job_id != job_id and (message := child.read_message(job_id)):
-            envelope = json.loads(message)
-            envelope["headers"] = envelope.get("headers") or {}
+        if child.job_id != job_id and (copy := child.read_message(job_id)):
+            message, sequence_id = copy
+            envelope = decode_envelope(message)
+            # A retry that the main process publishes for a dead child inherits the header.
+            envelope["headers"] = with_sequence_header(envelope.get("headers"), sequence_id)
             envelope["properties"]["delivery_tag"] = DeliveryTag(
                 self.context.worker_id, child.index, job_id
             ).encode()

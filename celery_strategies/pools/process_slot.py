@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import signal
 import sys
 import time
@@ -64,7 +65,8 @@ class ProcessSlot(TaskSlot):
         """Run a job, then stop the slot if the child has reached its task or memory limit."""
         config = self._config
         # The main process reads this copy to supervise the job, so that it does not depend on Redis.
-        self.state.message_size = os.pwrite(config.message_fd, self.reservation.message or b"", 0)
+        copy = pickle.dumps((self.reservation.message, self.reservation.sequence_id))
+        self.state.message_size = os.pwrite(config.message_fd, copy, 0)
         super().run_task(request, trace, time_limits)
         self._completed += 1
         if self._completed == config.max_tasks or self._exceeds_memory_limit():

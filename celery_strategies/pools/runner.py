@@ -131,7 +131,7 @@ class TaskRunner(Consumer):
         Any other task is also changed: it gets its tracer and, if it is ``async def``, a wrapper.
         """
         if has_custom_strategy(task):
-            return leave_to_stock_workers
+            return lambda message, *_: get_slot(message).offer_to_stock_workers(task.name)
         coroutines.wrap_async_task(task)
         upstream.install_tracer(task, self.app, self.hostname)
         return self._add_admission_checks(task, task.start_strategy(self.app, self))
@@ -281,11 +281,6 @@ def get_required_header(settings: Settings) -> str | None:
 def has_custom_strategy(task: Task) -> bool:
     """Return whether a task handles its own messages, as those of celery-batches do. That needs prefetching."""
     return symbol_by_name(task.Strategy) is not strategy.default
-
-
-def leave_to_stock_workers(message: Message, *_: object) -> None:
-    """Handle the message of a task with a custom ``Strategy``."""
-    get_slot(message).offer_to_stock_workers()
 
 
 def is_discarded(fields: TaskFields) -> bool:

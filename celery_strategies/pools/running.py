@@ -9,7 +9,7 @@ from celery_strategies.upstream import task_stack
 if TYPE_CHECKING:
     from celery_strategies.pools.tasks import TaskSlot
 
-#: The slots of this process that are running a job, by task id.
+#: The slots of this process that are running a job, by task id as a string.
 running_slots: dict[str, TaskSlot] = {}
 
 
@@ -31,6 +31,6 @@ def fencing_token() -> int | None:
     """
     # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
     for task in task_stack.stack:
-        slot = running_slots.get(task.request_stack.stack[0].id)
+        slot = running_slots.get(str(task.request_stack.stack[0].id))
         return slot.reservation.fencing_token if slot else None
     return None

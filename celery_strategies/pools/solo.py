@@ -5,16 +5,31 @@ from __future__ import annotations
 import time
 
 from celery import signals
+from celery.exceptions import WorkerShutdown, WorkerTerminate
 from celery.worker import state
 from kombu.asynchronous import Hub
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.consumer.slot import RETRY_DELAY
 from celery_strategies.pools.base import SlotPool
-from celery_strategies.pools.tasks import TaskSlot
+from celery_strategies.pools.tasks import TaskSlot, Trace, TraceResult
 
 #: Seconds after which the slot yields to the event loop, for remote control and heartbeat events.
 TIME_SLICE = 0.05
+
+
+class SoloSlot(TaskSlot):
+    """A slot in the main thread, where a job can end the worker, as in Celery's solo pool."""
+
+    def execute(self, trace: Trace) -> TraceResult | None:
+        """Call the tracer. If the job asks for a shutdown, begin that once the job is settled."""
+        try:
+            return trace()
+        except (WorkerShutdown, WorkerTerminate) as error:
+            self.table.worker.stopping = True
+            if state.should_stop is None and state.should_terminate is None:
+                state.should_stop = error.code or 0
+            raise
 
 
 class SoloPool(SlotPool[TaskSlot]):
@@ -29,7 +44,7 @@ class SoloPool(SlotPool[TaskSlot]):
 
     def start_slot(self, index: int) -> TaskSlot:
         """Create the slot, and make the event loop run it."""
-        self.slot = TaskSlot(self.runner, index)
+        self.slot = SoloSlot(self.runner, index)
         self.context.slot_wakeup.notify()
         return self.slot
 

@@ -20,6 +20,7 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import (
+    SEQUENCE_HEADER,
     Failure,
     FailureCause,
     Placement,
@@ -133,7 +134,10 @@ class TaskSlot(MessageSlot):
         due_at = parse_time(fields, "eta")
         if due_at is None or due_at <= time.time():
             return False
-        self.schedule(due_at, Placement.KEEP_POSITION if fields.get("retries") else Placement.FRONT)
+        is_retry_in_sequence = (
+            fields.get("retries") and fields.get(SEQUENCE_HEADER) == self.reservation.sequence_id
+        )
+        self.schedule(due_at, Placement.KEEP_POSITION if is_retry_in_sequence else Placement.FRONT)
         return True
 
     def postpone_unknown_task(self, fields: TaskFields) -> bool:
@@ -167,12 +171,25 @@ class TaskSlot(MessageSlot):
         self.postpone(min(MIN_UNKNOWN_TASK_DELAY + waited_ms / 10_000, MAX_UNKNOWN_TASK_DELAY))
         return True
 
-    def offer_to_stock_workers(self) -> None:
-        """Return the current job to Kombu's list, later. The delay keeps many such jobs from occupying the slot."""
+    def offer_to_stock_workers(self, task_name: str) -> None:
+        """Return the current job to Kombu's list, later. The delay keeps many such jobs from occupying the slot.
+
+        This worker's copy of a broadcast job is dropped instead, because stock workers have received their own.
+        """
+        if self._holds_broadcast_copy():
+            logger.error(
+                "Dropping a broadcast job of task %s, which needs a stock worker", task_name
+            )
+            self.ack()
+            return
         self._last_offer_at = max(
             time.time() + STOCK_OFFER_DELAY, self._last_offer_at + STOCK_OFFER_INTERVAL
         )
         self.schedule(self._last_offer_at, Placement.KOMBU_LIST)
+
+    def _holds_broadcast_copy(self) -> bool:
+        """Return whether the current job is this worker's copy of a broadcast job."""
+        return self.reservation.queue == get_broadcast_queue(self.context.worker_id).name
 
     def acquire_limits(self, limits: list[TaskLimit]) -> bool:
         """Acquire the current job's task limits. Return False if the job was throttled in Redis instead.
@@ -180,7 +197,7 @@ class TaskSlot(MessageSlot):
         Then ``released`` is set and the sidecar is woken. The same happens if the reservation had already ended.
         """
         worker_id = self.context.worker_id
-        if self.reservation.queue == get_broadcast_queue(worker_id).name:
+        if self._holds_broadcast_copy():
             # Every worker runs its own copy, so none may use another's share of Celery's rate_limit.
             limits = [
                 limit._replace(name=f"{limit.name}[{worker_id}]") if limit.per_worker else limit
@@ -224,13 +241,13 @@ class TaskSlot(MessageSlot):
         if self.pending_ack and request.task.acks_late:
             self.ack_early()  # A custom request class has acked.
         self.runner.flush_events()
-        running_slots[request.id] = self
+        running_slots[str(request.id)] = self
         try:
             try:
                 result = self.execute(trace)
             finally:
                 self.state.soft_deadline = self.state.hard_deadline = math.inf
-                running_slots.pop(request.id, None)
+                running_slots.pop(str(request.id), None)
         except BaseException as error:
             is_exit = not isinstance(error, Exception)
             is_lost = is_exit and not HANDLES_EXIT
@@ -275,7 +292,7 @@ class TaskSlot(MessageSlot):
 
         Does not check ``has_retried``: the queue's new messages are classified either way.
         """
-        if self.reservation.ordered:
+        if self.reservation.sequence_id:
             self.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
 
 

@@ -105,11 +105,16 @@ class CancellablePool(ThreadPool):
                 slot.cancel_job()
 
 
-def trace_in_greenlet(trace: Trace) -> TraceResult:
-    """Call the tracer, turning SystemExit, which would end the worker, into WorkerLostError as Celery's pools do."""
+def trace_in_greenlet(trace: Trace, kill_exception: type[BaseException]) -> TraceResult:
+    """Call the tracer, turning SystemExit and the like, which would end the worker, into WorkerLostError.
+
+    *kill_exception* is ``GreenletExit``, which this module cannot import, and propagates.
+    """
     try:
         return trace()
-    except SystemExit as error:
+    except (Exception, kill_exception):
+        raise
+    except BaseException as error:
         raise WorkerLostError(repr(error)) from None
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import nullcontext
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -62,17 +61,29 @@ class StrategiesSender:
         self, producer: Producer, name: str, message: task_message, **options: Any
     ) -> object:
         """Publish a task message. The arguments are those of Celery's ``send_task_message``."""
-        queue, levels = self._get_queue(options), None
-        with suppress_unless_strict(self._settings, "priority"):
-            levels = self._settings.get_priority_levels(queue) if queue else None
+        queue = self._get_queue(options)
+        levels = self._get_levels(queue)
         default_priority = self._get_default_priority(levels)
         if options.get("priority") is None and default_priority is not None:
             options["priority"] = default_priority
         if self._header_specs:
             self._add_headers(name, message, queue, options)
-        # Kombu's default steps would put priorities 0, 1 and 2 in the same list.
-        with override_priority_steps(producer, range(levels)) if levels else nullcontext():
+        if queue and not levels:
             return self._send(producer, name, message, **options)
+
+        def get_steps(destination: str) -> range:
+            """Return one step for each level. Kombu's steps would put priorities 0, 1 and 2 in the same list."""
+            # An exchange may also route to the queues of other apps, whose workers read only Kombu's steps.
+            return range(levels or self._get_levels(self._app.amqp.queues.get(destination)) or 0)
+
+        with override_priority_steps(producer, get_steps):
+            return self._send(producer, name, message, **options)
+
+    def _get_levels(self, queue: Queue | None) -> int | None:
+        """Return the number of priority levels of a queue. An invalid number is logged and ignored."""
+        with suppress_unless_strict(self._settings, "priority"):
+            return self._settings.get_priority_levels(queue) if queue else None
+        return None
 
     def _get_queue(self, options: Mapping[str, Any]) -> Queue | None:
         """Return the destination queue, or None if the message is routed by an exchange."""

@@ -18,7 +18,7 @@ from kombu import Queue
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import LimitId
 from celery_strategies.consumer.queues import validate_queue_names
-from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.ipc.control_log import RevokeStamps, RevokeTasks, SetEvents, UpdateTask
 from celery_strategies.pools.base import SlotHandle, SlotPool
 from celery_strategies.pools.requests import DetachedJob
@@ -87,15 +87,18 @@ class ControlHandlers:
         self.pool.sync_worker_state()
         if command in ("scheduled", "dump_schedule"):
             return self.list_scheduled()
-        reply = handler(panel, **arguments)
-        self._propagate_changes(command, arguments)
-        return reply
+        try:
+            return handler(panel, **arguments)
+        finally:  # A handler may raise after it has made its change.
+            self._propagate_changes(command, arguments)
 
     def _validate_new_queue(self, queue: Any, **options: object) -> None:
         """Raise ImproperlyConfigured for a queue that would be refused at startup.
 
         Celery adds the queue only after it has replied, when an error would end the worker.
         """
+        if not isinstance(queue, str) or queue.encode(errors="replace").decode() != queue:
+            raise invalid_setting("queue", queue, "must be a string that can be encoded as UTF-8")
         queues = {queue: Queue.from_dict(queue, **options), **self.pool.app.amqp.queues}
         validate_queue_names(queues.values(), self.context.settings, self.context.broker.servers[0])
 
@@ -127,9 +130,11 @@ class ControlHandlers:
 
     def _propagate_changes(self, command: str, arguments: Mapping[str, object]) -> None:
         """Pass what a command has changed in the main process to the slots, and store revokes and rates in Redis."""
-        if command in ("revoke", "terminate"):
+        # An app's own command may have added to ``celery.worker.state.revoked``.
+        is_custom = getattr(Panel.data[command], "__module__", None) != Panel.__module__
+        if is_custom or command in ("revoke", "terminate"):
             self._propagate_revoked([queue.name for queue in self.context.queues])
-        elif command == "hello":
+        if command == "hello":
             self._propagate_revoked()
         elif command == "revoke_by_stamped_headers":
             self.context.control_log.broadcast(RevokeStamps(dict(state.revoked_stamps)))

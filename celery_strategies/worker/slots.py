@@ -18,7 +18,7 @@ from celery_strategies.broker.connection import OutOfMemoryError, ReadOnlyError,
 from celery_strategies.broker.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.pools.overrides import override_item
+from celery_strategies.upstream import override_item
 from celery_strategies.worker.control import ControlHandlers
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import shorten_backoff
@@ -49,11 +49,17 @@ class SlotsStep(bootsteps.StartStopStep):
 
         def connect_and_select(connection: Connection) -> Connection:
             """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
+            broker = consumer.pool.context.broker
+            if consumer.connection is not None:
+                # An additional connection, such as a green worker's for remote control, must not cause a failback.
+                broker.start_at_selected_server(connection)
             connection = ensure_connected(shorten_backoff(connection, consumer.pool.table.worker))
-            consumer.pool.context.broker.select_server(connection)
+            broker.select_server(connection)
             return connection
 
         consumer.ensure_connected = connect_and_select
+        call_after(consumer, "on_ready", consumer.pool.on_ready)
+        call_after(consumer, "update_strategies", consumer.pool.rebuild_handlers)
         for step in consumer.steps:
             if isinstance(step, Tasks):
                 step.start = partial(start_queue_declarer, step.start)
@@ -108,6 +114,18 @@ class SlotsStep(bootsteps.StartStopStep):
                 "queues": [queue.name for queue in context.queues],
             }
         }
+
+
+def call_after(consumer: Consumer, method_name: str, function: Callable[[], None]) -> None:
+    """Call *function* whenever a method of the consumer, which may be the app's own, has returned."""
+    method = getattr(consumer, method_name)
+
+    def call_both() -> None:
+        """Call the consumer's method, and then the function."""
+        method()
+        function()
+
+    setattr(consumer, method_name, call_both)
 
 
 def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer: Consumer) -> None:

@@ -57,6 +57,8 @@ class Job:
     acks_late: bool = True
     eta: int = 0
     is_retry: bool = False
+    #: For a retry, the id of the ordered sequence of the job that has published it.
+    retried_in: str | None = None
     #: Whether the job has expired or is revoked.
     is_discarded: bool = False
 

@@ -12,6 +12,7 @@ from random import Random
 
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
+    SEQUENCE_HEADER,
     DeliveryTag,
     JobProgress,
     LimitId,
@@ -101,7 +102,7 @@ class Simulation:
 
     def publish(self, job: Job) -> None:
         message = json.loads(build_message(job.name, job.tenant_header, job.weight))
-        message["headers"]["retries"] = int(job.is_retry)
+        message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
         key = self.store.keys.kombu_list(job.queue, job.priority)
         self.store.connection.execute("LPUSH", key, json.dumps(message))
         self.model.publish(job)
@@ -136,7 +137,7 @@ class Simulation:
         assert job in candidates, f"{job} was fetched instead of one of {candidates}"
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
         assert reservation.throttled_by == job.throttled_by
-        assert reservation.ordered == model.is_ordered(job)
+        assert bool(reservation.sequence_id) == model.is_ordered(job)
         model.reserve(job, worker.id, reservation.fencing_token)
         worker.deliveries[slot] = Delivery(job, reservation)
         worker.last_queue, worker.last_job_at = job.queue, model.now
@@ -151,7 +152,8 @@ class Simulation:
         elif job.is_discarded:
             self.ack(worker, slot)
         elif job.eta > now:
-            self.schedule(worker, slot, job.eta, keep_position=job.is_retry)
+            is_own_retry = job.is_retry and job.retried_in == delivery.reservation.sequence_id
+            self.schedule(worker, slot, job.eta, keep_position=is_own_retry)
         elif self._acquire_limits(worker, slot):
             self.log("start", job)
             delivery.started_at = now
@@ -218,7 +220,7 @@ class Simulation:
         del self.model.jobs[self._settle(worker, slot, call).name]
 
     def schedule(self, worker: Worker, slot: int, due_at: int, *, keep_position: bool) -> None:
-        is_ordered = worker.deliveries[slot].reservation.ordered
+        is_ordered = bool(worker.deliveries[slot].reservation.sequence_id)
         placement = Placement.KEEP_POSITION if keep_position else Placement.FRONT
         call = partial(self.store.schedule, due_at=due_at / 1000, placement=placement)
         job = self._settle(worker, slot, call)
@@ -234,8 +236,9 @@ class Simulation:
         delivery, eta = worker.deliveries[slot], self.model.now + delay_ms
         job = delivery.job
         retry = replace(job, name=f"{job.name}r", eta=eta, is_retry=True, crashes=0, acquired=set())
+        retry.retried_in = delivery.reservation.sequence_id
         self.publish(retry)
-        if delivery.reservation.ordered:
+        if retry.retried_in:
             self.store.classify_retry(delivery.reservation.tag)
             retry.position = job.position
         self.ack(worker, slot)
@@ -249,7 +252,7 @@ class Simulation:
         job.state, self.unreported[job.name] = State.DEAD, 0
 
     def requeue(self, worker: Worker, slot: int, reason: RequeueReason) -> None:
-        is_ordered = worker.deliveries[slot].reservation.ordered
+        is_ordered = bool(worker.deliveries[slot].reservation.sequence_id)
         call = partial(self.store.requeue, reason=reason, max_deliveries=self.max_deliveries)
         job, crashed = self._settle(worker, slot, call), reason is RequeueReason.CRASHED
         job.crashes += crashed

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from celery_strategies.broker.models import (
+    SEQUENCE_HEADER,
     QueueOptions,
     RequeueReason,
 )
@@ -17,10 +18,10 @@ from tests.support.waiting import wait_until
 GROUPS = QueueOptions(tenant_header="fair_key", tenant_default_limit=LimitRule(1), ordered=True)
 
 
-def retry(fleet: Fleet, name: str, tenant: str) -> None:
-    """Publish the message that Celery sends for a retry."""
+def retry(fleet: Fleet, name: str, tenant: str, sequence_id: str | None = None) -> None:
+    """Publish the message that Celery sends for a retry, by default from the sequence of its group."""
     raw = json.loads(build_message(name, tenant))
-    raw["headers"]["retries"] = 1
+    raw["headers"].update({"retries": 1, SEQUENCE_HEADER: sequence_id or f"jobs\n0:{tenant}"})
     fleet.client.lpush("jobs", json.dumps(raw))
 
 
@@ -93,3 +94,10 @@ def test_an_operators_pause_outlasts_a_retry(groups: Fleet) -> None:
     assert slot.fetch() is None
     groups.store.resume("jobs", "a")
     assert slot.fetch() == "a1 again"
+
+
+def test_retries_from_another_sequence_join_the_end(groups: Fleet) -> None:
+    groups.publish("a*1")
+    for name in ("first", "second"):
+        retry(groups, name, "a", "other\n0:a")
+    assert groups.drain() == "a1 first second"

@@ -44,7 +44,7 @@ def test_a_retry_keeps_its_position_behind_any_backlog(fleet: Fleet, options):
     fleet.publish("a*500")
     slot = fleet.slot()
     assert slot.fetch() == "a1"
-    retry(fleet, "again", "a")
+    retry(fleet, "again", "a", slot.held.sequence_id)
     slot.ack_retried()
     assert slot.fetch() == "again"
     slot.schedule(HOUR_MS, keep_position=True)

@@ -124,7 +124,8 @@ def add_and_cancel_consumer(deployment: Deployment) -> Any:
     waiting = deployment.send("noop", queue="extra")
     deployment.run("noop")
     observed += [
-        deployment.count_waiting("extra"),
+        # A fetch that was in progress may have taken the job, and then returns it.
+        deployment.eventually(lambda: deployment.count_waiting("extra") == 1, 10),
         get_reply(deployment, "cancel_consumer", queue="no such queue"),
     ]
     deployment.control("add_consumer", queue="extra")

@@ -41,6 +41,7 @@ class TestDemanding(StockComparison):
         worker_options=("--max-tasks-per-child=3", "--autoscale=2,2"),
     )
     # None that compares the order of jobs: a stock worker holds a job back for seconds while it replaces a child.
+    # It also passes one more job to its pool then, and no longer checks whether that job is revoked.
     scenarios = (
         *(
             "inspect worker",
@@ -49,7 +50,7 @@ class TestDemanding(StockComparison):
             "add and cancel consumer",
             "a pool restart",
         ),
-        *("events off and on", "event fields", "revoked while it waits"),
+        *("events off and on", "event fields"),
         *(
             "revoked before its eta",
             "terminated while it runs",

@@ -53,6 +53,7 @@ SEPARATOR = "tests/worker/test_addresses.py::test_priorities_work_with_a_custom_
 SPLIT_URLS = "tests/worker/test_addresses.py::test_events_go_to_the_write_url_and_jobs_come_from_the_read_url"
 PURGE = "tests/worker/test_purge.py::test_the_purge_option_also_deletes_jobs_that_an_earlier_worker_has_seen"
 DEMANDING = "tests/compatibility/test_demanding.py::TestDemanding"
+IDIOMS = "tests/worker/test_idioms.py"
 DEFAULTS = "task defaults from settings and options"
 
 SETTINGS = {
@@ -328,7 +329,20 @@ BEHAVIOUR = {
         "With prefork they run in the child, unless that has died. The main process then builds a second request."
     ),
     "A task with its own `Strategy`, as in celery-batches": different(
-        "It needs a stock worker, and its jobs stay queued for one. Reported at startup."
+        "It needs a stock worker, and its jobs stay queued for one. Reported at startup. "
+        "A broadcast job of such a task is dropped, with an error in the log."
+    ),
+    "Calling `task_consumer.cancel()` from a bootstep or a command": different(
+        "The slots keep fetching. Use `cancel_consumer`, or pause the queue."
+    ),
+    "Threads that a task starts": different(
+        "In the `threads` and `asyncio` pools they inherit `daemon=True`, so a shutdown does not wait for them."
+    ),
+    "UUIDs, dates and decimals in headers and as task ids": same(
+        f"{IDIOMS}::test_headers_and_task_ids_keep_their_types"
+    ),
+    "No job starts before the receivers of `worker_ready` have returned": same(
+        f"{IDIOMS}::test_no_job_starts_before_the_receivers_of_worker_ready_return"
     ),
     "An unknown task": different(
         "The job fails only after `strategies_unknown_task_grace`, and is kept as a dead letter. "

@@ -76,8 +76,10 @@ def test_retried_publish_uses_the_same_list(
     assert channels[0] is not channels[1]
 
 
-def test_exchange_routing_uses_the_default_steps(broker: Broker, make_app: MakeApp) -> None:
-    queue = Queue("news", Exchange("papers"), "sport")
-    app = make_app(strategies_priority_levels=5)
-    app.send_task("add", exchange="papers", routing_key="sport", priority=4, declare=[queue])
-    assert broker.get_list_lengths() == {"news\x06\x163": 1}
+def test_exchange_routing_uses_the_levels_of_known_queues_only(
+    broker: Broker, make_app: MakeApp
+) -> None:
+    own, foreign = (Queue(name, Exchange("papers"), "sport") for name in ("own", "foreign"))
+    app = make_app(strategies_priority_levels=5, task_queues=[own], task_default_queue="own")
+    app.send_task("add", exchange="papers", routing_key="sport", priority=4, declare=[own, foreign])
+    assert broker.get_list_lengths() == {"own\x06\x164": 1, "foreign\x06\x163": 1}

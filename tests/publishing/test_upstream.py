@@ -31,7 +31,7 @@ def test_queue_selection_is_detected(make_app):
 
 def test_priority_steps_are_overridden_only_inside_the_block(broker, make_app):
     with make_app().producer_or_acquire() as producer:
-        with upstream.override_priority_steps(producer, range(5)):
+        with upstream.override_priority_steps(producer, lambda _: range(5)):
             producer.publish("inside", routing_key="jobs", priority=4)
         producer.publish("outside", routing_key="jobs", priority=4)
     assert broker.get_list_lengths() == {"jobs\x06\x164": 1, "jobs\x06\x163": 1}

@@ -17,3 +17,12 @@ app.conf.task_queues = (
 @app.task(name="announce", bind=True)
 def announce(self, name):
     write(f"{name} on {self.request.hostname}")
+
+
+def ignore_messages(*_, **__):
+    return lambda *_: None
+
+
+@app.task(name="batched", Strategy=f"{__name__}:ignore_messages")
+def batched():
+    """Stand for a task of celery-batches."""

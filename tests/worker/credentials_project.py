@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from celery import current_app
 
 from tests.support.project import app, write
 
+provider_lock = threading.Lock()
+
 
 class TokenProvider(redis.CredentialProvider):
     def get_credentials(self):
@@ -18,7 +21,16 @@ class TokenProvider(redis.CredentialProvider):
         if token.with_name(f"hang-{os.getpid()}").exists():
             write("hanging")
             time.sleep(100)
-        return "worker", token.read_text()
+        with provider_lock:
+            return "worker", token.read_text()
+
+
+@app.task(name="hold_provider_lock")
+def hold_provider_lock():
+    """Make the provider wait, as a log handler or an HTTP client that it shares with tasks would."""
+    with provider_lock:
+        write("locked")
+        time.sleep(2)
 
 
 @app.task(name="compute", acks_late=True)

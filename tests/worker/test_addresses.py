@@ -102,6 +102,21 @@ def test_all_parts_of_a_worker_follow_its_failover(
     assert (first.client.llen("jobs"), first.client.exists("strategies:workers")) == (1, 0)
 
 
+def test_reconnecting_remote_control_leaves_the_slots_on_their_healthy_server(
+    start_redis, app, start_worker, log
+):
+    first, second = start_redis(keep=False), start_redis(keep=False)
+    first.stop()
+    worker = start_worker(pool="gevent", broker_url=f"{first.url};{second.url}")
+    wait_until(lambda: second.client.client_list("pubsub"), "remote control has subscribed")
+    first.start()
+    second.client.client_kill_filter(_type="pubsub")
+    worker.wait_for_line("pidbox: Connected", count=2)
+    send_to(app, second, "a")
+    assert log.wait(1) == ["a"]
+    assert not first.client.exists("strategies:workers")
+
+
 def test_commands_use_the_first_server_that_responds(start_redis, redis, app, send, command):
     send("a")
     down = start_redis(keep=False)

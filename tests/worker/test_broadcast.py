@@ -114,3 +114,12 @@ def test_a_broadcast_that_cannot_be_stored_is_logged(redis, app, start, announce
     redis.client.delete(key)
     announce("next")
     assert log.wait(1) == [f"next on {worker.name}"]
+
+
+def test_a_broadcast_that_needs_a_stock_worker_is_dropped_with_an_error(redis, app, start):
+    worker = start()
+    queue = Queue("shared", Exchange("shared", type="fanout"), routing_key="jobs")
+    app.send_task("batched", queue=queue, ignore_result=True)
+    worker.wait_for_line("Dropping a broadcast job of task batched")
+    wait_until(lambda: not redis.client.exists("unacked"), "the job is acked")
+    assert not redis.client.keys("*scheduled")

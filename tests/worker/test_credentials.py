@@ -74,13 +74,24 @@ def test_a_child_is_replaced_while_the_provider_hangs(server, rotate, start, sen
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_the_sidecar_gets_credentials_while_a_job_blocks_the_event_loop(
-    server, rotate, start, app, log, pool
-):
+def test_the_sidecar_gets_credentials_while_a_job_blocks_gevent(server, rotate, start, app, log):
     app.send_task("compute", ignore_result=True)
-    start(pool=pool, wait=False)
+    start(pool="gevent", wait=False)
     log.wait(1, timeout=90)
     wait_for_sidecar(server)
     rotate("two")
     wait_for_sidecar(server)
+
+
+def test_a_provider_may_share_a_lock_with_the_jobs_of_an_eventlet_worker(
+    server, rotate, start, app, send, log
+):
+    worker = start(pool="eventlet", slots=2)
+    wait_for_sidecar(server)
+    app.send_task("hold_provider_lock", ignore_result=True)
+    log.wait(1)
+    rotate("two")
+    wait_for_sidecar(server)
+    send("a", countdown=0.2)
+    assert log.wait(2) == ["locked", "a"]
+    assert "greenlet.error" not in worker.log()

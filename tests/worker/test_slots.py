@@ -145,6 +145,8 @@ def test_commands_that_cannot_be_carried_out_are_refused(start, control, send, l
     [
         ({"queue": "jobs:3"}, "the list for priority 3 of queue 'jobs'"),
         ({"queue": "new", "queue_arguments": {"x-max-priority": "10"}}, "x-max-priority"),
+        ({"queue": None}, "must be a string"),
+        ({"queue": "\ud83d"}, "must be a string"),
     ],
 )
 def test_add_consumer_refuses_a_queue_that_would_be_refused_at_startup(
@@ -156,3 +158,18 @@ def test_add_consumer_refuses_a_queue_that_would_be_refused_at_startup(
     assert [queue["name"] for queue in control(worker, "active_queues")] == ["jobs"]
     send("a")
     assert log.wait(1) == ["a"]
+
+
+def test_a_job_that_is_published_after_cancel_consumer_stays_queued(
+    redis, start_worker, control, send, log, tmp_path
+):
+    worker = start_worker("cancelled,jobs", project="tests.worker.slow_fetch_project")
+    (tmp_path / "stall").touch()
+    send("kept")
+    wait_until(lambda: "stalled" in log.read(), "the slot has chosen its queues")
+    control(worker, "cancel_consumer", queue="cancelled")
+    wait_until(lambda: len(control(worker, "active_queues")) == 1, "the queue is cancelled")
+    send("a b", "cancelled")
+    (tmp_path / "stall").unlink()
+    assert sorted(log.wait(2)) == ["kept", "stalled"]
+    wait_until(lambda: redis.client.llen("cancelled") == 2, "both jobs are queued")

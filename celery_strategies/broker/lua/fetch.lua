@@ -2,7 +2,7 @@
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, then
 --   for each queue in rank order: name, priorities (digits, such as '0369')
--- Returns: {delivery tag, queue, message, fencing token, subqueue, ordered}, or nil if no job may run
+-- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id}, or nil if no job may run
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
@@ -30,7 +30,12 @@ end
 -- Return the script's reply for a reservation. Absent values are false, because nil would truncate the array.
 local function build_reply(reservation, message)
   local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
-  return { reservation.tag, reservation.queue, message, fencing_token, subqueue, reservation.ordered or false }
+  local sequence_id = false
+  if reservation.ordered then
+    local ids = require('ids')
+    sequence_id = ids.sequence(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
+  end
+  return { reservation.tag, reservation.queue, message, fencing_token, subqueue, sequence_id }
 end
 
 local previous = commands.decode(held, worker_key)

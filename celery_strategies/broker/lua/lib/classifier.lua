@@ -2,6 +2,7 @@
 local budget = require('budget')
 local commands = require('commands')
 local fair_share = require('fair_share')
+local ids = require('ids')
 local keys = require('keys')
 local messages = require('messages')
 local queues = require('queues')
@@ -12,8 +13,8 @@ local call = commands.call
 local classifier = {}
 
 -- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
--- whose order matters goes to the front. Returns the number moved. Stops early when the byte budget is spent. Also
--- records the weight headers, and lists new tenants in the index.
+-- that returns to its job's ordered sequence goes to the front. Returns the number moved. Stops early when the byte
+-- budget is spent. Also records the weight headers, and lists new tenants in the index.
 function classifier.classify(queue, priority, options, batch_size)
   local source, count = keys.kombu_list(queue, priority), 0
   while count < batch_size and budget.has_remaining() do
@@ -22,8 +23,9 @@ function classifier.classify(queue, priority, options, batch_size)
       break
     end
     budget.spend(message)
-    local tenant, weight, is_retry = messages.read_headers(message, options)
-    local push = is_retry and queues.keeps_order(options, tenant) and 'RPUSH' or 'LPUSH'
+    local tenant, weight, retried_in = messages.read_headers(message, options)
+    local keeps_position = retried_in and retried_in == ids.sequence(queue, priority, tenant)
+    local push = keeps_position and queues.keeps_order(options, tenant) and 'RPUSH' or 'LPUSH'
     fair_share.record_weight(queue, priority, tenant, weight)
     if call(push, keys.jobs(queue, priority, tenant), message) == 1 then
       subqueues.register(queue, priority, tenant)

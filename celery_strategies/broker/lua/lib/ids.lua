@@ -17,9 +17,14 @@ function ids.tenant_limit(queue, tenant)
   return 'tenant:' .. queue .. '\n' .. tenant
 end
 
+-- Return the id of an ordered sequence. Workers copy it to a header of the retries of the sequence's jobs.
+function ids.sequence(queue, priority, tenant)
+  return queue .. '\n' .. priority .. ':' .. tenant
+end
+
 -- Return the id of the limit whose pause delays the first job of an ordered sequence until its retry is due.
 function ids.retry_limit(queue, priority, tenant)
-  return 'retry:' .. queue .. '\n' .. priority .. ':' .. tenant
+  return 'retry:' .. ids.sequence(queue, priority, tenant)
 end
 
 -- Return a limit id's scope (LimitScope in models.py), then its queue for the scopes 'queue', 'tenants' and 'tenant',

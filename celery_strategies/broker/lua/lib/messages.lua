@@ -5,6 +5,8 @@ local ids = require('ids')
 local messages = {}
 
 local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
+-- As in models.py.
+local SEQUENCE_HEADER = 'fair_sequence'
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
 -- Otherwise return the message unchanged.
@@ -33,9 +35,9 @@ local function decode_headers(message)
   return ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope.headers or {}
 end
 
--- Return a message's tenant, its weight (nil if absent), and whether it is a Celery retry. `options` name the headers.
--- The tenant is always a string: NO_TENANT if the header is absent or invalid. The weight is a number, clamped to
--- MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive.
+-- Return a message's tenant, its weight (nil if absent), and for the retry of an ordered job, that job's sequence id.
+-- `options` name the headers. The tenant is always a string: NO_TENANT if the header is absent or invalid. The weight
+-- is a number, clamped to MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive.
 function messages.read_headers(message, options)
   local headers = decode_headers(message)
   local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
@@ -45,7 +47,7 @@ function messages.read_headers(message, options)
     tenant = ids.NO_TENANT
   end
   weight = weight and weight > 0 and math.min(MAX_WEIGHT, math.max(MIN_WEIGHT, weight)) or nil
-  return tenant, weight, (tonumber(headers.retries) or 0) > 0
+  return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[SEQUENCE_HEADER]
 end
 
 -- Return the position after the last occurrence of `text` in a message, or nil.
