@@ -214,3 +214,15 @@ def test_celerys_rate_limit_is_that_of_all_workers_together(fleet: Fleet) -> Non
     assert next_start("w1") == pytest.approx(3_600_000, rel=0.01)
     assert next_start("w1", "w2") == pytest.approx(1_800_000, rel=0.01)
     assert next_start("w1", "w2", "w3", "w4") == pytest.approx(900_000, rel=0.01)
+
+
+def test_celerys_rate_limit_does_not_change_with_the_queue_of_each_job(fleet: Fleet) -> None:
+    hourly = TaskLimit("rate of task", LimitRule(interval_ms=3_600_000), per_worker=True)
+    fleet.heartbeat("w1", queues=["jobs", "other"])
+    fleet.heartbeat("w2", queues=["jobs"])
+    fleet.publish("a*3")
+    fleet.publish("b*3", "other")
+    assert fleet.slot(worker="w1").start(hourly)
+    for queue in ("other", "jobs"):
+        assert fleet.slot(queue, worker="w1").start(hourly) is None
+        assert fleet.client.hget("strategies:limit:task:rate of task", "workers") == "2"

@@ -31,13 +31,25 @@ local function has_earlier_waiters(limit_id)
     or call('ZSCORE', keys.subqueues(queue, priority), ids.throttled_subqueue(tenant, limit_id))
 end
 
+-- Set the number of workers by which a rule's rate is multiplied. If the limit's jobs come from several queues, that is
+-- the number of the queue with the most workers, because a rate that changed with each job would not hold.
+local function scale_by_workers(limit_id, rule)
+  local workers = call('ZCARD', keys.consumers(queue))
+  local previous_queue = call('HGET', keys.limit(limit_id), 'workers_queue') or queue
+  local previous_workers = previous_queue == queue and workers or call('ZCARD', keys.consumers(previous_queue))
+  rule.workers_queue = workers > previous_workers and queue or previous_queue
+  workers = math.max(workers, previous_workers)
+  rule.workers = workers > 1 and workers or nil
+end
+
 local held, requested, to_acquire, expiry = {}, {}, {}, {}
 for _, limit_id in ipairs(reservation.limits or {}) do
   held[limit_id] = true
 end
 for _, request in ipairs(requests) do
-  local workers = request.per_worker and call('ZCARD', keys.consumers(queue)) or 1
-  request.rule.workers = workers > 1 and workers or nil
+  if request.per_worker then
+    scale_by_workers(request.id, request.rule)
+  end
   request.rule.author = reservations.parse_tag(reservation.tag)
   limit_rules.set(request.id, request.rule, 'default')
   requested[request.id] = true

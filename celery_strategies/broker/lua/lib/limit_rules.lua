@@ -6,7 +6,7 @@ local limits = require('limits')
 
 local limit_rules = {}
 
-local RULE_FIELDS = { 'override', 'concurrency', 'interval_ms', 'burst', 'workers', 'author' }
+local RULE_FIELDS = { 'override', 'concurrency', 'interval_ms', 'burst', 'workers', 'workers_queue', 'author' }
 
 -- Make a limit's hash expire one day after its pause, or after `needed_ms` from now.
 -- An overridden limit never expires.
@@ -20,10 +20,10 @@ function limit_rules.refresh_expiry(limit_id, needed_ms)
   end
 end
 
--- Replace a limit's rule with {concurrency, interval_ms, burst, workers, author}, all optional. `source` is 'default'
--- (from code; ignored while an override exists), 'override' (from an operator) or 'cleared' (removes the override and
--- writes `rule`; no earlier default is kept). If more than the author changes, refreshes the expiry and marks the limit
--- as changed: limits.finish() unblocks the waiters. Also sets `rule.override` in the caller's table.
+-- Replace a limit's rule with one that has any of the RULE_FIELDS. `source` is 'default' (from code; ignored while an
+-- override exists), 'override' (from an operator) or 'cleared' (removes the override and writes `rule`; no earlier
+-- default is kept). If more than the author changes, refreshes the expiry and marks the limit as changed:
+-- limits.finish() unblocks the waiters. Also sets `rule.override` in the caller's table.
 function limit_rules.set(limit_id, rule, source)
   local key = keys.limit(limit_id)
   local stored = call('HMGET', key, unpack(RULE_FIELDS))
