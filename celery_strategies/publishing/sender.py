@@ -68,13 +68,13 @@ class StrategiesSender:
             options["priority"] = default_priority
         if self._header_specs:
             self._add_headers(name, message, queue, options)
-        if queue and not levels:
-            return self._send(producer, name, message, **options)
 
         def get_steps(destination: str) -> range:
             """Return one step for each level. Kombu's steps would put priorities 0, 1 and 2 in the same list."""
+            if queue and queue.name == destination:
+                return range(levels or 0)
             # An exchange may also route to the queues of other apps, whose workers read only Kombu's steps.
-            return range(levels or self._get_levels(self._app.amqp.queues.get(destination)) or 0)
+            return range(self._get_levels(self._app.amqp.queues.get(destination)) or 0)
 
         with override_priority_steps(producer, get_steps):
             return self._send(producer, name, message, **options)

@@ -83,3 +83,15 @@ def test_exchange_routing_uses_the_levels_of_known_queues_only(
     app = make_app(strategies_priority_levels=5, task_queues=[own], task_default_queue="own")
     app.send_task("add", exchange="papers", routing_key="sport", priority=4, declare=[own, foreign])
     assert broker.get_list_lengths() == {"own\x06\x164": 1, "foreign\x06\x163": 1}
+
+
+def test_each_queue_of_a_topic_exchange_gets_its_own_steps(
+    broker: Broker, make_app: MakeApp
+) -> None:
+    queues = [Queue(name, Exchange("papers", "topic"), "sport.#") for name in ("own", "plain")]
+    app = make_app(
+        strategies_priority_levels={"own": 3}, task_queues=queues, task_default_queue="own"
+    )
+    for queue in ("own", "plain"):
+        app.send_task("add", queue=queue, routing_key="sport.x", priority=1, declare=queues)
+    assert broker.get_list_lengths() == {"own\x06\x161": 2, "plain": 2}
