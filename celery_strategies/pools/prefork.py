@@ -261,6 +261,7 @@ class ProcessPool(SlotPool[Child]):
         """Ack or requeue the job of a dead child as its request has decided. Keep the job if nothing was recorded."""
         child, store = self.slots[tag.slot], self.context.store
         job = child.job if child.job_id == tag.fetched_at_us else None
+        store.classify_retry(tag)  # The child or the request may have published a retry.
         if job is not None and job.should_requeue:
             super().on_job_lost(tag)
         elif job is None or child.report_error:
@@ -271,8 +272,6 @@ class ProcessPool(SlotPool[Child]):
         elif not job.request.acknowledged:
             super().on_job_lost(tag)
         else:
-            if getattr(job.request.task, "retry_on_worker_lost", False):
-                store.classify_retry(tag)
             store.ack(tag)
 
     def _was_cancelled(self, child: Child, request: Request) -> bool:

@@ -262,6 +262,8 @@ class TaskSlot(MessageSlot):
         else:
             if result is not None:
                 self._report_result(request, result)
+            elif self.has_retried:
+                self._preserve_retry_order()
 
     def _record_start(self, request: Request, time_limits: TimeLimits) -> None:
         """Make a request the slot's current job: set its deadlines, count its start and mark the slot as running."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 
 from kombu import Exchange, Queue
 
@@ -26,3 +27,11 @@ def crash_once(task, name):
     write(f"{name} again" if task.request.retries else name)
     if not task.request.retries:
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(name="retry_and_hang", bind=True, time_limit=2)
+def retry_and_hang(task, name):
+    write(f"{name} again" if task.request.retries else name)
+    if not task.request.retries:
+        task.retry(countdown=0, throw=False)
+        time.sleep(60)

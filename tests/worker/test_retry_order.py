@@ -66,3 +66,13 @@ def test_a_chord_that_celery_polls_does_not_block_its_own_members(app, start, lo
     app.conf.strategies_group_key = None  # A function cannot be passed to the worker.
     start()
     assert log.wait(4) == ["a", "b", "c", "body"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_retry_keeps_its_position_if_its_job_is_then_killed(app, start_worker, log, pool):
+    app.send_task("retry_and_hang", ("a",))
+    app.send_task("work", ("b",))
+    start_worker(
+        project="tests.worker.retry_project", pool=pool, strategies_single_active_consumer=["jobs"]
+    )
+    assert log.wait(3) == ["a", "a again", "b"]
