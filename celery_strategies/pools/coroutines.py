@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial, wraps
-from inspect import iscoroutinefunction
+from inspect import iscoroutine, iscoroutinefunction, unwrap
 from typing import TypeVar
 
 from celery import Task
@@ -26,7 +26,9 @@ from celery.exceptions import Reject
 from celery.utils.log import get_logger
 from celery.utils.threads import get_ident
 
+from celery_strategies.errors import StrategiesError
 from celery_strategies.pools import upstream
+from celery_strategies.upstream import task_stack
 
 logger = get_logger(__name__)
 
@@ -134,10 +136,17 @@ job_runner: ContextVar[Callable[[CoroutineJob], object]] = ContextVar(
 
 
 def wrap_async_task(task: Task) -> None:
-    """Make Celery's tracer wait for an ``async def`` task. Direct callers still get the coroutine."""
+    """Make Celery's tracer wait for an ``async def`` task. Direct callers still get the coroutine.
+
+    A task class with its own ``__call__`` gets the coroutine too, unless it has ``awaited_by_worker``: running the
+    coroutine there is how apps use ``async def`` on stock workers.
+    """
     attribute = upstream.get_function_attribute(task)
     function = getattr(task, attribute)
     if not iscoroutinefunction(function):
+        return
+    if _has_own_call(task) and not getattr(task, "awaited_by_worker", False):
+        _refuse_coroutine_results(type(task))
         return
     # The coroutine runs in another thread, and must find its slot's current task and request.
     upstream.set_context_key(task, lambda: _slot_ident.get() or get_ident())
@@ -157,6 +166,34 @@ def wrap_async_task(task: Task) -> None:
             job.publish_retries()
 
     vars(task).update({attribute: run, "strategies_async": True})
+
+
+def _has_own_call(task: Task) -> bool:
+    """Return whether the app defines a task's ``__call__``. Wrappers of Celery's, such as Sentry's, do not count."""
+    return not unwrap(type(task).__call__).__module__.startswith("celery.")
+
+
+def _refuse_coroutine_results(task_class: type[Task]) -> None:
+    """Make a job fail if its class's ``__call__`` returns the coroutine. Celery would report a success."""
+    call = task_class.__call__
+    if hasattr(call, "refuses_coroutines"):
+        return
+
+    @wraps(call)
+    def call_and_check(task: Task, *args: object, **kwargs: object) -> object:
+        """Return the result of the class's own method, which for a direct caller may be a coroutine."""
+        is_job = not task.request.called_directly and task_stack.top is task
+        result = call(task, *args, **kwargs)
+        if is_job and iscoroutine(result):
+            result.close()
+            raise StrategiesError(
+                f"__call__ of task {task.name} has returned a coroutine without running it. "
+                "Set awaited_by_worker = True on the task or its class"
+            )
+        return result
+
+    vars(call_and_check)["refuses_coroutines"] = True
+    task_class.__call__ = call_and_check  # type: ignore[method-assign,assignment]
 
 
 def is_async(task: Task) -> bool:

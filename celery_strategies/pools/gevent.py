@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import gevent
 from celery.concurrency.gevent import Timer
 
@@ -14,14 +16,19 @@ class GeventSlot(CancellableSlot):
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Run the tracer in a new greenlet. Return None if the job was cancelled or reached its hard time limit."""
-        self.greenlet = gevent.spawn(trace_in_greenlet, trace, gevent.GreenletExit)
-        try:
-            result = self.greenlet.get(timeout=self.time_limits.hard or None)
-        except gevent.Timeout:
-            self.greenlet.kill()
+        self.greenlet = gevent.spawn(
+            trace_in_greenlet, partial(self._trace_within_limit, trace), gevent.GreenletExit
+        )
+        result = self.greenlet.get()
+        if result is None:
             self.request.on_timeout(False, self.time_limits.hard)
-            return None
         return None if isinstance(result, gevent.GreenletExit) else result
+
+    def _trace_within_limit(self, trace: Trace) -> TraceResult | None:
+        """Return None at the hard time limit. As in Celery, the task sees a ``gevent.Timeout``, and may catch it."""
+        with gevent.Timeout(self.time_limits.hard or None, exception=False):
+            return trace()
+        return None
 
     def cancel_job(self) -> None:
         """Kill the job's greenlet without waiting for it."""

@@ -143,7 +143,7 @@ class TaskRunner(Consumer):
 
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
-            slot, fields = get_slot(message), protocol1_body or message.headers
+            slot, fields = get_slot(message), protocol1_body or get_task_fields(message)
             if self._required_header:
                 self._check_producer(message.headers, fields)
             if is_discarded(fields):
@@ -281,6 +281,13 @@ def get_required_header(settings: Settings) -> str | None:
 def has_custom_strategy(task: Task) -> bool:
     """Return whether a task handles its own messages, as those of celery-batches do. That needs prefetching."""
     return symbol_by_name(task.Strategy) is not strategy.default
+
+
+def get_task_fields(message: Message) -> TaskFields:
+    """Return the fields of a message that names its task in a header. A hybrid message has the others in its body."""
+    if "eta" not in message.headers and isinstance(message.payload, dict):
+        return {**message.headers, **message.payload}
+    return message.headers
 
 
 def is_discarded(fields: TaskFields) -> bool:

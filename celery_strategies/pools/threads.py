@@ -8,7 +8,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import cast
+from typing import TypeVar, cast
 
 from billiard.exceptions import WorkerLostError
 from celery.worker import state
@@ -20,7 +20,9 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import upstream
 from celery_strategies.pools.base import SlotPool
-from celery_strategies.pools.tasks import TaskSlot, Trace, TraceResult
+from celery_strategies.pools.tasks import TaskSlot
+
+T = TypeVar("T")
 
 #: Seconds that Celery has to store the outcome of a terminated job.
 TERMINATION_TIMEOUT = 30
@@ -105,7 +107,7 @@ class CancellablePool(ThreadPool):
                 slot.cancel_job()
 
 
-def trace_in_greenlet(trace: Trace, kill_exception: type[BaseException]) -> TraceResult:
+def trace_in_greenlet(trace: Callable[[], T], kill_exception: type[BaseException]) -> T:
     """Call the tracer, turning SystemExit and the like, which would end the worker, into WorkerLostError.
 
     *kill_exception* is ``GreenletExit``, which this module cannot import, and propagates.

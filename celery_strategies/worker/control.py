@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -19,7 +20,13 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.models import LimitId
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
-from celery_strategies.ipc.control_log import RevokeStamps, RevokeTasks, SetEvents, UpdateTask
+from celery_strategies.ipc.control_log import (
+    ControlCommand,
+    RevokeStamps,
+    RevokeTasks,
+    SetEvents,
+    UpdateTask,
+)
 from celery_strategies.pools.base import SlotHandle, SlotPool
 from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.publishing.limits import get_rate_limit
@@ -64,6 +71,8 @@ class ControlHandlers:
         self.pool: SlotPool[SlotHandle] = consumer.pool
         self.context = self.pool.context
         self._known_revoked: set[str] = set()
+        self._known_settings: list[ControlCommand] = []
+        self._known_tasks = self._describe_tasks()
 
     def __getitem__(self, command: str) -> Callable[..., object]:
         """Return the handler of a command. Raise KeyError for an unknown command."""
@@ -87,10 +96,17 @@ class ControlHandlers:
         self.pool.sync_worker_state()
         if command in ("scheduled", "dump_schedule"):
             return self.list_scheduled()
+        self._known_tasks = (
+            self._describe_tasks() | self._known_tasks
+        )  # Tasks may have been registered since.
         try:
             return handler(panel, **arguments)
         finally:  # A handler may raise after it has made its change.
-            self._propagate_changes(command, arguments)
+            # Celery's inspect commands change nothing, except that hello passes on the revokes of another worker.
+            if command == "hello":
+                self.propagate_changes(has_own_revokes=False)
+            elif Panel.meta[command].type != "inspect" or handler.__module__ != Panel.__module__:
+                self.propagate_changes()
 
     def _validate_new_queue(self, queue: Any, **options: object) -> None:
         """Raise ImproperlyConfigured for a queue that would be refused at startup.
@@ -125,32 +141,40 @@ class ControlHandlers:
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
             state.revoked.update(self.context.store.prune_and_get_revoked(*REVOKE_RETENTION))
-        self._propagate_revoked()
-        self._broadcast_event_setting()
+        self.propagate_changes(has_own_revokes=False)
 
-    def _propagate_changes(self, command: str, arguments: Mapping[str, object]) -> None:
-        """Pass what a command has changed in the main process to the slots, and store revokes and rates in Redis."""
-        # An app's own command may have added to ``celery.worker.state.revoked``.
-        is_custom = getattr(Panel.data[command], "__module__", None) != Panel.__module__
-        if is_custom or command in ("revoke", "terminate"):
-            self._propagate_revoked([queue.name for queue in self.context.queues])
-        if command == "hello":
-            self._propagate_revoked()
-        elif command == "revoke_by_stamped_headers":
-            self.context.control_log.broadcast(RevokeStamps(dict(state.revoked_stamps)))
-        elif command in ("rate_limit", "time_limit"):
-            self._propagate_task_limits(str(arguments.get("task_name")))
-        elif command in ("enable_events", "disable_events"):
-            self._broadcast_event_setting()
+    def propagate_changes(self, *, has_own_revokes: bool = True) -> None:
+        """Pass what has changed in the main process to the slots, and store revokes and rates in Redis.
 
-    def _propagate_task_limits(self, task_name: str) -> None:
-        """Send a task's rate and time limits to the slots, and apply the rate to jobs that are already throttled."""
-        task = self.pool.app.tasks.get(task_name)
-        if task is not None:
-            update = UpdateTask(task.name, task.rate_limit, task.time_limit, task.soft_time_limit)
-            self.context.control_log.broadcast(update)
-            rate_limit = get_rate_limit(task)
+        The state is compared, because an app's own commands and signal receivers may change any of it.
+
+        Args:
+            has_own_revokes: False if new revokes come from Redis or from other workers, and so are not prolonged.
+        """
+        settings: list[ControlCommand] = [
+            SetEvents(self._sends_task_events()),
+            RevokeStamps(deepcopy(dict(state.revoked_stamps))),
+        ]
+        tasks = self._describe_tasks()
+        updates = [
+            task for name, task in tasks.items() if self._known_tasks.get(name, task) != task
+        ]
+        for command in (*(each for each in settings if each not in self._known_settings), *updates):
+            self.context.control_log.broadcast(command)
+        self._known_settings, self._known_tasks = settings, tasks
+        self._propagate_revoked(
+            [queue.name for queue in self.context.queues] if has_own_revokes else ()
+        )
+        for update in updates:  # For the jobs that are already throttled.
+            rate_limit = get_rate_limit(self.pool.app.tasks[update.name])
             self.context.store.set_default_limit(LimitId.for_task(rate_limit.name), rate_limit.rule)
+
+    def _describe_tasks(self) -> dict[str, UpdateTask]:
+        """Return the rate and time limits of each task, by name."""
+        return {
+            name: UpdateTask(name, task.rate_limit, task.time_limit, task.soft_time_limit)
+            for name, task in self.pool.app.tasks.copy().items()
+        }
 
     def _propagate_revoked(self, queues: Sequence[str] = ()) -> None:
         """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due.
@@ -171,12 +195,11 @@ class ControlHandlers:
                 return
         self._known_revoked = revoked
 
-    def _broadcast_event_setting(self) -> None:
-        """Turn the slots' task events on or off to match the main process's event dispatcher."""
+    def _sends_task_events(self) -> bool:
+        """Return whether the main process's event dispatcher sends task events."""
         dispatcher = self.consumer.event_dispatcher
-        enabled = bool(
+        return bool(
             dispatcher
             and dispatcher.enabled
             and (not dispatcher.groups or "task" in dispatcher.groups)
         )
-        self.context.control_log.broadcast(SetEvents(enabled))

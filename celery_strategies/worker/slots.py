@@ -58,7 +58,7 @@ class SlotsStep(bootsteps.StartStopStep):
             return connection
 
         consumer.ensure_connected = connect_and_select
-        call_after(consumer, "on_ready", consumer.pool.on_ready)
+        call_after(consumer, "on_ready", partial(self._release_slots, consumer))
         call_after(consumer, "update_strategies", consumer.pool.rebuild_handlers)
         for step in consumer.steps:
             if isinstance(step, Tasks):
@@ -80,7 +80,7 @@ class SlotsStep(bootsteps.StartStopStep):
             # If buffered, the event about a dead child could arrive after the events of the job's next run.
             dispatcher.buffer_group = frozenset()
         close_idle_connections(consumer.task_consumer.channel, dispatcher and dispatcher.connection)
-        handlers = ControlHandlers(consumer)
+        self.handlers = handlers = ControlHandlers(consumer)
         handlers.broadcast_state()
         periodic = [(SUPERVISE_INTERVAL, pool.supervise), (SYNC_INTERVAL, pool.sync_worker_state)]
         if len(pool.context.broker.servers) > 1 and not any(
@@ -102,6 +102,11 @@ class SlotsStep(bootsteps.StartStopStep):
         for timer in self.timers:
             timer.cancel()
         self.timers = tuple(consumer.timer.call_repeatedly(*entry) for entry in periodic)
+
+    def _release_slots(self, consumer: Consumer) -> None:
+        """Let the slots start jobs, once they have what the receivers of ``worker_ready`` have changed."""
+        self.handlers.propagate_changes()
+        consumer.pool.on_ready()
 
     def info(self, consumer: Consumer) -> dict[str, object]:
         """Return the ``strategies`` section of ``inspect stats``."""

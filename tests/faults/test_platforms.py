@@ -74,7 +74,7 @@ def test_a_setting_that_a_spawned_child_cannot_get_is_refused(start_worker, tmp_
     )
     worker = start_worker(project="with_lock", worker_pool_start_method="spawn", wait=False)
     assert worker.wait() == 1
-    assert "my_lock = <unlocked" in worker.log()
+    assert "my_lock = <class '_thread.lock'>: cannot be pickled" in worker.log()
     assert "Traceback" not in worker.log()
 
 

@@ -320,7 +320,14 @@ BEHAVIOUR = {
     "A custom `Request` class": same(
         "custom request class", "a request hook that raises in the main process"
     ),
-    "`celery.worker.state` in the main process": same("worker state in bootsteps and heartbeats"),
+    "`celery.worker.state` in the main process": same(
+        "worker state in bootsteps and heartbeats",
+        note="With prefork, the running jobs are copied twice a second, so a signal receiver may miss the newest.",
+    ),
+    "A base class whose `__call__` runs `async def` tasks": same(
+        f"{IDIOMS}::test_a_base_class_can_run_coroutines_itself"
+    ),
+    "Callbacks in `consumer.on_task_message`": different("They are not called."),
     "A pool without children": same("pool shrink to zero"),
     "Children that keep crashing at startup": different(
         "They are restarted with a backoff of up to 30 s. billiard ends the worker after 100 restarts in a second."

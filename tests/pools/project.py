@@ -129,6 +129,8 @@ async def block_loop(seconds: float) -> None:
 class Base(Task):
     """A base class that wraps every call, as projects do to set up an application context."""
 
+    awaited_by_worker = True
+
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         write("wrapped")
         return super().__call__(*args, **kwargs)

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
 
-from celery import signals
+from celery import Task, signals
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
-from celery.worker.control import control_command
+from celery.worker.control import control_command, rate_limit
 
 from tests.support.project import app, write
 
 
 @signals.worker_ready.connect
 def prepare(**_):
+    state.revoked.add("revoked at startup")
     if app.conf.get("preparation_seconds"):
         time.sleep(app.conf.preparation_seconds)
         write("prepared")
@@ -58,3 +60,39 @@ def errback(request, error, traceback):
 @app.task(name="interrupt", ignore_result=False)
 def interrupt():
     raise KeyboardInterrupt
+
+
+class AsyncTask(Task):
+    """The usual way to run ``async def`` tasks on a stock worker."""
+
+    def __call__(self, *args, **kwargs):
+        return asyncio.run(self.run(*args, **kwargs))
+
+
+class ContextTask(Task):
+    def __call__(self, *args, **kwargs):
+        return self.run(*args, **kwargs)
+
+
+@app.task(name="own loop", base=AsyncTask, ignore_result=False)
+async def run_on_own_loop():
+    return 42
+
+
+@app.task(name="never awaited", base=ContextTask, store_errors_even_if_ignored=True)
+async def never_awaited():
+    write("ran")
+
+
+@app.task(name="catch_timeout", time_limit=0.3, ignore_result=False)
+def catch_timeout():
+    try:
+        time.sleep(60)
+    except BaseException as error:
+        return type(error).__name__
+
+
+@control_command()
+def slow_down(panel):
+    rate_limit(panel, "stamp", "1/h")
+    return "done"

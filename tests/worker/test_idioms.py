@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 from functools import partial
 from uuid import uuid4
@@ -46,7 +46,7 @@ def test_a_uuid_can_be_revoked_and_explained(redis, app, start, send, log, comma
     revoked, scheduled = uuid4(), uuid4()
     start()
     app.control.revoke(revoked, reply=True, limit=1, timeout=20)
-    assert redis.client.zrange("strategies:revoked", 0, -1) == [str(revoked)]
+    assert redis.client.zscore("strategies:revoked", str(revoked))
     send("revoked", task_id=revoked)
     send("scheduled", task_id=scheduled, countdown=3600)
     send("last")
@@ -92,3 +92,46 @@ def test_a_base_exception_in_a_greenlet_fails_only_its_job(app, start, send, log
     send("a")
     assert log.wait(1) == ["a"]
     assert worker.end() == 0
+
+
+def test_a_receiver_of_worker_ready_can_revoke_a_job(start, stock, send, log):
+    send("revoked", task_id="revoked at startup")
+    send("last")
+    start(stock=stock)
+    assert log.wait(1) == ["last"]
+
+
+def test_a_custom_command_can_change_a_rate_limit(app, start, stock, send, log):
+    start(stock=stock)
+    call(app, "slow_down")
+    send("first second", task="stamp")
+    send("last")
+    assert log.wait(2)[1] == "last"
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_base_class_can_run_coroutines_itself(app, start, stock, pool):
+    start(stock=stock, pool=pool)
+    assert app.send_task("own loop").get(timeout=20) == 42
+
+
+def test_a_coroutine_that_a_base_class_returns_fails_the_job(app, start, log):
+    start()
+    error = app.send_task("never awaited").get(timeout=20, propagate=False)
+    assert "Set awaited_by_worker = True" in str(error)
+    assert log.read() == []
+
+
+def test_a_gevent_job_can_catch_its_time_limit(app, start, stock):
+    start(stock=stock, pool="gevent")
+    assert app.send_task("catch_timeout").get(timeout=20) == "Timeout"
+
+
+def test_the_eta_in_the_body_of_a_hybrid_message_is_honoured(app, start, stock, send, log):
+    eta = datetime.now(timezone.utc) + timedelta(hours=1)
+    body = {"task": "work", "id": "hybrid", "args": ["early"], "kwargs": {}, "eta": eta.isoformat()}
+    with app.producer_or_acquire() as producer:
+        producer.publish(body, routing_key="jobs", headers={"task": "work", "id": "hybrid"})
+    send("last")
+    start(stock=stock)
+    assert log.wait(1) == ["last"]
