@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
-from tests.support.worker import project_environment
+from tests.support.worker import project_environment, wait_for_remote_control
 
 
 @pytest.fixture
@@ -42,10 +42,10 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, run_cli, send, star
 
 
 def test_explain_reports_a_rate_limit(app, run_cli, start_worker, log):
-    start_worker("jobs", slots=2)
+    wait_for_remote_control(app, start_worker("jobs", slots=2))
     rated = app.tasks["rated"]
     rated.rate_limit = "1/h"
-    app.control.rate_limit("rated", "1/h", reply=True)
+    app.control.rate_limit("rated", "1/h", reply=True, limit=1, timeout=20)
     first = rated.delay("a")
     log.wait(1)  # Jobs that two slots fetch at the same moment reach the limit in either order.
     second = rated.delay("b")

@@ -12,6 +12,7 @@ from celery.exceptions import NotRegistered, WorkerLostError
 
 from tests.faults.test_kills import get_dead_letter_reasons
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 
 @pytest.fixture
@@ -287,7 +288,7 @@ def test_a_retry_that_raises_nothing_keeps_its_position(app, start, send, log):
 
 
 def test_expired_and_revoked_jobs_use_up_no_rate(app, start, log):
-    worker = start()
+    worker = wait_for_remote_control(app, start())
     app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)
     app.send_task("hourly", ("revoked",), task_id="revoked")
     app.send_task("hourly", ("expired",), expires=-1)

@@ -9,6 +9,7 @@ import pytest
 
 from tests.faults.test_kills import get_dead_letter_reasons
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 
 @pytest.fixture
@@ -18,7 +19,7 @@ def start(start_worker):
 
 def test_a_cold_shutdown_may_interrupt_a_call_to_redis(app, broker, start):
     worker = start()
-    app.control.ping([worker.name], timeout=10)
+    wait_for_remote_control(app, worker)
     app.control.broadcast("call_redis_slowly")
     wait_until(lambda: broker.client.info("clients")["blocked_clients"], "the call is in progress")
     worker.end(signal.SIGQUIT)
@@ -34,7 +35,7 @@ def test_a_job_that_a_cold_shutdown_cancels_is_not_reported_as_revoked(app, star
 
 def test_terminating_with_sigusr1_raises_the_soft_time_limit(app, start, log):
     worker = start()
-    app.control.ping([worker.name], timeout=10)
+    wait_for_remote_control(app, worker)
     job = app.send_task("tidy")
     log.wait(1)
     job.revoke(terminate=True, signal="SIGUSR1")

@@ -6,6 +6,8 @@ import pytest
 from celery import group
 from pytest_celery import RESULT_TIMEOUT, CeleryTestSetup, CeleryWorkerCluster
 
+from tests.support.waiting import wait_until
+
 
 @pytest.mark.parametrize(
     "worker_options", [pytest.param({"pool": pool}, id=pool) for pool in ("prefork", "threads")]
@@ -20,7 +22,8 @@ def test_canvas_returns_its_result(celery_setup: CeleryTestSetup):
 
 def test_worker_replies_to_remote_control(celery_setup: CeleryTestSetup):
     hostname = celery_setup.worker.hostname()
-    stats = celery_setup.app.control.inspect([hostname], timeout=RESULT_TIMEOUT).stats()
+    # Celery logs "ready" before it subscribes, and a command in between is lost.
+    stats = wait_until(celery_setup.app.control.inspect([hostname]).stats, "the worker replies")
     assert "strategies" in stats[hostname]
 
 

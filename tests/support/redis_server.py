@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import redis
 
@@ -52,7 +53,9 @@ class RedisServer:
         self.folder = folder
         self.port = free_port()
         self.url = f"redis://127.0.0.1:{self.port}/0"
-        self.client = redis.Redis(port=self.port, decode_responses=True)
+        # redis-py 8.0 and 8.1 do not fall back to RESP2 if HELLO is disabled.
+        protocol: dict[str, Any] = {"protocol": 2} if "HELLO" in options else {}
+        self.client = redis.Redis(port=self.port, decode_responses=True, **protocol)
         self.command = [
             os.environ.get("REDIS_SERVER", "redis-server"),
             *options,  # A Sentinel's configuration file must be the first argument.

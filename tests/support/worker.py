@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from celery import Celery
+
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -177,3 +179,9 @@ class Worker:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         self.wait()
+
+
+def wait_for_remote_control(app: Celery, worker: Worker) -> Worker:
+    """Return a worker once it replies. Celery logs "ready" before it subscribes, and a command in between is lost."""
+    wait_until(lambda: app.control.ping([worker.name], timeout=0.5), "remote control works")
+    return worker

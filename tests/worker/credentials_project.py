@@ -11,8 +11,10 @@ import redis
 from celery import current_app
 
 from tests.support.project import app, write
+from tests.support.waiting import wait_until
 
 provider_lock = threading.Lock()
+provider_waits: list[bool] = []
 
 
 class TokenProvider(redis.CredentialProvider):
@@ -21,6 +23,8 @@ class TokenProvider(redis.CredentialProvider):
         if token.with_name(f"hang-{os.getpid()}").exists():
             write("hanging")
             time.sleep(100)
+        if provider_lock.locked():
+            provider_waits.append(True)
         with provider_lock:
             return "worker", token.read_text()
 
@@ -30,7 +34,8 @@ def hold_provider_lock():
     """Make the provider wait, as a log handler or an HTTP client that it shares with tasks would."""
     with provider_lock:
         write("locked")
-        time.sleep(2)
+        wait_until(lambda: provider_waits, "the provider waits for the lock")
+    write("unlocked")
 
 
 @app.task(name="compute", acks_late=True)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from kombu import Connection
 from kombu.exceptions import OperationalError
+from redis import VERSION as REDIS_PY_VERSION
+from redis import ResponseError
 
 from tests.support.waiting import wait_until
 
@@ -62,9 +64,10 @@ def test_a_server_without_resp3_is_polled(
     try:
         with app.connection_for_read() as connection:
             connection.ensure_connection(max_retries=0)
-    except OperationalError as error:
-        # Valkey 9 answers an unknown command with NOAUTH, on which redis-py 8 does not fall back to RESP2.
-        if not (password and "Authentication required" in str(error)):
+    except (OperationalError, ResponseError) as error:
+        # redis-py 8 falls back to RESP2 only from 8.2 on, and not when Valkey 9 answers HELLO with NOAUTH.
+        lacks_fallback = REDIS_PY_VERSION[:2] in ((8, 0), (8, 1))
+        if not (lacks_fallback or (password and "Authentication required" in str(error))):
             raise
         pytest.skip("Kombu itself cannot connect to this server")
     app.conf.strategies_fair_share = True

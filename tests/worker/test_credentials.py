@@ -87,11 +87,11 @@ def test_a_provider_may_share_a_lock_with_the_jobs_of_an_eventlet_worker(
     server, rotate, start, app, send, log
 ):
     worker = start(pool="eventlet", slots=2)
-    wait_for_sidecar(server)
+    sidecar = wait_for_sidecar(server)
     app.send_task("hold_provider_lock", ignore_result=True)
     log.wait(1)
-    rotate("two")
-    wait_for_sidecar(server)
+    server.client.client_kill_filter(_id=sidecar["id"])
+    log.wait(2)
     send("a", countdown=0.2)
-    assert log.wait(2) == ["locked", "a"]
+    assert log.wait(3) == ["locked", "unlocked", "a"]
     assert "greenlet.error" not in worker.log()

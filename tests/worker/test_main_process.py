@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 #: A project with a custom bootstep that logs on a timer, like a liveness check.
 PROJECT_WITH_BOOTSTEP = """
@@ -29,7 +30,7 @@ app.steps["worker"].add(Alive)
 def test_a_worker_that_starts_after_a_revoke_runs_no_revoked_job(
     redis, app, start_worker, log, send
 ):
-    first = start_worker()
+    first = wait_for_remote_control(app, start_worker())
     jobs = [app.tasks["work"].apply_async([f"revoked {n}"], countdown=4) for n in range(3)]
     app.control.revoke([job.id for job in jobs])
     wait_until(lambda: redis.client.zcard("strategies:revoked") == 3, "the revokes are stored")
@@ -40,7 +41,7 @@ def test_a_worker_that_starts_after_a_revoke_runs_no_revoked_job(
 
 
 def test_a_revoke_is_stored_until_its_job_is_due(redis, app, start_worker):
-    start_worker()
+    wait_for_remote_control(app, start_worker())
     job = app.tasks["work"].apply_async(["tomorrow"], countdown=86_400)
     wait_until(lambda: redis.client.exists("strategies:{jobs}:scheduled"), "the job is scheduled")
     job.revoke()
@@ -55,7 +56,7 @@ def test_solo_worker_reserves_one_job_regardless_of_concurrency(redis, start_wor
 
 
 def test_adding_a_queue_logs_a_short_message(app, start_worker, send, log):
-    worker = start_worker()
+    worker = wait_for_remote_control(app, start_worker())
     before = len(worker.log())
     for number in range(50):
         app.control.add_consumer(f"customer-{number}")
@@ -84,7 +85,7 @@ def test_a_revoke_that_redis_refuses_is_logged_and_stored_with_the_next(
 ):
     server = start_redis(keep=False)
     app.conf.broker_url = server.url
-    worker = start_worker()
+    worker = wait_for_remote_control(app, start_worker())
     server.client.execute_command("ACL", "SETUSER", "default", "-zrevrange")
     app.control.revoke("first")
     worker.wait_for_line("Cannot store 1 revoked task ids")

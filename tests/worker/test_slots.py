@@ -161,9 +161,9 @@ def test_add_consumer_refuses_a_queue_that_would_be_refused_at_startup(
 
 
 def test_a_job_that_is_published_after_cancel_consumer_stays_queued(
-    redis, start_worker, control, send, log, tmp_path
+    redis, start, control, send, log, tmp_path
 ):
-    worker = start_worker("cancelled,jobs", project="tests.worker.slow_fetch_project")
+    worker = start("cancelled,jobs", project="tests.worker.slow_fetch_project")
     (tmp_path / "stall").touch()
     send("kept")
     wait_until(lambda: "stalled" in log.read(), "the slot has chosen its queues")

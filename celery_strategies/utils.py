@@ -1,0 +1,19 @@
+"""Helpers that depend on no other part of the package."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, MutableMapping
+from contextlib import contextmanager
+from typing import Any
+
+
+@contextmanager
+def override_item(mapping: MutableMapping[str, Any], key: str, value: object) -> Iterator[None]:
+    """Set an item inside the block, and restore or remove it afterwards."""
+    previous = {key: mapping[key]} if key in mapping else {}
+    mapping[key] = value
+    try:
+        yield
+    finally:
+        mapping.pop(key, None)
+        mapping.update(previous)
