@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _thread
 import os
 import platform
 import select
@@ -13,8 +12,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-
-from kombu.utils.compat import detect_environment
 
 from celery_strategies.errors import ImproperlyConfigured
 
@@ -87,11 +84,5 @@ def get_process_state(pid: int) -> str | None:
 
 
 def start_native_thread(function: Callable[[], object]) -> None:
-    """Call *function* in a daemon thread of the operating system, even if gevent has patched threads.
-
-    Under eventlet this starts a greenlet, because its locks, such as those of log handlers, fail across threads.
-    """
-    start = _thread.start_new_thread
-    if detect_environment() == "gevent":
-        start = import_module("gevent.monkey").get_original("_thread", "start_new_thread")
-    start(function, ())
+    """Call *function* in a daemon thread of the operating system, although gevent has patched threads."""
+    import_module("gevent.monkey").get_original("_thread", "start_new_thread")(function, ())

@@ -7,7 +7,7 @@ They are collected here so that an upstream change affects one module.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias
 
@@ -16,23 +16,13 @@ from celery._state import _task_stack  # type: ignore[attr-defined]
 from celery.app.amqp import AMQP
 from kombu.utils.json import dumps
 
+from celery_strategies.utils import override_item
+
 #: Celery's ``send_task_message(producer, name, message, **options)``.
 TaskSender: TypeAlias = Callable[..., object]
 
 #: The tasks that are executing in the current thread, outermost first.
 task_stack = _task_stack
-
-
-@contextmanager
-def override_item(mapping: MutableMapping[str, Any], key: str, value: object) -> Iterator[None]:
-    """Set an item inside the block, and restore or remove it afterwards."""
-    previous = {key: mapping[key]} if key in mapping else {}
-    mapping[key] = value
-    try:
-        yield
-    finally:
-        mapping.pop(key, None)
-        mapping.update(previous)
 
 
 def patch_task_sender(wrap: Callable[[Celery, TaskSender], TaskSender]) -> None:
@@ -112,8 +102,5 @@ def capture_messages(channel: Any) -> Iterator[dict[str, list[str]]]:
         priority = channel._get_message_priority(message, reverse=False)
         messages[channel._q_for_pri(queue, priority)].append(dumps(message))
 
-    channel._put = capture
-    try:
+    with override_item(vars(channel), "_put", capture):
         yield messages
-    finally:
-        del channel._put

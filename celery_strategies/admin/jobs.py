@@ -133,15 +133,15 @@ def measure_latencies(store: Store, lists: Sequence[JobList], now_ms: int) -> di
     return latencies
 
 
-def _get_search_text(task_id: str) -> bytes:
-    """Return bytes that a job's message contains. Kombu stores a ``UUID`` object without its hyphens."""
+def _get_search_bytes(task_id: str) -> bytes:
+    """Return a task id, or of a UUID only the last group, because Kombu stores ``UUID`` objects without hyphens."""
     parts = task_id.split("-")
     return (parts[-1] if [len(part) for part in parts] == [8, 4, 4, 4, 12] else task_id).encode()
 
 
 def _search_running(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
     """Yield the reserved jobs whose message contains a task id."""
-    for envelope, queue, tag in browse.search_reserved(store, _get_search_text(task_id)):
+    for envelope, queue, tag in browse.search_reserved(store, _get_search_bytes(task_id)):
         description = _describe_reservation(store, snapshot, tag)
         yield Job(JobState.RUNNING, queue, summarize_message(envelope), description)
 
@@ -165,7 +165,9 @@ def _describe_reservation(store: Store, snapshot: Snapshot, tag: DeliveryTag | N
 def _search_scheduled(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
     """Yield the scheduled jobs whose message contains a task id."""
     for queue in snapshot.queues:
-        for envelope, due_at_ms in browse.search_scheduled(store, queue, _get_search_text(task_id)):
+        for envelope, due_at_ms in browse.search_scheduled(
+            store, queue, _get_search_bytes(task_id)
+        ):
             delay = format_duration((due_at_ms - snapshot.now_ms) / 1000)
             description = f"is scheduled to run in {delay}"
             yield Job(JobState.SCHEDULED, queue, summarize_message(envelope), description)
@@ -186,7 +188,7 @@ def _search_queued(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[J
     for queue in snapshot.queues.values():
         for job_list in queue.job_lists:
             for envelope, jobs_ahead in browse.search_list(
-                store, job_list, _get_search_text(task_id)
+                store, job_list, _get_search_bytes(task_id)
             ):
                 message, state = summarize_message(envelope), snapshot.get_state(queue, job_list)
                 description = f"is {state.value} (priority {job_list.priority})"

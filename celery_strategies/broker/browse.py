@@ -69,6 +69,7 @@ def search_reserved(store: Store, substring: bytes) -> Iterator[ReservedMessage]
                 tag = DeliveryTag.parse(field.decode())
             except ValueError:
                 tag = None
+            # Decoded again, to restore typed values.
             yield ReservedMessage(parse_envelope(json.dumps(stored).encode()), queue, tag)
 
 

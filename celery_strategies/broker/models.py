@@ -203,13 +203,16 @@ class QueueOptions:
 
 #: The header of a retry that holds the ``sequence_id`` of the job that has published it. A retry that arrives in that
 #: sequence goes to its front. In any other, it is a new job.
-SEQUENCE_HEADER = "fair_sequence"
+SEQUENCE_HEADER = "x-strategies-sequence"
 
 
 def with_sequence_header(
     headers: Mapping[str, Any] | None, sequence_id: str | None
 ) -> dict[str, Any]:
-    """Return a copy of *headers* whose ``SEQUENCE_HEADER`` is set, or for None removed: retries inherit headers."""
+    """Return a copy of *headers* with the sequence header set to *sequence_id*.
+
+    None removes the header, because a retry would otherwise inherit the previous value.
+    """
     others = {name: value for name, value in (headers or {}).items() if name != SEQUENCE_HEADER}
     return {**others, SEQUENCE_HEADER: sequence_id} if sequence_id else others
 

@@ -13,6 +13,7 @@ from contextvars import copy_context
 from functools import partial
 
 from kombu import Connection
+from kombu.utils.compat import detect_environment
 
 from celery_strategies.broker.connect import Broker, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
@@ -108,7 +109,8 @@ class WorkerContext(SlotContext):
             relay = CredentialRelay(self.table.worker, credentials_fd)
             # A job that blocks a gevent pool must not cost the lease, nor a slow provider delay supervision.
             answer = partial(relay.answer, self.broker.fetch_credentials)
-            self.run_in_background(answer, "Credentials", native=True)
+            # Eventlet's locks, such as those of log handlers, fail across native threads.
+            self.run_in_background(answer, "Credentials", native=detect_environment() == "gevent")
         config = SidecarConfig(self.config, servers, credentials_fd, self.settings.max_deliveries)
         return SidecarProcess(config, self.table.worker)
 
@@ -159,7 +161,7 @@ class WorkerContext(SlotContext):
     ) -> None:
         """Call *function* every ``BACKGROUND_INTERVAL`` in a daemon thread, until the worker has stopped.
 
-        Under eventlet the thread is a greenlet, and so it is under gevent unless *native* is set.
+        Under gevent and eventlet, the thread is a greenlet. *native* avoids that under gevent.
         """
 
         def run_until_stopped() -> None:

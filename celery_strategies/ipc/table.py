@@ -98,7 +98,7 @@ class SlotState(SharedStruct):
     job: int
     #: The job's name for the log, such as ``proj.add[<task id>]``.
     label: bytes
-    #: The length of the job's message in a child's message file.
+    #: The length of the job's record in a child's message file.
     message_size: int
     #: Unix time in seconds.
     started_at: float

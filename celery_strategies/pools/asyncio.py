@@ -22,7 +22,7 @@ from greenlet import GreenletExit, getcurrent, greenlet
 
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
-from celery_strategies.pools import coroutines
+from celery_strategies.pools import coroutines, django
 from celery_strategies.pools.greenlet_bridge import (
     AsyncConnection,
     AsyncQueue,
@@ -37,6 +37,8 @@ from celery_strategies.pools.threads import CancellablePool, CancellableSlot
 
 #: The number of connections that the slots share, and of threads that store results.
 CONNECTION_COUNT = 4
+#: The methods through which Celery's tracer and failure path reach the result backend.
+BACKEND_METHODS = ("store_result", "get_task_meta", "on_chord_part_return")
 
 TraceFuture: TypeAlias = Future[TraceResult | None]
 
@@ -174,23 +176,33 @@ class AsyncPool(CancellablePool):
     def create_store_pool(self) -> StorePool:
         """Return connections that yield to the event loop, and make wakeups and result storage yield too."""
         self.context.slot_wakeup = AsyncWakeupPipe(self.loop, self.context.slot_wakeup)
-        vars(self.app.backend)["store_result"] = self._offload(self.app.backend.store_result)
+        self.loop.call_soon_threadsafe(self._offload_result_backend)
         return StorePool(
             self.context.broker, CONNECTION_COUNT, AsyncConnection, AsyncQueue[Store]()
         )
 
-    def _offload(self, function: Callable[..., object]) -> Callable[..., object]:
-        """Wrap a blocking function so that it runs in a thread when a slot calls it."""
-        executor = ThreadPoolExecutor(CONNECTION_COUNT, "Result")
+    def _offload_result_backend(self) -> None:
+        """Make slots call the result backend in threads. Runs on the event loop, since each thread has a backend."""
+        executor, backend = ThreadPoolExecutor(CONNECTION_COUNT, "Result"), self.app.backend
 
-        def call_without_blocking_loop(*args: object, **kwargs: object) -> object:
-            """Call the function: in a thread if the caller is a slot, else directly."""
-            call = partial(function, *args, **kwargs)
-            return (
-                await_result(self.loop.run_in_executor(executor, call)) if is_in_slot() else call()
-            )
+        def call_in_thread(name: str, /, *args: object, **kwargs: object) -> object:
+            """Call a method of the executor thread's backend."""
+            try:
+                return getattr(self.app.backend, name)(*args, **kwargs)
+            finally:
+                django.close_connections()
 
-        return call_without_blocking_loop
+        def offload(
+            method: Callable[..., object], name: str, /, *args: object, **kwargs: object
+        ) -> object:
+            """Call a method of the backend: in a thread if the caller is a slot, else directly."""
+            if not is_in_slot():
+                return method(*args, **kwargs)
+            call = coroutines.bind_to_slot(partial(call_in_thread, name, *args, **kwargs))
+            return await_result(self.loop.run_in_executor(executor, call))
+
+        for name in BACKEND_METHODS:
+            vars(backend)[name] = partial(offload, getattr(backend, name), name)
 
     def start_slot(self, index: int) -> TaskSlot:
         """Run the slot with this index in a new greenlet on the event loop."""

@@ -33,7 +33,7 @@ class Child:
         process: The started process.
         table: The worker's slot table.
         index: The child's row in the table.
-        message_fd: The file to which the child writes the message of each job that it starts.
+        message_fd: The file to which the child writes the pickled message and sequence id of each job that it starts.
         startup_timeout: Seconds in which the child must initialize.
     """
 
@@ -79,14 +79,14 @@ class Child:
         """Return whether the child is running this job, or was when it died."""
         return self._table.phases[self.index] == Phase.RUNNING and self.state.job == job_id
 
-    def read_message(self, job_id: int) -> tuple[bytes, str | None] | None:
+    def read_job(self, job_id: int) -> tuple[bytes, str | None] | None:
         """Return the message and the ``sequence_id`` of a job, or None if the child is not running that job."""
         with self._lock:
             if self._message_fd is None or not self.is_running(job_id):
                 return None
-            copy = os.pread(self._message_fd, self.state.message_size, 0)
+            record = os.pread(self._message_fd, self.state.message_size, 0)
         # The child may have overwritten the file during the read.
-        return pickle.loads(copy) if self.is_running(job_id) else None
+        return pickle.loads(record) if self.is_running(job_id) else None
 
     def signal_job(self, job_id: int, signum: int, *, to_group: bool = False) -> bool:
         """Send a signal as :meth:`send_signal` does if the child is still running this job. Return whether it was.

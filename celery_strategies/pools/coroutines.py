@@ -27,7 +27,7 @@ from celery.utils.log import get_logger
 from celery.utils.threads import get_ident
 
 from celery_strategies.errors import StrategiesError
-from celery_strategies.pools import upstream
+from celery_strategies.pools import django, upstream
 from celery_strategies.upstream import task_stack
 
 logger = get_logger(__name__)
@@ -66,6 +66,8 @@ class CoroutineJob:
         """Await the coroutine, turning the exceptions that would stop the event loop into a cancellation."""
         _current_job.set(self)
         try:
+            if django.is_active():
+                return await django.run_with_own_connections(self._coroutine)
             return await self._coroutine
         except (SystemExit, KeyboardInterrupt) as error:
             self._cancel_reason = error
@@ -143,7 +145,10 @@ def wrap_async_task(task: Task) -> None:
     """
     attribute = upstream.get_function_attribute(task)
     function = getattr(task, attribute)
-    if not iscoroutinefunction(function):
+    # A synchronous decorator, such as that of pydantic=True, may pass the coroutine on, or may run it.
+    if "strategies_async" in vars(task) or not (
+        iscoroutinefunction(function) or iscoroutinefunction(unwrap(function))
+    ):
         return
     if _has_own_call(task) and not getattr(task, "awaited_by_worker", False):
         _refuse_coroutine_results(type(task))
@@ -155,7 +160,11 @@ def wrap_async_task(task: Task) -> None:
     def run(*args: object, **kwargs: object) -> object:
         """Return the coroutine's result to the tracer, and the coroutine itself to any other caller."""
         coroutine = function(*args, **kwargs)
-        if task.request.called_directly or _slot_ident.get() is not None:
+        if (
+            not iscoroutine(coroutine)
+            or task.request.called_directly
+            or _slot_ident.get() is not None
+        ):
             return coroutine
         job = CoroutineJob(coroutine, f"{task.name}[{task.request.id}]")
         token = _slot_ident.set(get_ident())
@@ -165,11 +174,11 @@ def wrap_async_task(task: Task) -> None:
             _slot_ident.reset(token)
             job.publish_retries()
 
-    vars(task).update({attribute: run, "strategies_async": True})
+    vars(task).update({attribute: run, "strategies_async": iscoroutinefunction(function)})
 
 
 def _has_own_call(task: Task) -> bool:
-    """Return whether the app defines a task's ``__call__``. Wrappers of Celery's, such as Sentry's, do not count."""
+    """Return whether the app defines a task's ``__call__``. Sentry's wrapper around Celery's own does not count."""
     return not unwrap(type(task).__call__).__module__.startswith("celery.")
 
 
@@ -197,7 +206,7 @@ def _refuse_coroutine_results(task_class: type[Task]) -> None:
 
 
 def is_async(task: Task) -> bool:
-    """Return whether :func:`wrap_async_task` has found the task to be an ``async def`` function."""
+    """Return whether :func:`wrap_async_task` has found an ``async def`` function without a synchronous decorator."""
     return getattr(task, "strategies_async", False)
 
 

@@ -20,7 +20,7 @@ class EventletSlot(CancellableSlot):
         Sends ``eventlet_pool_apply`` first. Enforces no time limit.
         """
         signals.eventlet_pool_apply.send(sender=self.runner, target=trace, args=(), kwargs={})
-        self.greenlet = eventlet.spawn(trace_in_greenlet, trace, GreenletExit)
+        self.greenlet = eventlet.spawn(trace_in_greenlet, trace)
         try:
             return self.greenlet.wait()
         except GreenletExit:

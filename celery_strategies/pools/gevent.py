@@ -16,16 +16,14 @@ class GeventSlot(CancellableSlot):
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Run the tracer in a new greenlet. Return None if the job was cancelled or reached its hard time limit."""
-        self.greenlet = gevent.spawn(
-            trace_in_greenlet, partial(self._trace_within_limit, trace), gevent.GreenletExit
-        )
+        self.greenlet = gevent.spawn(trace_in_greenlet, partial(self._trace_within_limit, trace))
         result = self.greenlet.get()
         if result is None:
             self.request.on_timeout(False, self.time_limits.hard)
         return None if isinstance(result, gevent.GreenletExit) else result
 
     def _trace_within_limit(self, trace: Trace) -> TraceResult | None:
-        """Return None at the hard time limit. As in Celery, the task sees a ``gevent.Timeout``, and may catch it."""
+        """Call the tracer, and return None at the hard time limit. As in Celery, the task may catch the ``Timeout``."""
         with gevent.Timeout(self.time_limits.hard or None, exception=False):
             return trace()
         return None

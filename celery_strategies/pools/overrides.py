@@ -16,7 +16,7 @@ from kombu.exceptions import OperationalError
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.pools.coroutines import defer_retry
 from celery_strategies.pools.running import running_slots
-from celery_strategies.upstream import override_item
+from celery_strategies.utils import override_item
 
 logger = get_logger(__name__)
 

@@ -147,8 +147,8 @@ class ProcessPool(SlotPool[Child]):
         Builds the job from the child's message file on first use, and keeps it in ``child.job`` and ``child.job_id``.
         """
         job_id = child.state.job
-        if child.job_id != job_id and (copy := child.read_message(job_id)):
-            message, sequence_id = copy
+        if child.job_id != job_id and (record := child.read_job(job_id)):
+            message, sequence_id = record
             envelope = decode_envelope(message)
             # A retry that the main process publishes for a dead child inherits the header.
             envelope["headers"] = with_sequence_header(envelope.get("headers"), sequence_id)

@@ -41,7 +41,7 @@ class ChildConfig(NamedTuple):
     app: Celery
     worker: WorkerConfig
     slot_index: int
-    #: The file to which the child writes the message of each job that it starts.
+    #: The file to which the child writes the pickled message and sequence id of each job that it starts.
     message_fd: int
     consumer_class: type[Consumer]
     time_limits: TimeLimits
@@ -64,9 +64,9 @@ class ProcessSlot(TaskSlot):
     def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
         """Run a job, then stop the slot if the child has reached its task or memory limit."""
         config = self._config
-        # The main process reads this copy to supervise the job, so that it does not depend on Redis.
-        copy = pickle.dumps((self.reservation.message, self.reservation.sequence_id))
-        self.state.message_size = os.pwrite(config.message_fd, copy, 0)
+        # The main process reads this record to supervise the job, so that it does not depend on Redis.
+        record = pickle.dumps((self.reservation.message, self.reservation.sequence_id))
+        self.state.message_size = os.pwrite(config.message_fd, record, 0)
         super().run_task(request, trace, time_limits)
         self._completed += 1
         if self._completed == config.max_tasks or self._exceeds_memory_limit():

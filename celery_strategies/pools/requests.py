@@ -9,12 +9,19 @@ from celery import Celery
 from celery.events.dispatcher import EventDispatcher
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
-from celery.worker.strategy import proto1_to_proto2
+from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.serialization import prepare_accept_content
+from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import Envelope
 from celery_strategies.consumer.messages import build_message
+
+
+def is_hybrid(message: Message) -> bool:
+    """Return whether a message that names its task in a header, as in protocol 2, has the body of protocol 1."""
+    # Protocol 2 always has this header, so its bodies need not be decoded.
+    return "eta" not in message.headers and isinstance(message.payload, dict)
 
 
 class DetachedJob:
@@ -42,6 +49,8 @@ class DetachedJob:
         body, headers, decoded, utc = message.body, message.headers, False, True
         if "task" not in headers:
             body, headers, decoded, utc = proto1_to_proto2(message, message.decode())
+        elif is_hybrid(message):
+            body, headers, decoded, utc = hybrid_to_proto2(message, message.payload)
         task = app.tasks[headers["task"]]
         self.request: Request = symbol_by_name(task.Request)(
             message,

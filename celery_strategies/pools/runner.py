@@ -39,6 +39,7 @@ from celery_strategies.ipc.control_log import (
 )
 from celery_strategies.pools import coroutines, upstream
 from celery_strategies.pools.events import SlotEventDispatcher
+from celery_strategies.pools.requests import is_hybrid
 from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.publishing.sender import SENT_AT_HEADER
@@ -284,10 +285,8 @@ def has_custom_strategy(task: Task) -> bool:
 
 
 def get_task_fields(message: Message) -> TaskFields:
-    """Return the fields of a message that names its task in a header. A hybrid message has the others in its body."""
-    if "eta" not in message.headers and isinstance(message.payload, dict):
-        return {**message.headers, **message.payload}
-    return message.headers
+    """Return the fields of a message that names its task in a header."""
+    return {**message.headers, **message.payload} if is_hybrid(message) else message.headers
 
 
 def is_discarded(fields: TaskFields) -> bool:

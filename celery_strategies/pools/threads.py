@@ -107,14 +107,13 @@ class CancellablePool(ThreadPool):
                 slot.cancel_job()
 
 
-def trace_in_greenlet(trace: Callable[[], T], kill_exception: type[BaseException]) -> T:
-    """Call the tracer, turning SystemExit and the like, which would end the worker, into WorkerLostError.
+def trace_in_greenlet(trace: Callable[[], T]) -> T:
+    """Call the tracer, turning SystemExit and the like, which would end the worker, into WorkerLostError."""
+    from greenlet import GreenletExit  # Only green pools have this package.
 
-    *kill_exception* is ``GreenletExit``, which this module cannot import, and propagates.
-    """
     try:
         return trace()
-    except (Exception, kill_exception):
+    except (Exception, GreenletExit):
         raise
     except BaseException as error:
         raise WorkerLostError(repr(error)) from None

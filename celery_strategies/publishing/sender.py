@@ -69,12 +69,12 @@ class StrategiesSender:
         if self._header_specs:
             self._add_headers(name, message, queue, options)
 
-        def get_steps(destination: str) -> range:
+        def get_steps(destination: str) -> range | None:
             """Return one step for each level. Kombu's steps would put priorities 0, 1 and 2 in the same list."""
-            if queue and queue.name == destination:
-                return range(levels or 0)
+            is_named = queue and queue.name == destination
             # An exchange may also route to the queues of other apps, whose workers read only Kombu's steps.
-            return range(self._get_levels(self._app.amqp.queues.get(destination)) or 0)
+            count = levels if is_named else self._get_levels(self._app.amqp.queues.get(destination))
+            return range(count) if count else None
 
         with override_priority_steps(producer, get_steps):
             return self._send(producer, name, message, **options)

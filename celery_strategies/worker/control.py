@@ -8,6 +8,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
+from celery import Celery
 from celery.utils.collections import AttributeDict
 from celery.utils.functional import maybe_list
 from celery.utils.log import get_logger
@@ -64,15 +65,20 @@ def limit(
 
 
 class ControlHandlers:
-    """The pidbox's mapping from command names to handlers."""
+    """The pidbox's mapping from command names to handlers.
 
-    def __init__(self, consumer: Consumer) -> None:
+    Args:
+        consumer: Celery's consumer, which has connected.
+        task_limits: The limits that the slots know, by task. Changed in place, since slots outlast a reconnect.
+    """
+
+    def __init__(self, consumer: Consumer, task_limits: dict[str, UpdateTask]) -> None:
         self.consumer = consumer
         self.pool: SlotPool[SlotHandle] = consumer.pool
         self.context = self.pool.context
         self._known_revoked: set[str] = set()
-        self._known_settings: list[ControlCommand] = []
-        self._known_tasks = self._describe_tasks()
+        self._sent_commands: list[ControlCommand] = []
+        self._task_limits = task_limits
 
     def __getitem__(self, command: str) -> Callable[..., object]:
         """Return the handler of a command. Raise KeyError for an unknown command."""
@@ -96,16 +102,14 @@ class ControlHandlers:
         self.pool.sync_worker_state()
         if command in ("scheduled", "dump_schedule"):
             return self.list_scheduled()
-        self._known_tasks = (
-            self._describe_tasks() | self._known_tasks
-        )  # Tasks may have been registered since.
+        # Tasks that were registered since the last command have not changed.
+        self._task_limits.update(get_task_limits(self.pool.app) | self._task_limits)
         try:
             return handler(panel, **arguments)
         finally:  # A handler may raise after it has made its change.
-            # Celery's inspect commands change nothing, except that hello passes on the revokes of another worker.
-            if command == "hello":
-                self.propagate_changes(has_own_revokes=False)
-            elif Panel.meta[command].type != "inspect" or handler.__module__ != Panel.__module__:
+            if command == "hello":  # Brings the revokes of another worker.
+                self.propagate_changes(extend_revokes=False)
+            elif not _is_builtin_inspect_command(command):
                 self.propagate_changes()
 
     def _validate_new_queue(self, queue: Any, **options: object) -> None:
@@ -141,40 +145,39 @@ class ControlHandlers:
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
             state.revoked.update(self.context.store.prune_and_get_revoked(*REVOKE_RETENTION))
-        self.propagate_changes(has_own_revokes=False)
+        self.propagate_changes(extend_revokes=False)
 
-    def propagate_changes(self, *, has_own_revokes: bool = True) -> None:
+    def propagate_changes(self, *, extend_revokes: bool = True) -> None:
         """Pass what has changed in the main process to the slots, and store revokes and rates in Redis.
 
         The state is compared, because an app's own commands and signal receivers may change any of it.
 
         Args:
-            has_own_revokes: False if new revokes come from Redis or from other workers, and so are not prolonged.
+            extend_revokes: Keep new revokes until the scheduled jobs of this worker's queues are due.
         """
-        settings: list[ControlCommand] = [
+        commands: list[ControlCommand] = [
             SetEvents(self._sends_task_events()),
             RevokeStamps(deepcopy(dict(state.revoked_stamps))),
         ]
-        tasks = self._describe_tasks()
-        updates = [
-            task for name, task in tasks.items() if self._known_tasks.get(name, task) != task
-        ]
-        for command in (*(each for each in settings if each not in self._known_settings), *updates):
-            self.context.control_log.broadcast(command)
-        self._known_settings, self._known_tasks = settings, tasks
+        for command in commands:
+            if command not in self._sent_commands:
+                self.context.control_log.broadcast(command)
+        self._sent_commands = commands
         self._propagate_revoked(
-            [queue.name for queue in self.context.queues] if has_own_revokes else ()
+            [queue.name for queue in self.context.queues] if extend_revokes else ()
         )
-        for update in updates:  # For the jobs that are already throttled.
-            rate_limit = get_rate_limit(self.pool.app.tasks[update.name])
-            self.context.store.set_default_limit(LimitId.for_task(rate_limit.name), rate_limit.rule)
+        self._propagate_task_limits()
 
-    def _describe_tasks(self) -> dict[str, UpdateTask]:
-        """Return the rate and time limits of each task, by name."""
-        return {
-            name: UpdateTask(name, task.rate_limit, task.time_limit, task.soft_time_limit)
-            for name, task in self.pool.app.tasks.copy().items()
-        }
+    def _propagate_task_limits(self) -> None:
+        """Send changed rate and time limits to the slots, and apply the rates to jobs that are already throttled."""
+        for name, update in get_task_limits(self.pool.app).items():
+            if self._task_limits.setdefault(name, update) != update:
+                self.context.control_log.broadcast(update)
+                rate_limit = get_rate_limit(self.pool.app.tasks[name])
+                self.context.store.set_default_limit(
+                    LimitId.for_task(rate_limit.name), rate_limit.rule
+                )
+                self._task_limits[name] = update
 
     def _propagate_revoked(self, queues: Sequence[str] = ()) -> None:
         """Send newly revoked task ids to the slots. Store them until the scheduled jobs of *queues* are due.
@@ -203,3 +206,19 @@ class ControlHandlers:
             and dispatcher.enabled
             and (not dispatcher.groups or "task" in dispatcher.groups)
         )
+
+
+def get_task_limits(app: Celery) -> dict[str, UpdateTask]:
+    """Return the rate and time limits of each task, by name."""
+    return {
+        name: UpdateTask(name, task.rate_limit, task.time_limit, task.soft_time_limit)
+        for name, task in app.tasks.copy().items()
+    }
+
+
+def _is_builtin_inspect_command(command: str) -> bool:
+    """Return whether a command, or the one that it is an alias of, is one of Celery's that change nothing."""
+    handler = Panel.data[command]
+    return getattr(handler, "__module__", None) == Panel.__module__ and any(
+        meta.type == "inspect" and Panel.data[name] is handler for name, meta in Panel.meta.items()
+    )

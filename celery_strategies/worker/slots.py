@@ -18,8 +18,9 @@ from celery_strategies.broker.connection import OutOfMemoryError, ReadOnlyError,
 from celery_strategies.broker.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.upstream import override_item
-from celery_strategies.worker.control import ControlHandlers
+from celery_strategies.utils import override_item
+from celery_strategies.worker import upstream
+from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import shorten_backoff
 
@@ -40,6 +41,7 @@ class SlotsStep(bootsteps.StartStopStep):
 
     requires = (Tasks, Control)
     timers: tuple[Entry, ...] = ()
+    handlers: ControlHandlers | None = None
 
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
@@ -58,8 +60,10 @@ class SlotsStep(bootsteps.StartStopStep):
             return connection
 
         consumer.ensure_connected = connect_and_select
-        call_after(consumer, "on_ready", partial(self._release_slots, consumer))
-        call_after(consumer, "update_strategies", consumer.pool.rebuild_handlers)
+        upstream.call_after(consumer, "on_ready", partial(self._release_slots, consumer))
+        self.task_limits = get_task_limits(consumer.app)  # Before the children inherit them.
+        upstream.call_after(consumer, "reset_rate_limits", self._propagate_changes)
+        upstream.call_after(consumer, "update_strategies", consumer.pool.rebuild_handlers)
         for step in consumer.steps:
             if isinstance(step, Tasks):
                 step.start = partial(start_queue_declarer, step.start)
@@ -80,7 +84,7 @@ class SlotsStep(bootsteps.StartStopStep):
             # If buffered, the event about a dead child could arrive after the events of the job's next run.
             dispatcher.buffer_group = frozenset()
         close_idle_connections(consumer.task_consumer.channel, dispatcher and dispatcher.connection)
-        self.handlers = handlers = ControlHandlers(consumer)
+        self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()
         periodic = [(SUPERVISE_INTERVAL, pool.supervise), (SYNC_INTERVAL, pool.sync_worker_state)]
         if len(pool.context.broker.servers) > 1 and not any(
@@ -105,8 +109,13 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def _release_slots(self, consumer: Consumer) -> None:
         """Let the slots start jobs, once they have what the receivers of ``worker_ready`` have changed."""
-        self.handlers.propagate_changes()
+        self._propagate_changes()
         consumer.pool.on_ready()
+
+    def _propagate_changes(self) -> None:
+        """Pass changes in the main process to the slots. Before this step has started, the start does that."""
+        if self.handlers is not None:
+            self.handlers.propagate_changes()
 
     def info(self, consumer: Consumer) -> dict[str, object]:
         """Return the ``strategies`` section of ``inspect stats``."""
@@ -119,18 +128,6 @@ class SlotsStep(bootsteps.StartStopStep):
                 "queues": [queue.name for queue in context.queues],
             }
         }
-
-
-def call_after(consumer: Consumer, method_name: str, function: Callable[[], None]) -> None:
-    """Call *function* whenever a method of the consumer, which may be the app's own, has returned."""
-    method = getattr(consumer, method_name)
-
-    def call_both() -> None:
-        """Call the consumer's method, and then the function."""
-        method()
-        function()
-
-    setattr(consumer, method_name, call_both)
 
 
 def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer: Consumer) -> None:

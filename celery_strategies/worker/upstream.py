@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Literal
+
 from celery.concurrency.prefork import TaskPool
 from celery.worker import WorkController
+from celery.worker.consumer import Consumer
 
 
 def resolve_auto_concurrency(worker: WorkController) -> None:
@@ -12,3 +16,24 @@ def resolve_auto_concurrency(worker: WorkController) -> None:
         pool_class, worker.pool_cls = worker.pool_cls, TaskPool
         worker._resolve_auto_concurrency()
         worker.pool_cls = pool_class
+
+
+def call_after(
+    consumer: Consumer,
+    method_name: Literal["on_ready", "update_strategies", "reset_rate_limits"],
+    function: Callable[[], None],
+) -> None:
+    """Call *function* whenever a method of the consumer, which may be the app's own, has returned.
+
+    Celery's loops call ``on_ready`` after each connect, and the first call sends ``worker_ready``.
+    The other two make the consumer see changes to the app's tasks.
+    """
+    method = getattr(consumer, method_name)
+
+    def call_both(*args: object, **kwargs: object) -> object:
+        """Call the consumer's method, and then the function."""
+        result = method(*args, **kwargs)
+        function()
+        return result
+
+    setattr(consumer, method_name, call_both)

@@ -100,7 +100,8 @@ SETTINGS = {
         "its scheduled, throttled and classified jobs, which is reported at startup."
     ),
     "task_default_rate_limit": different(
-        "The rate is multiplied by the number of the queue's workers, which share it. Throttled jobs wait in Redis."
+        "The rate is multiplied by the number of the queue's workers, which share it. Throttled jobs wait in Redis. "
+        "For a task in several queues, the queue with the most workers counts."
     ),
     "task_queue_max_priority": different(
         "With any `strategies_*` setting, it enables that many priority levels, up to 9."
@@ -326,6 +327,9 @@ BEHAVIOUR = {
     ),
     "A base class whose `__call__` runs `async def` tasks": same(
         f"{IDIOMS}::test_a_base_class_can_run_coroutines_itself"
+    ),
+    "Removing an id from `celery.worker.state.revoked`": different(
+        "The job stays revoked in prefork children, and for workers that start later."
     ),
     "Callbacks in `consumer.on_task_message`": different("They are not called."),
     "A pool without children": same("pool shrink to zero"),

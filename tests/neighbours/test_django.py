@@ -16,8 +16,6 @@ from tests.support.worker import STARTUP_TIMEOUT, project_environment
 
 PROJECT = "tests.neighbours.projects.django"
 
-pytestmark = pytest.mark.parametrize("stock", [True, False], ids=["stock", "strategies"])
-
 
 @pytest.fixture(scope="module")
 def env(session_redis):
@@ -96,3 +94,15 @@ def test_a_periodic_task_from_the_database_runs_repeatedly(
 
     rows = wait_for_results(database, 2, "periodic_task_name, status, result, worker")
     assert set(rows) == {("halve", "SUCCESS", "3.0", worker.name)}
+
+
+@pytest.mark.parametrize("pool", ["prefork", "asyncio"])
+def test_async_tasks_get_a_new_connection_and_store_their_results(
+    start_worker, env, database, shell, pool
+):
+    start_worker(project=PROJECT, env={**env, "STRATEGIES_POOL": pool})
+    shell(
+        f"from {PROJECT} import count_schedules as count; from celery import chord;"
+        "chord([count.s(), count.s()])(count.s())"
+    )
+    assert wait_for_results(database, 3, "status, result") == [("SUCCESS", "0")] * 3

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import threading
 import time
+from functools import wraps
 
-from celery import Task, signals
+from celery import Task, bootsteps, current_task, signals
+from celery.backends.redis import RedisBackend
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
 from celery.worker.control import control_command, rate_limit
@@ -96,3 +99,49 @@ def catch_timeout():
 def slow_down(panel):
     rate_limit(panel, "stamp", "1/h")
     return "done"
+
+
+def check_arguments(function):
+    """A synchronous decorator, like that of ``pydantic=True``."""
+
+    @wraps(function)
+    def call(*args):
+        return function(*args)
+
+    return call
+
+
+@app.task(name="decorated", ignore_result=False)
+@check_arguments
+async def decorated():
+    await asyncio.sleep(0)
+    return current_task.name
+
+
+@app.task(name="name_storing_thread", ignore_result=False)
+async def name_storing_thread():
+    def record_thread(*args, store=RedisBackend.set, **kwargs):
+        write(threading.current_thread().name)
+        return store(*args, **kwargs)
+
+    RedisBackend.set = record_thread
+
+
+class SlowDown(bootsteps.StartStopStep):
+    """Change a rate limit as Celery's documentation of bootsteps does."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def start(self, consumer):
+        def slow_down():
+            app.tasks["stamp"].rate_limit = "1/h"
+            consumer.reset_rate_limits()
+            write("slowed down")
+
+        if app.conf.get("slows_down") == "at once":
+            slow_down()
+        elif app.conf.get("slows_down"):
+            consumer.timer.call_after(1, slow_down)
+
+
+app.steps["consumer"].add(SlowDown)

@@ -29,7 +29,7 @@ def crash_once(task, name):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-@app.task(name="retry_and_hang", bind=True, time_limit=2)
+@app.task(name="retry_and_hang", bind=True, time_limit=5)
 def retry_and_hang(task, name):
     write(f"{name} again" if task.request.retries else name)
     if not task.request.retries:

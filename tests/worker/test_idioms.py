@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
-from functools import partial
 from uuid import uuid4
 
 import pytest
 
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 
 @pytest.fixture
-def start(start_worker):
-    return partial(start_worker, project="tests.worker.idioms_project")
+def start(app, start_worker):
+    def start(**options):
+        worker = start_worker(project="tests.worker.idioms_project", **options)
+        return wait_for_remote_control(app, worker) if options.get("wait", True) else worker
+
+    return start
 
 
 def call(app, command, **arguments):
@@ -135,3 +139,42 @@ def test_the_eta_in_the_body_of_a_hybrid_message_is_honoured(app, start, stock, 
     send("last")
     start(stock=stock)
     assert log.wait(1) == ["last"]
+
+
+def test_a_command_can_be_called_by_its_alias(app, start, stock):
+    worker = start(stock=stock)
+    assert app.control.broadcast("dump_active", reply=True, limit=1, timeout=20) == [
+        {worker.name: []}
+    ]
+
+
+@pytest.mark.parametrize("when", ["at once", "later"])
+def test_a_bootstep_can_change_a_rate_limit(start, stock, send, log, when):
+    start(stock=stock, slows_down=when)
+    log.wait(1)
+    send("first second", task="stamp")
+    send("last")
+    assert log.wait(3)[2] == "last"
+
+
+def test_a_running_hybrid_message_can_be_inspected(app, start, stock, log):
+    worker = start(stock=stock)
+    body = {"task": "work", "id": "hybrid", "args": ["a", 60], "kwargs": {}}
+    with app.producer_or_acquire() as producer:
+        producer.publish(body, routing_key="jobs", headers={"task": "work", "id": "hybrid"})
+    log.wait(1)
+    inspect = app.control.inspect([worker.name], timeout=20)
+    [active] = wait_until(lambda: inspect.active()[worker.name], "the job is listed")
+    assert active["id"] == "hybrid"
+
+
+@pytest.mark.parametrize("pool", ["prefork", "asyncio"])
+def test_a_coroutine_behind_a_synchronous_decorator_is_awaited(app, start, pool):
+    start(pool=pool)
+    assert app.send_task("decorated").get(timeout=20) == "decorated"
+
+
+def test_the_asyncio_pool_stores_results_outside_the_event_loop(app, start, log):
+    start(pool="asyncio")
+    app.send_task("name_storing_thread").get(timeout=20)
+    assert log.read() == ["Result_0"]

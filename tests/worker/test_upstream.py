@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from billiard import common
-from celery.worker import WorkController
+from celery.worker import WorkController, loops
 from celery.worker.consumer import Consumer as CeleryConsumer
 from celery.worker.request import Request
 from kombu import Connection, Consumer, Producer, Queue
@@ -93,3 +93,11 @@ def test_a_consumer_tracks_its_queues_and_delivers_through_the_overridden_callba
         Producer(connection.default_channel).publish("body", routing_key="a")
         connection.drain_events(timeout=5)
     assert [message.payload for message in received] == ["body"]
+
+
+@pytest.mark.parametrize("loop", [loops.asynloop, loops.synloop])
+def test_celerys_loops_report_that_the_consumer_is_ready(loop):
+    assert "obj.on_ready()" in inspect.getsource(loop)
+    assert "init_callback" in inspect.getsource(CeleryConsumer.on_ready)
+    assert "self.app.tasks" in inspect.getsource(CeleryConsumer.update_strategies)
+    assert "self.app.tasks" in inspect.getsource(CeleryConsumer.reset_rate_limits)

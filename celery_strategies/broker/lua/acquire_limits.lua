@@ -32,7 +32,7 @@ local function has_earlier_waiters(limit_id)
 end
 
 -- Set the number of workers by which a rule's rate is multiplied. If the limit's jobs come from several queues, that is
--- the number of the queue with the most workers, because a rate that changed with each job would not hold.
+-- the largest number on any of them, because a rate that changed with each job would not hold.
 local function scale_by_workers(limit_id, rule)
   local workers = call('ZCARD', keys.consumers(queue))
   local previous_queue = call('HGET', keys.limit(limit_id), 'workers_queue') or queue

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from asgiref.sync import sync_to_async
 from celery import Celery
+from django.db import connection
 
 app = Celery("shop")
 app.config_from_object("django.conf:settings", namespace="CELERY")
@@ -16,3 +18,17 @@ def divide(x: int, y: int) -> float:
 @app.task(name="total")
 def total(numbers: list[float]) -> float:
     return sum(numbers)
+
+
+def break_connection() -> None:
+    connection.connection.close()
+
+
+@app.task(name="count_schedules")
+async def count_schedules(*_: object) -> int:
+    """Use the asynchronous ORM, and leave the connection as a restart of the database would."""
+    from django_celery_beat.models import IntervalSchedule
+
+    count = await IntervalSchedule.objects.acount()
+    await sync_to_async(break_connection)()
+    return count

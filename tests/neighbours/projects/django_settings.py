@@ -20,3 +20,4 @@ CELERY_TASK_DEFAULT_QUEUE = "jobs"
 CELERY_RESULT_BACKEND = "django-db"
 CELERY_RESULT_EXTENDED = True
 CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
+CELERY_STRATEGIES_POOL = os.environ.get("STRATEGIES_POOL", "prefork")

@@ -6,7 +6,7 @@ local messages = {}
 
 local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 -- As in models.py.
-local SEQUENCE_HEADER = 'fair_sequence'
+local SEQUENCE_HEADER = 'x-strategies-sequence'
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
 -- Otherwise return the message unchanged.

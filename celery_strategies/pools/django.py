@@ -1,0 +1,36 @@
+"""Close Django's database connections in the threads that ``async def`` tasks use.
+
+Celery closes them around each job, but only in the tracer's thread. A connection of another thread would stay open, and
+after a restart of the database would fail every later job.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Awaitable
+from importlib import import_module
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def is_active() -> bool:
+    """Return whether the app is a Django project that has loaded the ORM."""
+    return "django.db" in sys.modules and bool(os.environ.get("DJANGO_SETTINGS_MODULE"))
+
+
+def close_connections() -> None:
+    """Close the calling thread's database connections, if the app uses Django."""
+    if is_active():
+        import_module("django.db").connections.close_all()
+
+
+async def run_with_own_connections(job: Awaitable[T]) -> T:
+    """Await a job as Django's ASGI handler does a request: its queries run in one thread, which ends with it."""
+    sync = import_module("asgiref.sync")
+    async with sync.ThreadSensitiveContext():
+        try:
+            return await job
+        finally:
+            await sync.sync_to_async(close_connections)()
