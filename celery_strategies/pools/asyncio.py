@@ -38,7 +38,13 @@ from celery_strategies.pools.threads import CancellablePool, CancellableSlot
 #: The number of connections that the slots share, and of threads that store results.
 CONNECTION_COUNT = 4
 #: The methods through which Celery's tracer and failure path reach the result backend.
-BACKEND_METHODS = ("store_result", "get_task_meta", "on_chord_part_return")
+BACKEND_METHODS = (
+    "store_result",
+    "mark_as_failure",
+    "get_task_meta",
+    "apply_chord",
+    "on_chord_part_return",
+)
 
 TraceFuture: TypeAlias = Future[TraceResult | None]
 
@@ -143,6 +149,11 @@ class AsyncSlot(CancellableSlot):
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""
         self.coroutine_job, task = job, job.start()
+        if (
+            self.interrupted or self.terminated_request
+        ):  # While the tracer was storing STARTED, for example.
+            job.cancel(GreenletExit())
+            task.cancel()  # Before its first line.
         soft, hard = self.state.soft_deadline, self.state.hard_deadline
         if soft < hard and not wait_for_task(task, soft):
             job.cancel(SoftTimeLimitExceeded())
@@ -157,7 +168,11 @@ class AsyncSlot(CancellableSlot):
         That sets ``is_abandoned`` and clears ``interrupted``. In a running worker, a job in a thread is unaffected.
         """
         coroutine_job = self.coroutine_job
-        if coroutine_job is not None:
+        if coroutine_job is not None and coroutine_job.has_finished:
+            self.interrupted = (
+                False  # The slot is storing the result, so the job must not be requeued.
+            )
+        elif coroutine_job is not None:
             coroutine_job.cancel(GreenletExit())
         elif self.thread_job is not None and self.table.worker.stopping:
             self.is_abandoned, self.interrupted = True, False

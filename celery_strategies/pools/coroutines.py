@@ -54,13 +54,21 @@ class CoroutineJob:
         self._coroutine = coroutine
         self._name = name
         self._cancel_reason: BaseException | None = None
+        #: Whether the coroutine has returned or raised without having been cancelled.
+        self.has_finished = False
         #: Functions that publish the coroutine's retries. None once the slot has stopped waiting for the coroutine.
         self.deferred_retries: list[Callable[[], object]] | None = []
 
     def start(self) -> asyncio.Task[object]:
         """Schedule the coroutine. Must be called in the event loop's thread."""
         self._task = self.loop.create_task(self._run(), name=self._name)
+        self._task.add_done_callback(self._on_done)
         return self._task
+
+    def _on_done(self, task: asyncio.Task[object]) -> None:
+        """Record the end of the asyncio task. Closing avoids a warning if that was cancelled before it started."""
+        self.has_finished = self._cancel_reason is None and not task.cancelled()
+        self._coroutine.close()
 
     async def _run(self) -> object:
         """Await the coroutine, turning the exceptions that would stop the event loop into a cancellation."""
@@ -145,12 +153,9 @@ def wrap_async_task(task: Task) -> None:
     """
     attribute = upstream.get_function_attribute(task)
     function = getattr(task, attribute)
-    # A synchronous decorator, such as that of pydantic=True, may pass the coroutine on, or may run it.
-    if "strategies_async" in vars(task) or not (
-        iscoroutinefunction(function) or iscoroutinefunction(unwrap(function))
-    ):
+    if "strategies_async" in vars(task) or not has_async_function(task):
         return
-    if _has_own_call(task) and not getattr(task, "awaited_by_worker", False):
+    if not is_awaited_by_worker(task):
         _refuse_coroutine_results(type(task))
         return
     # The coroutine runs in another thread, and must find its slot's current task and request.
@@ -177,9 +182,16 @@ def wrap_async_task(task: Task) -> None:
     vars(task).update({attribute: run, "strategies_async": iscoroutinefunction(function)})
 
 
-def _has_own_call(task: Task) -> bool:
-    """Return whether the app defines a task's ``__call__``. Sentry's wrapper around Celery's own does not count."""
-    return not unwrap(type(task).__call__).__module__.startswith("celery.")
+def has_async_function(task: Task) -> bool:
+    """Return whether a task's function is ``async def``, possibly behind a decorator, as with ``pydantic=True``."""
+    function = getattr(task, upstream.get_function_attribute(task))
+    return iscoroutinefunction(function) or iscoroutinefunction(unwrap(function))
+
+
+def is_awaited_by_worker(task: Task) -> bool:
+    """Return False if the app's own ``__call__`` gets a task's coroutine. Sentry's wrapper of Celery's is not one."""
+    has_own_call = not unwrap(type(task).__call__).__module__.startswith("celery.")
+    return getattr(task, "awaited_by_worker", False) or not has_own_call
 
 
 def _refuse_coroutine_results(task_class: type[Task]) -> None:

@@ -6,13 +6,18 @@ after a restart of the database would fail every later job.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 from collections.abc import Awaitable
+from contextlib import AsyncExitStack
 from importlib import import_module
 from typing import TypeVar
 
 T = TypeVar("T")
+
+#: Seconds by which closing may delay a job's outcome. After a cancellation, the job's thread may be stuck in a query.
+CLOSE_TIMEOUT = 0.25
 
 
 def is_active() -> bool:
@@ -29,8 +34,13 @@ def close_connections() -> None:
 async def run_with_own_connections(job: Awaitable[T]) -> T:
     """Await a job as Django's ASGI handler does a request: its queries run in one thread, which ends with it."""
     sync = import_module("asgiref.sync")
-    async with sync.ThreadSensitiveContext():
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(sync.ThreadSensitiveContext())
         try:
             return await job
         finally:
-            await sync.sync_to_async(close_connections)()
+            closing = asyncio.ensure_future(sync.sync_to_async(close_connections)())
+            await asyncio.wait([closing], timeout=CLOSE_TIMEOUT)
+            if not closing.done():
+                # Leaving the context would wait for the thread, which instead ends when the context is collected.
+                stack.pop_all()

@@ -12,6 +12,7 @@ from celery.utils.log import get_logger
 from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
+from celery_strategies.pools.coroutines import has_async_function, is_awaited_by_worker
 from celery_strategies.pools.runner import has_custom_strategy
 from celery_strategies.settings import Settings
 
@@ -84,6 +85,16 @@ def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Differen
         if has_custom_strategy(task):
             message = f"task {task.name} has its own Strategy and needs a stock worker. Its jobs stay queued for one"
             yield Difference(message, "route it to a queue that only stock workers consume")
+        if (
+            settings.pool in ("gevent", "eventlet")
+            and has_async_function(task)
+            and is_awaited_by_worker(task)
+        ):
+            message = (
+                f"task {task.name} starts an event loop that all greenlets see, so that asyncio.run() and Django's "
+                "ORM then fail in synchronous tasks"
+            )
+            yield Difference(message, "route async def tasks to a worker with another pool")
     for name in SLOT_SIGNALS if settings.pool == "prefork" else ():
         if getattr(signals, name).receivers:
             message = f"receivers of {name} run in the child that has fetched the job, not in the main process"

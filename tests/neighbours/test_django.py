@@ -103,6 +103,13 @@ def test_async_tasks_get_a_new_connection_and_store_their_results(
     start_worker(project=PROJECT, env={**env, "STRATEGIES_POOL": pool})
     shell(
         f"from {PROJECT} import count_schedules as count; from celery import chord;"
-        "chord([count.s(), count.s()])(count.s())"
+        "(count.s() | chord([count.s(), count.s()], count.s())).delay()"
     )
-    assert wait_for_results(database, 3, "status, result") == [("SUCCESS", "0")] * 3
+    assert wait_for_results(database, 4, "status, result") == [("SUCCESS", "0")] * 4
+
+
+def test_a_soft_time_limit_does_not_wait_for_a_query(start_worker, env, database, shell):
+    start_worker(project=PROJECT, env=env)
+    shell(f"from {PROJECT} import hang_in_query; hang_in_query.delay()")
+    [(result,)] = wait_for_results(database, 1, "result")
+    assert json.loads(result)["exc_type"] == "SoftTimeLimitExceeded"

@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from functools import wraps
+from pathlib import Path
 
 from celery import Task, bootsteps, current_task, signals
 from celery.backends.redis import RedisBackend
@@ -145,3 +146,19 @@ class SlowDown(bootsteps.StartStopStep):
 
 
 app.steps["consumer"].add(SlowDown)
+
+
+@signals.task_prerun.connect
+def wait_in_hook(task, **_):
+    """Keep a job of the asyncio pool waiting before its coroutine starts, as a slow result backend would."""
+    if task.name == "held up":
+        from celery_strategies.pools.greenlet_bridge import await_result
+
+        write("waiting")
+        while not Path("continue").exists():
+            await_result(asyncio.sleep(0.02))
+
+
+@app.task(name="held up", acks_late=True, ignore_result=False)
+async def held_up():
+    write("ran")

@@ -123,3 +123,12 @@ def test_a_worker_warns_once_about_a_producer_that_has_not_loaded_the_package(
             unaware.send_task("work", (name,))
     log.wait(4)
     assert worker.log().count("Add `import celery_strategies` where the app is created") == 1
+
+
+def test_async_tasks_in_a_green_pool_are_reported(app):
+    @app.task(name="visit", shared=False)
+    async def visit():
+        pass
+
+    assert not [message for message in get_messages(app) if "visit" in message]
+    assert [message for message in get_messages(app, pool="gevent") if "visit" in message]

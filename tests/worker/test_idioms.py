@@ -178,3 +178,16 @@ def test_the_asyncio_pool_stores_results_outside_the_event_loop(app, start, log)
     start(pool="asyncio")
     app.send_task("name_storing_thread").get(timeout=20)
     assert log.read() == ["Result_0"]
+
+
+def test_a_job_that_is_terminated_before_its_coroutine_starts_does_not_run(
+    app, start, send, log, tmp_path
+):
+    start(pool="asyncio")
+    job = app.send_task("held up")
+    log.wait(1)
+    app.control.revoke(job.id, terminate=True, reply=True, limit=1, timeout=20)
+    (tmp_path / "continue").touch()
+    send("next")
+    assert log.wait(2) == ["waiting", "next"]
+    assert job.state == "REVOKED"

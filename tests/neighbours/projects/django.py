@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from asgiref.sync import sync_to_async
 from celery import Celery
 from django.db import connection
@@ -32,3 +34,8 @@ async def count_schedules(*_: object) -> int:
     count = await IntervalSchedule.objects.acount()
     await sync_to_async(break_connection)()
     return count
+
+
+@app.task(name="hang_in_query", soft_time_limit=0.5)
+async def hang_in_query() -> None:
+    await sync_to_async(time.sleep)(600)
