@@ -226,3 +226,16 @@ def test_celerys_rate_limit_does_not_change_with_the_queue_of_each_job(fleet: Fl
     for queue in ("other", "jobs"):
         assert fleet.slot(queue, worker="w1").start(hourly) is None
         assert fleet.client.hget("strategies:limit:task:rate of task", "workers") == "2"
+
+
+def test_celerys_rate_limit_forgets_a_queue_that_the_task_has_left(fleet: Fleet) -> None:
+    hourly = TaskLimit("rate of task", LimitRule(interval_ms=3_600_000), per_worker=True)
+    key = "strategies:limit:task:rate of task"
+    fleet.heartbeat("w1", queues=["jobs", "other"])
+    fleet.heartbeat("w2", queues=["jobs"])
+    fleet.publish("a*1")
+    fleet.publish("b*1", "other")
+    assert fleet.slot(worker="w1").start(hourly)
+    fleet.client.hincrby(key, "workers_seen_at", -2 * 3_600_000)
+    fleet.slot("other", worker="w1").start(hourly)
+    assert fleet.client.hmget(key, "workers", "workers_queue") == [None, "other"]

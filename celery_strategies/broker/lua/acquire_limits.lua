@@ -12,6 +12,9 @@ local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 
+-- For how long after its last job a queue's workers count, at least.
+local QUEUE_MEMORY_MS = 60000
+
 local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
 if not reservation then
   return 0
@@ -35,10 +38,14 @@ end
 -- the largest number on any of them, because a rate that changed with each job would not hold.
 local function scale_by_workers(limit_id, rule)
   local workers = call('ZCARD', keys.consumers(queue))
-  local previous_queue = call('HGET', keys.limit(limit_id), 'workers_queue') or queue
-  local previous_workers = previous_queue == queue and workers or call('ZCARD', keys.consumers(previous_queue))
-  rule.workers_queue = workers > previous_workers and queue or previous_queue
-  workers = math.max(workers, previous_workers)
+  local other, seen_at = unpack(call('HMGET', keys.limit(limit_id), 'workers_queue', 'workers_seen_at'))
+  local is_recent = clock.now_ms - (tonumber(seen_at) or 0) < math.max(QUEUE_MEMORY_MS, 2 * (rule.interval_ms or 0))
+  local other_workers = other and other ~= queue and is_recent and call('ZCARD', keys.consumers(other)) or 0
+  if other_workers > workers then
+    workers, rule.workers_queue, rule.workers_seen_at = other_workers, other, seen_at
+  else
+    rule.workers_queue, rule.workers_seen_at = queue, clock.now_ms
+  end
   rule.workers = workers > 1 and workers or nil
 end
 

@@ -6,7 +6,10 @@ local limits = require('limits')
 
 local limit_rules = {}
 
-local RULE_FIELDS = { 'override', 'concurrency', 'interval_ms', 'burst', 'workers', 'workers_queue', 'author' }
+local RULE_FIELDS =
+  { 'override', 'concurrency', 'interval_ms', 'burst', 'workers', 'workers_queue', 'workers_seen_at', 'author' }
+-- The fields that do not affect the limit's capacity.
+local BOOKKEEPING = { workers_queue = true, workers_seen_at = true, author = true }
 
 -- Make a limit's hash expire one day after its pause, or after `needed_ms` from now.
 -- An overridden limit never expires.
@@ -22,7 +25,7 @@ end
 
 -- Replace a limit's rule with one that has any of the RULE_FIELDS. `source` is 'default' (from code; ignored while an
 -- override exists), 'override' (from an operator) or 'cleared' (removes the override and writes `rule`; no earlier
--- default is kept). If more than the author changes, refreshes the expiry and marks the limit as changed:
+-- default is kept). If more than BOOKKEEPING changes, refreshes the expiry and marks the limit as changed:
 -- limits.finish() unblocks the waiters. Also sets `rule.override` in the caller's table.
 function limit_rules.set(limit_id, rule, source)
   local key = keys.limit(limit_id)
@@ -40,7 +43,7 @@ function limit_rules.set(limit_id, rule, source)
       else
         call('HDEL', key, field)
       end
-      is_changed = is_changed or field ~= 'author'
+      is_changed = is_changed or not BOOKKEEPING[field]
     end
   end
   if is_changed then
