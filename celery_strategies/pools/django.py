@@ -16,9 +16,6 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-#: Seconds by which closing may delay a job's outcome. After a cancellation, the job's thread may be stuck in a query.
-CLOSE_TIMEOUT = 0.25
-
 
 def is_active() -> bool:
     """Return whether the app is a Django project that has loaded the ORM."""
@@ -40,7 +37,11 @@ async def run_with_own_connections(job: Awaitable[T]) -> T:
             return await job
         finally:
             closing = asyncio.ensure_future(sync.sync_to_async(close_connections)())
-            await asyncio.wait([closing], timeout=CLOSE_TIMEOUT)
-            if not closing.done():
-                # Leaving the context would wait for the thread, which instead ends when the context is collected.
-                stack.pop_all()
+            try:
+                # A cancelled job's query keeps running, and must not overlap the next job of an ordered sequence.
+                await asyncio.shield(closing)
+            finally:
+                if not closing.done():
+                    # Cancelled again, by a hard time limit. Leaving the context could block the event loop, so the
+                    # thread instead ends when the context is collected.
+                    stack.pop_all()

@@ -108,8 +108,9 @@ def test_async_tasks_get_a_new_connection_and_store_their_results(
     assert wait_for_results(database, 4, "status, result") == [("SUCCESS", "0")] * 4
 
 
-def test_a_soft_time_limit_does_not_wait_for_a_query(start_worker, env, database, shell):
+def test_a_cancelled_job_ends_only_after_its_query(start_worker, env, database, shell, tmp_path):
     start_worker(project=PROJECT, env=env)
-    shell(f"from {PROJECT} import hang_in_query; hang_in_query.delay()")
+    shell(f"from {PROJECT} import exceed_limit_in_query as task; task.delay()")
     [(result,)] = wait_for_results(database, 1, "result")
     assert json.loads(result)["exc_type"] == "SoftTimeLimitExceeded"
+    assert (tmp_path / "committed").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
 from asgiref.sync import sync_to_async
 from celery import Celery
@@ -36,6 +37,11 @@ async def count_schedules(*_: object) -> int:
     return count
 
 
-@app.task(name="hang_in_query", soft_time_limit=0.5)
-async def hang_in_query() -> None:
-    await sync_to_async(time.sleep)(600)
+def query_slowly() -> None:
+    time.sleep(2)
+    Path("committed").touch()
+
+
+@app.task(name="exceed_limit_in_query", soft_time_limit=0.5)
+async def exceed_limit_in_query() -> None:
+    await sync_to_async(query_slowly)()
