@@ -214,7 +214,9 @@ class AsyncPool(CancellablePool):
             if not is_in_slot():
                 return method(*args, **kwargs)
             call = coroutines.bind_to_slot(partial(call_in_thread, name, *args, **kwargs))
-            return await_result(self.loop.run_in_executor(executor, call))
+            # A failure calls the user's errbacks, which must not occupy the few threads that store results.
+            threads = None if name == "mark_as_failure" else executor
+            return await_result(self.loop.run_in_executor(threads, call))
 
         for name in BACKEND_METHODS:
             vars(backend)[name] = partial(offload, getattr(backend, name), name)

@@ -10,7 +10,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Awaitable
-from contextlib import AsyncExitStack
+from contextlib import suppress
 from importlib import import_module
 from typing import TypeVar
 
@@ -31,17 +31,13 @@ def close_connections() -> None:
 async def run_with_own_connections(job: Awaitable[T]) -> T:
     """Await a job as Django's ASGI handler does a request: its queries run in one thread, which ends with it."""
     sync = import_module("asgiref.sync")
-    async with AsyncExitStack() as stack:
-        await stack.enter_async_context(sync.ThreadSensitiveContext())
+    async with sync.ThreadSensitiveContext():
         try:
             return await job
         finally:
             closing = asyncio.ensure_future(sync.sync_to_async(close_connections)())
-            try:
-                # A cancelled job's query keeps running, and must not overlap the next job of an ordered sequence.
-                await asyncio.shield(closing)
-            finally:
-                if not closing.done():
-                    # Cancelled again, by a hard time limit. Leaving the context could block the event loop, so the
-                    # thread instead ends when the context is collected.
-                    stack.pop_all()
+            # A cancelled job's query keeps running, and must not overlap the next job of an ordered sequence. A hard
+            # time limit does not wait for this coroutine.
+            while not closing.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.shield(closing)

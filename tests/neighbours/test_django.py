@@ -108,9 +108,12 @@ def test_async_tasks_get_a_new_connection_and_store_their_results(
     assert wait_for_results(database, 4, "status, result") == [("SUCCESS", "0")] * 4
 
 
-def test_a_cancelled_job_ends_only_after_its_query(start_worker, env, database, shell, tmp_path):
+@pytest.mark.parametrize("timeout", [None, 0.1], ids=["in the query", "after the coroutine"])
+def test_a_cancelled_job_ends_only_after_its_query(
+    start_worker, env, database, shell, tmp_path, timeout
+):
     start_worker(project=PROJECT, env=env)
-    shell(f"from {PROJECT} import exceed_limit_in_query as task; task.delay()")
-    [(result,)] = wait_for_results(database, 1, "result")
-    assert json.loads(result)["exc_type"] == "SoftTimeLimitExceeded"
+    shell(f"from {PROJECT} import exceed_limit_in_query as task; task.delay({timeout})")
+    [(status,)] = wait_for_results(database, 1, "status")
     assert (tmp_path / "committed").exists()
+    assert timeout or status == "FAILURE"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 
@@ -38,10 +39,13 @@ async def count_schedules(*_: object) -> int:
 
 
 def query_slowly() -> None:
-    time.sleep(2)
+    time.sleep(3)
     Path("committed").touch()
 
 
-@app.task(name="exceed_limit_in_query", soft_time_limit=0.5)
-async def exceed_limit_in_query() -> None:
-    await sync_to_async(query_slowly)()
+@app.task(name="exceed_limit_in_query", soft_time_limit=1)
+async def exceed_limit_in_query(timeout: float | None) -> None:
+    try:
+        await asyncio.wait_for(sync_to_async(query_slowly)(), timeout)
+    except asyncio.TimeoutError:
+        return
