@@ -155,6 +155,8 @@ class Deployment:
         self.settings = {
             **SETTINGS,
             "strategies_unknown_task_grace": 0,
+            # As a stock worker does. Otherwise the flows would starve the queue ``other``.
+            "strategies_strategy": "round_robin",
             "pool_under_test": pool,
             "broker_url": self.server.url,
             "result_backend": f"{base}/1",
@@ -378,6 +380,11 @@ class Deployment:
         ends = [name for name in signals if name.startswith(FINAL_SIGNALS)]
         if "retry" in signals and "postrun RETRY" not in signals and "postrun SUCCESS" in signals:
             ends.append("retry")  # The main process has retried the job of a dead child.
+        requeued = [
+            event for event in self.get_events(task_id, "task-rejected") if event["requeue"]
+        ]
+        if requeued and len(self.get_events(task_id, "task-received")) <= len(requeued):
+            return False  # A strategies worker may have requeued the job to a list of its own.
         # One transaction, so that a message cannot move from one key to the other unseen.
         unacked, waiting = (
             self.broker.pipeline()

@@ -72,6 +72,8 @@ def test_a_pool_that_shrank_to_zero_takes_no_job_until_it_grows(
 ):
     worker = start(pool=pool)
     assert "ok" in control(worker, "pool_shrink", n=1)
+    # A child that is already fetching would run one more job.
+    wait_until(lambda: not control(worker, "stats")["pool"].get("processes"), "no child is left")
     send("a b c d e", "jobs", "late", 100)
     wait_for_heartbeats(redis, 2)
     assert (log.read(), redis.client.llen("jobs")) == ([], 5)
