@@ -149,11 +149,10 @@ class AsyncSlot(CancellableSlot):
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""
         self.coroutine_job, task = job, job.start()
-        if (
-            self.interrupted or self.terminated_request
-        ):  # While the tracer was storing STARTED, for example.
+        # The job may have been cancelled while the tracer was storing STARTED.
+        if self.interrupted or self.terminated_request:
             job.cancel(GreenletExit())
-            task.cancel()  # Before its first line.
+            task.cancel()  # So that the coroutine never starts.
         soft, hard = self.state.soft_deadline, self.state.hard_deadline
         if soft < hard and not wait_for_task(task, soft):
             job.cancel(SoftTimeLimitExceeded())
@@ -169,9 +168,8 @@ class AsyncSlot(CancellableSlot):
         """
         coroutine_job = self.coroutine_job
         if coroutine_job is not None and coroutine_job.has_finished:
-            self.interrupted = (
-                False  # The slot is storing the result, so the job must not be requeued.
-            )
+            # The slot is storing the result, so the job must not be requeued.
+            self.interrupted = False
         elif coroutine_job is not None:
             coroutine_job.cancel(GreenletExit())
         elif self.thread_job is not None and self.table.worker.stopping:

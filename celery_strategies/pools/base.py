@@ -226,8 +226,7 @@ class SlotPool(BasePool, Generic[Handle]):
         self.stop_slots(active[: max(0, len(active) - self.limit)])
 
     def restart(self) -> None:
-        """Replace every slot after its current job. Celery calls this after it has reloaded the task modules."""
-        self.rebuild_handlers()
+        """Replace every slot after its current job. Celery's ``update_strategies`` has already rebuilt the handlers."""
         self.stop_slots(list(self.slots))
 
     def rebuild_handlers(self) -> None:

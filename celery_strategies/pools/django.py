@@ -14,6 +14,10 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TypeVar
 
+from celery.utils.log import get_logger
+
+logger = get_logger(__name__)
+
 T = TypeVar("T")
 
 
@@ -23,9 +27,13 @@ def is_active() -> bool:
 
 
 def close_connections() -> None:
-    """Close the calling thread's database connections, if the app uses Django."""
-    if is_active():
+    """Close the calling thread's database connections, if the app uses Django. An error is only logged."""
+    if not is_active():
+        return
+    try:
         import_module("django.db").connections.close_all()
+    except Exception:  # The job has ended, and its outcome must not depend on this.
+        logger.exception("Cannot close Django's database connections")
 
 
 async def run_with_own_connections(job: Awaitable[T]) -> T:

@@ -113,7 +113,7 @@ class SlotsStep(bootsteps.StartStopStep):
         consumer.pool.on_ready()
 
     def _propagate_changes(self) -> None:
-        """Pass changes in the main process to the slots. Before this step has started, the start does that."""
+        """Pass changes in the main process to the slots. Earlier changes are passed on by :meth:`start`."""
         if self.handlers is not None:
             self.handlers.propagate_changes()
 

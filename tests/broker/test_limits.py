@@ -142,6 +142,16 @@ def test_a_rate_is_kept_over_all_slots(fleet: Fleet) -> None:
     assert starts[-1] - began_at > 0.02 * 24 * 0.97
 
 
+def test_a_rate_is_fully_used(fleet: Fleet, set_clock) -> None:
+    rate = TaskLimit("api", LimitRule(interval_ms=60_000))
+    fleet.publish("a*30")
+    slots = [fleet.slot() for _ in range(4)]
+    for minute in range(20):
+        set_clock(minute)
+        fleet.store.promote_scheduled(["jobs"])
+        assert [name for slot in slots if (name := slot.start(rate))] == [f"a{minute + 1}"]
+
+
 def test_a_burst_lets_some_start_at_once(fleet: Fleet) -> None:
     hourly = TaskLimit("api", LimitRule(interval_ms=3_600_000, burst=3))
     fleet.publish("a*9")

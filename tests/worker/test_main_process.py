@@ -92,3 +92,15 @@ def test_a_revoke_that_redis_refuses_is_logged_and_stored_with_the_next(
     server.client.execute_command("ACL", "SETUSER", "default", "+zrevrange")
     app.control.revoke("second")
     wait_until(lambda: server.client.zcard("strategies:revoked") == 2, "both revokes are stored")
+
+
+def test_waiting_jobs_stay_revoked_in_recycled_children(app, start_worker, send, log):
+    app.conf.broker_transport_options = {"global_keyprefix": "app:", "sep": ":"}
+    wait_for_remote_control(app, start_worker(worker_max_tasks_per_child=1))
+    app.control.cancel_consumer("jobs", reply=True, limit=1, timeout=20)
+    wait_until(lambda: not any(app.control.inspect(limit=1, timeout=20).active_queues().values()))
+    for name in ("a", "revoked1", "b", "revoked2", "c"):
+        send(name, task_id=name)
+    app.control.revoke(["revoked1", "revoked2"], reply=True, limit=1, timeout=20)
+    app.control.add_consumer("jobs")
+    assert log.wait(3) == ["a", "b", "c"]

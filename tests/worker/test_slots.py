@@ -6,6 +6,7 @@ import pytest
 
 from tests.faults.conftest import wait_until_done
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 
 def wait_for_heartbeats(redis, count):
@@ -34,13 +35,11 @@ def control(app):
 
 
 @pytest.fixture
-def start(start_worker, control):
+def start(app, start_worker):
     """Start a worker, and wait until its remote control works."""
 
     def start(*arguments, **options):
-        worker = start_worker(*arguments, **options)
-        wait_until(lambda: control(worker, "ping", timeout=0.5), "remote control works")
-        return worker
+        return wait_for_remote_control(app, start_worker(*arguments, **options))
 
     return start
 

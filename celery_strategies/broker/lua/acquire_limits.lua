@@ -12,8 +12,8 @@ local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 
--- For how long after its last job a queue's workers count, at least.
-local QUEUE_MEMORY_MS = 60000
+-- The minimum time after a queue's last job for which its workers count toward a rate.
+local QUEUE_TTL_MS = 60000
 
 local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
 if not reservation then
@@ -39,7 +39,7 @@ end
 local function scale_by_workers(limit_id, rule)
   local workers = call('ZCARD', keys.consumers(queue))
   local other, seen_at = unpack(call('HMGET', keys.limit(limit_id), 'workers_queue', 'workers_seen_at'))
-  local is_recent = clock.now_ms - (tonumber(seen_at) or 0) < math.max(QUEUE_MEMORY_MS, 2 * (rule.interval_ms or 0))
+  local is_recent = clock.now_ms - (tonumber(seen_at) or 0) < math.max(QUEUE_TTL_MS, 2 * (rule.interval_ms or 0))
   local other_workers = other and other ~= queue and is_recent and call('ZCARD', keys.consumers(other)) or 0
   if other_workers > workers then
     workers, rule.workers_queue, rule.workers_seen_at = other_workers, other, seen_at
