@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -83,6 +84,8 @@ class SlotsStep(bootsteps.StartStopStep):
         if dispatcher is not None:
             # If buffered, the event about a dead child could arrive after the events of the job's next run.
             dispatcher.buffer_group = frozenset()
+            # A cold shutdown sends events from a signal handler, which may have interrupted the sending of another.
+            dispatcher.mutex = threading.RLock()
         close_idle_connections(consumer.task_consumer.channel, dispatcher and dispatcher.connection)
         self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()

@@ -78,6 +78,17 @@ def test_shutdown_requeues_interrupted_late_ack_jobs(
     assert redis.client.llen("jobs") == 6
 
 
+def test_a_cold_shutdown_may_interrupt_the_sending_of_an_event(
+    app, redis, start_worker, log, tmp_path
+):
+    worker = start_worker("jobs", "-E", project="tests.faults.quit_project")
+    app.send_task("wait")
+    log.wait(1)
+    (tmp_path / "quit").touch()
+    worker.wait()
+    assert redis.client.llen("jobs") == 1
+
+
 def test_a_job_is_not_requeued_while_its_abandoned_thread_still_runs(app, start_worker, log):
     app.send_task("tick", ("first",))
     first = start_worker(project="tests.faults.slow_exit_project", pool="asyncio")
