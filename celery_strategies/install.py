@@ -99,7 +99,7 @@ def _extend_queue_purge() -> None:
         from celery_strategies.broker.purge import purge_hidden_jobs  # Imports redis-py.
 
         priorities = get_used_priorities(current_app, queue, channel.priority_steps)
-        return deleted + purge_hidden_jobs(channel, queue, priorities)
+        return deleted + purge_hidden_jobs(channel, queue, priorities, deleted)
 
     channel_class.queue_purge = purge_all_jobs
 

@@ -17,31 +17,48 @@ from __future__ import annotations
 from celery_strategies.admin.collect import collect_snapshot, find_live_workers
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.control import Control
-from celery_strategies.admin.dead_letters import DeadLetter, iter_dead_letters
-from celery_strategies.admin.doctor import Finding, run_checks
-from celery_strategies.admin.explain import FetchStep, Reason, explain_job
-from celery_strategies.admin.jobs import Job, JobNotFoundError, find_job, peek_jobs
+from celery_strategies.admin.doctor import Finding, check_jobs, run_checks
+from celery_strategies.admin.explain import Explanation, FetchStep, Reason, explain_job
+from celery_strategies.admin.jobs import JobNotFoundError, Jobs
+from celery_strategies.admin.models import (
+    FailureGroup,
+    Job,
+    JobFailure,
+    JobPage,
+    JobSelector,
+    OperationResult,
+)
 from celery_strategies.admin.repair import repair_indexes
 from celery_strategies.admin.simulate import simulate_strategy
 from celery_strategies.admin.snapshot import JobState, Snapshot
+from celery_strategies.broker.audit import Actor, AuditEntry, iter_audit_log
+from celery_strategies.broker.models import Retention
 
 __all__ = [
+    "Actor",
+    "AuditEntry",
     "Control",
-    "DeadLetter",
+    "Explanation",
+    "FailureGroup",
     "FetchStep",
     "Finding",
     "Job",
+    "JobFailure",
     "JobNotFoundError",
+    "JobPage",
+    "JobSelector",
     "JobState",
+    "Jobs",
+    "OperationResult",
     "Reason",
+    "Retention",
     "Snapshot",
+    "check_jobs",
     "collect_snapshot",
     "connect",
     "explain_job",
-    "find_job",
     "find_live_workers",
-    "iter_dead_letters",
-    "peek_jobs",
+    "iter_audit_log",
     "repair_indexes",
     "run_checks",
     "simulate_strategy",

@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
 
 from celery import Celery
 
 from celery_strategies.admin.formatting import format_limit_name
+from celery_strategies.admin.latency import add_latencies
 from celery_strategies.admin.snapshot import (
+    Activity,
     JobCounts,
     JobState,
     Limit,
     Queue,
     RunningJob,
     Snapshot,
+    Task,
     Tenant,
     Worker,
     get_queued_state,
 )
 from celery_strategies.broker import diagnostics, queries
-from celery_strategies.broker.models import LimitId, QueueOptions
+from celery_strategies.broker.browse import MessageReader
+from celery_strategies.broker.keys import DEFAULT_NAMES
+from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOptions
 from celery_strategies.broker.queries import JobList, LimitRecord, QueueRecord, WorkerRecord
+from celery_strategies.broker.stats import Stats, get_stats
 from celery_strategies.broker.store import Store
+from celery_strategies.publishing.sender import get_used_priorities
 
 
 def collect_snapshot(app: Celery, store: Store) -> Snapshot:
@@ -36,12 +44,83 @@ def collect_snapshot(app: Celery, store: Store) -> Snapshot:
     Returns:
         The snapshot, with workers and queues sorted by name.
     """
-    collector = _Collector(store)
+    collector = _Collector(app, store)
     options = queries.get_queue_options(store)
-    names = {*app.amqp.queues, *options, *queries.get_bound_queues(store)}
-    names.update(name for worker in collector.workers for name in worker.queues)
+    names = find_queue_names(app, store, options, collector.worker_records)
+    names.update(limit_id.queue for limit_id in collector.overrides if limit_id.queue)
     queues = {name: collector.collect_queue(name, options.get(name)) for name in sorted(names)}
-    return Snapshot(collector.now_ms, collector.workers, queues, collector.collect_task_limits())
+    task_limits = collector.collect_task_limits()
+    return Snapshot(
+        now_ms=collector.now_ms,
+        workers=collector.workers,
+        queues=queues,
+        task_limits=task_limits,
+        tasks=_build_tasks(collector.worker_records, queues.values(), task_limits),
+        retention=queries.get_retention(store),
+    )
+
+
+def find_queue_names(
+    app: Celery, store: Store, options: Iterable[str], workers: Iterable[WorkerRecord]
+) -> set[str]:
+    """Return the queues that the app configures, that have stored options or a binding, or that workers consume."""
+    names = {*app.amqp.queues, *options, *queries.get_bound_queues(store)}
+    return names.union(*(worker.info.queues for worker in workers))
+
+
+def get_consumed_priorities(app: Celery, queue: str) -> tuple[int, ...]:
+    """Return the priorities of a queue whose lists a worker with this app's settings consumes."""
+    steps = (app.conf.broker_transport_options or {}).get("priority_steps")
+    return get_used_priorities(app, queue, steps)
+
+
+def get_own_priorities(app: Celery, store: Store, queue: str) -> tuple[int, ...]:
+    """Return the priorities whose lists certainly belong to a queue."""
+    if (
+        store.keys.names.sep == DEFAULT_NAMES.sep
+    ):  # Reading the settings for every queue would be slow.
+        return ALL_PRIORITIES
+    return store.keys.get_own_priorities(get_consumed_priorities(app, queue))
+
+
+def get_paused_limits(records: Mapping[LimitId, LimitRecord], now_ms: int) -> set[LimitId]:
+    """Return the limits whose pause has not ended."""
+    return {limit_id for limit_id, record in records.items() if record.paused_until_ms > now_ms}
+
+
+def _build_tasks(
+    workers: Iterable[WorkerRecord], queues: Collection[Queue], limits: Mapping[LimitId, Limit]
+) -> dict[str, Task]:
+    """Return the tasks that have run or are paused, and those that workers know apart from Celery's own."""
+    known = frozenset[str]().union(*{worker.task_names for worker in workers})
+    activities = defaultdict[str, list[Activity]](list)
+    for queue in queues:
+        for name, activity in queue.activity_by_task.items():
+            activities[name].append(activity)
+    pauses = {limit_id.paused_task: limit for limit_id, limit in limits.items()}
+    names = {
+        *activities,
+        *filter(None, pauses),
+        *(name for name in known if not name.startswith("celery.")),
+    }
+    # While any queue is measured, a task without counters is known not to have run.
+    idle = [Activity(Stats(), Stats(), 0)] if any(queue.activity.recent for queue in queues) else []
+    return {
+        name: Task(
+            name,
+            Activity.add_up(activities[name] or idle),
+            pauses[name].paused_until_ms if name in pauses else None,
+            pauses[name].backlog if name in pauses else 0,
+        )
+        for name in sorted(names)
+    }
+
+
+def _build_activity(totals: Stats, recent: Stats, window_seconds: float | None) -> Activity:
+    """Return counts with their rate. Without a window, the recent figures are unknown."""
+    if window_seconds is None:
+        return Activity(totals, None, None)
+    return Activity(totals, recent, recent.attempts / window_seconds)
 
 
 def find_live_workers(store: Store, name: str) -> list[Worker]:
@@ -70,7 +149,7 @@ def _build_worker(record: WorkerRecord) -> Worker:
         RunningJob(
             tag, info.name, record.is_alive, queue, tenant, limits, tag.fetched_at_us // 1000
         )
-        for tag, queue, tenant, limits in record.reservations
+        for tag, queue, tenant, limits, _ in record.reservations
     ]
     return Worker(
         id=record.id,
@@ -87,7 +166,7 @@ def _build_worker(record: WorkerRecord) -> Worker:
     )
 
 
-def _mark_blocked(
+def mark_blocked(
     job_lists: list[JobList], subqueues: list[JobList], options: QueueOptions
 ) -> list[JobList]:
     """Set ``blocked_by`` in the lists that wait behind the throttled first job of their ordered sequence."""
@@ -103,6 +182,8 @@ def _mark_blocked(
             else None
         )
 
+    if not (options.ordered or options.single_active):
+        return job_lists
     heads = {get_sequence(each): each.throttled_by for each in subqueues if each.throttled_by}
     heads.pop(None, None)
     return [
@@ -114,10 +195,18 @@ def _mark_blocked(
 class _Collector:
     """Reads the time and the workers once, then joins them with each queue and limit."""
 
-    def __init__(self, store: Store) -> None:
-        self.store = store
+    def __init__(self, app: Celery, store: Store) -> None:
+        self.app, self.store = app, store
+        self.reader = MessageReader(store)
         self.now_ms = queries.get_time_ms(store)
-        workers = map(_build_worker, queries.get_workers(store, self.now_ms))
+        self.overrides = {
+            limit_id: record
+            for limit_id, record in queries.get_overrides(store).items()
+            if record.is_overridden or record.paused_until_ms > self.now_ms
+        }
+        self.paused = get_paused_limits(self.overrides, self.now_ms)
+        self.worker_records = queries.get_workers(store, self.now_ms)
+        workers = map(_build_worker, self.worker_records)
         self.workers = sorted(workers, key=lambda worker: worker.name)
         self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
         self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
@@ -130,21 +219,20 @@ class _Collector:
 
     def collect_queue(self, name: str, stored_options: QueueOptions | None) -> Queue:
         """Read one queue. *stored_options* is None for a plain queue, which cannot have subqueues."""
-        record = queries.get_queue(self.store, name, self.now_ms)
+        record = queries.get_queue(
+            self.store, name, get_own_priorities(self.app, self.store, name), self.now_ms
+        )
         subqueues = queries.get_subqueues(self.store, name) if stored_options else []
         options = stored_options or QueueOptions()
-        if options.ordered or options.single_active:
-            record = record._replace(
-                kombu_lists=_mark_blocked(record.kombu_lists, subqueues, options)
-            )
-            subqueues = _mark_blocked(subqueues, subqueues, options)
+        record = record._replace(kombu_lists=mark_blocked(record.kombu_lists, subqueues, options))
+        subqueues = mark_blocked(subqueues, subqueues, options)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
-        tenants = self._collect_tenants(name, options, record, subqueues, limit)
+        tenants = self._collect_tenants(name, options, record, subqueues)
 
         states = Counter[JobState]()
         for job_list in record.kombu_lists:
-            states[get_queued_state(job_list, [limit])] += job_list.length
+            states[get_queued_state(name, job_list, self.paused)] += job_list.length
         counts = JobCounts(
             waiting=states[JobState.WAITING] + sum(tenant.waiting for tenant in tenants),
             scheduled=record.scheduled,
@@ -156,7 +244,8 @@ class _Collector:
         workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
         top_priority = max((worker.consumer_priority for worker in workers), default=0)
         lock_holders = (worker.name for worker in self.workers if worker.id == record.lock_owner)
-        return Queue(
+        totals, recent, window_seconds = get_stats(self.store, name, self.now_ms)
+        queue = Queue(
             name=name,
             options=options,
             counts=counts,
@@ -169,11 +258,20 @@ class _Collector:
             standby=[worker for worker in workers if worker.consumer_priority < top_priority],
             lock_holder=next(lock_holders, None),
             limit=limit,
+            activity=_build_activity(
+                Stats.add_up(totals.values()), Stats.add_up(recent.values()), window_seconds
+            ),
+            activity_by_task={
+                task: _build_activity(stats, recent.get(task, Stats()), window_seconds)
+                for task, stats in totals.items()
+            },
+            failed_dropped=record.evicted,
         )
+        return add_latencies(self.reader, queue, record, self.now_ms)
 
     def collect_task_limits(self) -> dict[LimitId, Limit]:
-        """Read the task limits that have running jobs, or throttled jobs in the queues collected so far."""
-        in_use = {*self.jobs_by_limit, *self.backlog_by_limit}
+        """Read the task limits that are overridden or paused, or have jobs in the queues collected so far."""
+        in_use = {*self.jobs_by_limit, *self.backlog_by_limit, *self.overrides}
         limit_ids = sorted(limit_id for limit_id in in_use if limit_id.scope in ("task", "retry"))
         return {limit.id: limit for limit in self._collect_limits(limit_ids)}
 
@@ -193,18 +291,18 @@ class _Collector:
         options: QueueOptions,
         record: QueueRecord,
         subqueues: list[JobList],
-        queue_limit: Limit,
     ) -> list[Tenant]:
-        """Return the tenants that have jobs or a weight override, largest backlog first."""
+        """Return the tenants that have jobs or an operator's change: paused ones first, then by backlog."""
         running = Counter(job.tenant for job in self.jobs_by_queue[queue])
         names = {*(subqueue.tenant for subqueue in subqueues), *running, *record.weight_overrides}
+        names.update(each.name for each in self.overrides if each[:2] == ("tenant", queue))
         limit_ids = [LimitId.for_tenant(queue, name) for name in names if name is not None]
         limits = {limit.id.name: limit for limit in self._collect_limits(limit_ids, options)}
         # Tenant limits do not apply to jobs without a tenant.
         limits[None] = self._build_limit(LimitId("tenant", queue), LimitRecord())
         counts = Counter[tuple[str | None, JobState]]()
         for subqueue in subqueues:
-            state = get_queued_state(subqueue, [queue_limit, limits[subqueue.tenant]])
+            state = get_queued_state(queue, subqueue, self.paused)
             counts[subqueue.tenant, state] += subqueue.length
         weights = record.weights | record.weight_overrides
         tenants = [
@@ -220,7 +318,13 @@ class _Collector:
             for name in names
         ]
         return sorted(
-            tenants, key=lambda tenant: (-tenant.backlog, -tenant.running, tenant.name or "")
+            tenants,
+            key=lambda tenant: (
+                not tenant.limit.paused_until_ms,
+                -tenant.backlog,
+                -tenant.running,
+                tenant.name or "",
+            ),
         )
 
     def _collect_limits(
@@ -247,6 +351,7 @@ class _Collector:
             burst=record.rule.burst,
             available_at_ms=record.available_at_ms,
             paused_until_ms=record.paused_until_ms if is_paused else None,
+            is_overridden=record.is_overridden,
             backlog=self.backlog_by_limit[limit_id],
             running_jobs=self.jobs_by_limit.get(limit_id, []),
         )

@@ -1,24 +1,31 @@
-"""Change queues at run time: pauses, weights, limits, purges, dead letters and rollback."""
+"""Change queues at run time: pauses, weights, limits, purges, the retention of failed jobs, and rollback."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 
 from celery import Celery
 
-from celery_strategies.admin.collect import collect_snapshot
-from celery_strategies.admin.dead_letters import DeadLetter, iter_dead_letters
-from celery_strategies.admin.snapshot import INDEFINITELY, Queue
-from celery_strategies.broker import maintenance
-from celery_strategies.broker.models import LimitId
+from celery_strategies.admin.collect import collect_snapshot, get_own_priorities
+from celery_strategies.admin.formatting import format_rate
+from celery_strategies.admin.jobs import Jobs
+from celery_strategies.admin.models import JobSelector
+from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
+from celery_strategies.broker import audit
+from celery_strategies.broker.audit import Actor
+from celery_strategies.broker.models import LimitId, Retention
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names
-from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.publishing.tenant import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.settings import ALL_TENANTS, LimitRule, load_settings, validate_name
+
+TASK_HINT = (
+    "For a task, use `pause --task {task}`, `limit --name {task}` or `jobs delete --task {task}`"
+)
 
 
 def validate_weight(weight: float | None) -> None:
@@ -28,14 +35,15 @@ def validate_weight(weight: float | None) -> None:
 
 
 class Control:
-    """Validated changes to queues. A change applies to all workers from their next fetch.
+    """Validated changes to queues. Each applies to all workers from their next fetch, and is in the audit log.
 
     Names are checked against a snapshot that is taken on creation, so instances should be short-lived. Every method
-    that takes a queue raises the errors of :meth:`get_queue`.
+    that takes a queue raises the errors of `get_queue`.
 
     Args:
         app: The Celery app.
-        store: A connection from :func:`~celery_strategies.admin.connect`.
+        store: A connection from [`connect`][celery_strategies.admin.connect].
+        actor: Whom the audit log names. By default, the user of this process.
 
     Example:
         ```python
@@ -44,10 +52,19 @@ class Control:
         ```
     """
 
-    def __init__(self, app: Celery, store: Store) -> None:
+    def __init__(self, app: Celery, store: Store, actor: Actor | None = None) -> None:
         self.app = app
         self.store = store
-        self.snapshot = collect_snapshot(app, store)
+        self.actor = actor or Actor.for_current_user()
+        self.snapshot: Snapshot = collect_snapshot(app, store)
+
+    @cached_property
+    def _task_names(self) -> set[str]:
+        """The tasks that the app or a worker knows, that have run, or that are paused."""
+        # Task modules may be impossible to import where the command runs.
+        with suppress(Exception):
+            self.app.loader.import_default_modules()
+        return {*self.app.tasks, *self.snapshot.tasks} - {""}
 
     def get_queue(self, name: str, tenant: str | None = None) -> Queue:
         """Return a queue, after checking that it can have the given tenant.
@@ -57,12 +74,17 @@ class Control:
             tenant: A tenant name, or None to skip the check.
 
         Raises:
-            StrategiesError: The queue is unknown, or a tenant is given but the queue has no tenants.
+            StrategiesError: The queue is unknown, the queue has no tenants, or the tenant is really a task.
             ValueError: The tenant name is invalid.
         """
+        if name not in self.snapshot.queues and name in self._task_names:
+            raise StrategiesError(f"{name} is a task, not a queue. {TASK_HINT.format(task=name)}")
         queue = self.snapshot.get_queue(name)
         if tenant is not None:
             validate_name(tenant)
+            if tenant not in queue.tenants and tenant in self._task_names:
+                hint = TASK_HINT.format(task=tenant)
+                raise StrategiesError(f"{tenant} is a task, not a tenant of {name}. {hint}")
             if not queue.has_tenants:
                 raise StrategiesError(
                     f"{name} has no tenants: set strategies_fair_share and restart its workers"
@@ -79,16 +101,62 @@ class Control:
         """
         self.get_queue(queue, tenant)
         self.store.pause(queue, tenant, until_ms)
+        self._audit("pause", queue=queue, tenant=tenant, until_ms=until_ms)
 
-    def resume(self, queue: str, tenant: str | None = None) -> None:
+    def resume(self, queue: str, tenant: str | None = None) -> bool:
         """End a pause.
 
         Args:
             queue: The queue name.
             tenant: The paused tenant. None ends the queue's own pause, but not those of its tenants.
+
+        Returns:
+            Whether there was a pause.
         """
-        self.get_queue(queue, tenant)
+        state = self.get_queue(queue, tenant)
+        target = state if tenant is None else state.tenants.get(tenant)
         self.store.resume(queue, tenant)
+        self._audit("resume", queue=queue, tenant=tenant)
+        return target is not None and target.limit.paused_until_ms is not None
+
+    def pause_task(self, task: str, until_ms: int = INDEFINITELY) -> None:
+        """Stop starting the jobs of a task, in all queues. Running jobs continue.
+
+        Workers set the jobs aside as they fetch them, and only then count them as paused. Such a job blocks no other,
+        except those behind it in its group or in a queue with a single active consumer.
+
+        Args:
+            task: The task name.
+            until_ms: When to resume automatically, as a Unix time in milliseconds.
+
+        Raises:
+            StrategiesError: Neither the app nor any worker knows the task.
+        """
+        self._require_task(task)
+        self.store.pause_task(task, until_ms)
+        self._audit("pause", task=task, until_ms=until_ms)
+
+    def resume_task(self, task: str) -> bool:
+        """End the pause of a task.
+
+        Args:
+            task: The task name.
+
+        Returns:
+            Whether there was a pause.
+
+        Raises:
+            StrategiesError: The task is unknown, and not paused.
+        """
+        self._require_task(task)
+        self.store.resume_task(task)
+        self._audit("resume", task=task)
+        return task in self.snapshot.tasks and self.snapshot.tasks[task].paused_until_ms is not None
+
+    def _require_task(self, task: str) -> None:
+        """Raise StrategiesError for an unknown task."""
+        if not task or (task not in self.snapshot.tasks and task not in self._task_names):
+            raise StrategiesError(f"unknown task {task}; {suggest_name(task, self._task_names)}")
 
     def set_weight(self, queue: str, tenant: str, weight: float | None) -> None:
         """Override a tenant's fair-share weight, also for jobs that are already queued.
@@ -104,6 +172,9 @@ class Control:
         validate_weight(weight)
         self.get_queue(queue, tenant)
         self.store.set_weight(queue, tenant, weight)
+        self._audit(
+            "set weight", queue=queue, tenant=tenant, weight=weight, reset=weight is None or None
+        )
 
     def set_limit(self, queue: str, tenant: str | None, rule: LimitRule | None) -> None:
         """Override the limit of a queue or tenant.
@@ -115,6 +186,7 @@ class Control:
         """
         self.get_queue(queue, None if tenant == ALL_TENANTS else tenant)
         self.store.override_limit(LimitId.for_selection(queue, tenant), rule)
+        self._audit("set limit", queue=queue, tenant=tenant, **_describe_rule(rule))
 
     def set_task_limit(self, name: str, rule: LimitRule | None) -> None:
         """Override a task limit.
@@ -126,7 +198,9 @@ class Control:
         Raises:
             StrategiesError: The limit is not in use, and no task of the app declares it.
         """
-        known = {limit.name for limit in self.snapshot.task_limits.values()}
+        known = {
+            limit.name for limit in self.snapshot.task_limits.values() if not limit.id.paused_task
+        }
         if name not in known:
             self.app.loader.import_default_modules()  # Registers the app's tasks.
             configured = load_settings(self.app.conf).limits.tasks
@@ -134,9 +208,10 @@ class Control:
         if not known & {name, re.sub(r"\[.+\]$", "[KEY]", name)}:
             raise StrategiesError(f"unknown task limit {name}; {suggest_name(name, known)}")
         self.store.override_limit(LimitId.for_task(name), rule)
+        self._audit("set limit", name=name, **_describe_rule(rule))
 
     def purge(self, queue: str, tenant: str | None = None) -> int:
-        """Delete waiting, scheduled, throttled and paused jobs. Running jobs and dead letters stay.
+        """Delete waiting, scheduled, throttled and paused jobs. Running and failed jobs stay.
 
         Args:
             queue: The queue name.
@@ -145,13 +220,15 @@ class Control:
         Returns:
             The number of jobs deleted.
         """
-        header = self.get_queue(queue, tenant).options.tenant_header
-        steps = (self.app.conf.broker_transport_options or {}).get("priority_steps")
-        priorities = self.store.keys.get_own_priorities(get_used_priorities(self.app, queue, steps))
-        if tenant is None:
-            return self.store.purge(queue, priorities)
-        assert header is not None  # Checked by get_queue.
-        return maintenance.purge_tenant(self.store, queue, tenant, header, priorities)
+        self.get_queue(queue, tenant)
+        if tenant is not None:
+            selector = JobSelector(
+                queue=queue, tenant=tenant, states=[JobState.SCHEDULED, *QUEUED_STATES]
+            )
+            return Jobs(self.app, self.store, self.actor).delete(selector).changed
+        deleted = self.store.purge(queue, get_own_priorities(self.app, self.store, queue))
+        self._audit("purge", queue=queue, changed=deleted)
+        return deleted
 
     def roll_back(self, queue: str) -> int:
         """Move all jobs of a queue back to Kombu's lists, where stock workers find them.
@@ -185,63 +262,34 @@ class Control:
         total = 0
         while moved := self.store.rollback(queue):
             total += moved
+        self._audit("rollback", queue=queue, changed=total)
         if moved is None:
             raise StrategiesError(f"a worker has just started to consume {queue}: stop it first")
         return total
 
-    def select_dead_letters(
-        self, queue: str | None = None, ids: Collection[str] | None = None
-    ) -> list[DeadLetter]:
-        """Select dead letters to list, retry or discard.
+    def set_retention(self, retention: Retention) -> None:
+        """Change how many failed jobs each queue keeps, and drop the surplus now.
 
         Args:
-            queue: The queue name, or None for all queues.
-            ids: Task ids or entry ids, or None for all dead letters.
-
-        Returns:
-            The dead letters, oldest first within each queue.
+            retention: The new limits.
 
         Raises:
-            StrategiesError: One of the ids matches no dead letter.
+            ValueError: A limit is not an integer from 0 to 10**15.
         """
-        letters = [
-            letter
-            for selected in self.snapshot.select_queues(queue)
-            for letter in iter_dead_letters(self.store, selected.name)
-        ]
-        if ids is None:
-            return letters
-        if unknown := set(ids).difference(
-            *((letter.entry_id, letter.task_id) for letter in letters)
-        ):
-            raise StrategiesError(
-                f"{queue or 'the broker'} has no dead letter {', '.join(sorted(unknown))}"
-            )
-        return [letter for letter in letters if letter.entry_id in ids or letter.task_id in ids]
+        for name, value in retention._asdict().items():
+            if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 10**15:
+                raise ValueError(f"{name} = {value!r}: must be an integer from 0 to 10**15")
+        self.store.set_retention(retention, self.snapshot.queues)
+        self._audit("set retention", **retention._asdict())
 
-    def retry_dead_letters(self, letters: Iterable[DeadLetter]) -> int:
-        """Move dead letters to the back of their queues.
+    def _audit(self, action: str, **details: object) -> None:
+        """Record a change in the audit log."""
+        audit.add_entry(self.store, self.actor, action, details)
 
-        Args:
-            letters: The result of :meth:`select_dead_letters`.
 
-        Returns:
-            The number requeued, which excludes any that no longer exist.
-        """
-        return sum(
-            self.store.retry_dead_letter(letter.queue, letter.entry_id) for letter in letters
-        )
-
-    def discard_dead_letters(self, letters: Iterable[DeadLetter]) -> int:
-        """Delete dead letters.
-
-        Args:
-            letters: The result of :meth:`select_dead_letters`.
-
-        Returns:
-            The number deleted, which excludes any that no longer exist.
-        """
-        return sum(
-            maintenance.delete_dead_letter(self.store, letter.queue, letter.entry_id)
-            for letter in letters
-        )
+def _describe_rule(rule: LimitRule | None) -> dict[str, object]:
+    """Return a limit's rule for the audit log."""
+    if rule is None:
+        return {"reset": True}
+    burst = rule.burst if rule.interval_ms else None
+    return {"to": rule.concurrency, "rate": format_rate(rule.interval_ms), "burst": burst}

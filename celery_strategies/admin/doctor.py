@@ -13,12 +13,12 @@ from celery import Celery
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
-from celery_strategies.admin.formatting import format_count
+from celery_strategies.admin.formatting import format_count, format_duration
 from celery_strategies.admin.repair import repair_indexes
 from celery_strategies.admin.snapshot import Queue, Snapshot
 from celery_strategies.broker import diagnostics
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
-from celery_strategies.broker.models import QueueOptions
+from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import build_queue_options
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
@@ -49,7 +49,8 @@ Check = Literal[
     "priorities",
     "fair share",
     "limits",
-    "dead letters",
+    "starvation",
+    "failed jobs",
 ]
 
 
@@ -96,6 +97,7 @@ def run_checks(app: Celery) -> Iterator[Finding]:
             yield from _check_priorities(app, settings, snapshot)
             for queue in snapshot.queues.values():
                 yield from _check_queue(settings, queue)
+            yield from check_jobs(snapshot)
     except (StrategiesError, ImproperlyConfigured) as error:
         yield Finding("broker", str(error), "check broker_url and the server")
 
@@ -123,6 +125,9 @@ def _check_server(store: Store) -> Iterator[Finding]:
     if info.eviction_policy.startswith("allkeys"):
         message = f"maxmemory-policy is {info.eviction_policy}: a full Redis evicts queues"
         yield Finding("memory", message, "set it to noeviction", is_error=info.has_memory_limit)
+    if not info.append_only:
+        message = "appendonly is off: a crash of Redis loses all jobs since its last snapshot"
+        yield Finding("disk", message, "set appendonly yes", is_error=False)
     if info.persistence_failed:
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
 
@@ -181,7 +186,7 @@ def _check_priorities(app: Celery, settings: Settings, snapshot: Snapshot) -> It
 
 
 def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
-    """Warn about workers whose settings differ from this app's, jobs without a tenant, and dead letters."""
+    """Warn about workers whose settings differ from this app's, and about jobs without a tenant."""
     if settings.fair_share and queue.consumers and not queue.has_tenants:
         message = f"the workers of {queue.name} do not use fair share, but this app enables it"
         yield Finding("fair share", message, "restart them with the same settings", is_error=False)
@@ -195,10 +200,30 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
         message = f"{queue.name} has {format_count(no_tenant.backlog)} with no tenant"
         hint = "import celery_strategies in producers, and check what strategies_fair_share returns"
         yield Finding("fair share", message, hint, is_error=False)
-    if queue.counts.failed:
-        message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
-        hint = f"celery strategies dead-letters {queue.name}"
-        yield Finding("dead letters", message, hint, is_error=False)
+
+
+def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the queues that starve, and those that have failed jobs.
+
+    Args:
+        snapshot: A recent snapshot.
+
+    Yields:
+        Each problem found.
+    """
+    for queue in snapshot.queues.values():
+        if preferred := snapshot.get_starving_behind(queue):
+            message = (
+                f"{queue.name} is starving: no job has started for {format_duration(queue.stalled_seconds)}, "
+                f"because the priority strategy serves {', '.join(preferred)} first"
+            )
+            yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
+        if queue.counts.failed:
+            message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
+            if queue.failed_dropped:
+                message += f", and the retention has dropped {queue.failed_dropped:,} more"
+            hint = f"celery strategies jobs errors --queue {queue.name}"
+            yield Finding("failed jobs", message, hint, is_error=False)
 
 
 def _normalize_limits(options: QueueOptions) -> object:

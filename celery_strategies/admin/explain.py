@@ -12,9 +12,11 @@ from celery_strategies.admin.formatting import (
     format_pause,
     format_tenant,
 )
-from celery_strategies.admin.jobs import Job, Position
 from celery_strategies.admin.messages import summarize_message
-from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot, Worker
+from celery_strategies.admin.models import Job
+from celery_strategies.admin.snapshot import JobState, Queue, RunningJob, Snapshot, Worker
+from celery_strategies.broker.browse import QueuedMessage, ReservedMessage
+from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.queries import LOCK_TTL_MS, JobList
 from celery_strategies.broker.store import Store
 
@@ -45,32 +47,97 @@ class Reason:
     message: str
 
 
-def explain_job(store: Store, snapshot: Snapshot, job: Job) -> list[Reason]:
-    """List everything that keeps a queued job from running now.
+@dataclass(frozen=True)
+class Explanation:
+    """Where a job is, and what keeps it from running.
+
+    Attributes:
+        description: A phrase that follows the task's name, such as `is scheduled to run in 10 min`.
+        reasons: In fetch order. At least one for a waiting, throttled or paused job, and none for any other.
+    """
+
+    description: str
+    reasons: list[Reason]
+
+
+def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
+    """Describe a job, and list everything that keeps it from running now.
 
     Args:
-        store: A connection from :func:`~celery_strategies.admin.connect`.
-        snapshot: The snapshot that was passed to :func:`~celery_strategies.admin.find_job`.
-        job: The result of that call.
-
-    Returns:
-        At least one reason, in fetch order; or none if the job is scheduled, running or failed.
+        store: A connection from [`connect`][celery_strategies.admin.connect].
+        snapshot: A recent result of [`collect_snapshot`][celery_strategies.admin.collect_snapshot].
+        job: A result of [`Jobs.show`][celery_strategies.admin.Jobs.show].
     """
-    if job.position is None:
-        return []
-    explainer = _Explainer(store, snapshot, snapshot.queues[job.queue], job.position)
-    reasons = [Reason(step, message) for step in FetchStep for message in _CHECKS[step](explainer)]
-    return reasons or [Reason(FetchStep.SLOTS, "the job is next, and runs in the first free slot")]
+    description, message = _describe_job(store, snapshot, job), job.stored
+    if not isinstance(message, QueuedMessage):
+        return Explanation(description, [])
+    queue = snapshot.queues.get(job.queue)
+    job_lists = queue.job_lists if queue else []
+    job_list = next((each for each in job_lists if each.key == message.job_list.key), None)
+    if queue is None or job_list is None:
+        reason = Reason(FetchStep.POSITION, "the job has only just arrived where it is. Ask again")
+        return Explanation(description, [reason])
+    explainer = _Explainer(store, snapshot, queue, job, job_list, message.jobs_ahead)
+    reasons = [Reason(step, text) for step in FetchStep for text in _CHECKS[step](explainer)]
+    is_next = Reason(FetchStep.SLOTS, "the job is next, and runs in the first free slot")
+    return Explanation(description, reasons or [is_next])
+
+
+def _describe_job(store: Store, snapshot: Snapshot, job: Job) -> str:
+    """Return the phrase for :attr:`Explanation.description`."""
+    if job.failure:
+        return f"has failed with {job.failure.error}: {job.failure.reason}"
+    if isinstance(job.stored, ReservedMessage):
+        return _describe_reservation(store, snapshot, job.stored.tag)
+    if job.is_revoked or job.has_expired(max(snapshot.now_ms, job.eta_ms or 0)):
+        cause = "is revoked" if job.is_revoked else "has expired"
+        if not (job.is_revoked or job.has_expired(snapshot.now_ms)):
+            cause = "expires before it is due"
+        return (
+            f"{cause}, and will not run. It counts as {job.state.value} until a worker discards it"
+        )
+    delay = ((job.eta_ms or 0) - snapshot.now_ms) / 1000
+    if job.state is JobState.SCHEDULED:
+        if delay < 0:
+            return f"has been due for {format_duration(-delay)}, but no worker has promoted it yet"
+        return f"is scheduled to run in {format_duration(delay)}"
+    # A job with an ETA becomes scheduled only once a worker has fetched it.
+    due = f", and is due in {format_duration(delay)}" if delay > 0 else ""
+    return f"is {job.state.value} (priority {job.priority}){due}"
+
+
+def _describe_reservation(store: Store, snapshot: Snapshot, tag: DeliveryTag | None) -> str:
+    """Describe which worker holds a job, and what happens to the job if that worker is dead."""
+    if tag is None:
+        return "is reserved by a stock worker"
+    worker = next((worker for worker in snapshot.workers if worker.id == tag.worker_id), None)
+    if worker and not worker.is_alive:
+        _, acked_early = store.get_reserved_message(tag)
+        return f"was running on {worker.name}, which is dead. " + (
+            "The job was acknowledged when it started, so it is kept as failed"
+            if acked_early
+            else "Any live worker with -P strategies requeues the job"
+        )
+    runtime = format_duration(snapshot.now_ms / 1000 - tag.fetched_at_us / 1_000_000)
+    return f"has been running on {worker.name if worker else tag.worker_id} for {runtime}"
 
 
 class _Explainer:
     """Checks one queued job. Each ``check_*`` method yields a message for every obstacle at its step."""
 
-    def __init__(self, store: Store, snapshot: Snapshot, queue: Queue, position: Position) -> None:
+    def __init__(
+        self,
+        store: Store,
+        snapshot: Snapshot,
+        queue: Queue,
+        job: Job,
+        job_list: JobList,
+        jobs_ahead: int,
+    ) -> None:
         self.store = store
         self.snapshot = snapshot
         self.queue = queue
-        self.job_list, self.jobs_ahead = position
+        self.job, self.job_list, self.jobs_ahead = job, job_list, jobs_ahead
         self.limits = snapshot.get_limits(queue, self.job_list)
         self.eligible = self._get_eligible_subqueues(queue)
 
@@ -81,8 +148,14 @@ class _Explainer:
             yield f"no worker with -P strategies consumes {name}: start one with -Q {name}"
 
     def check_pause(self) -> Iterator[str]:
-        """Report a paused queue or tenant."""
-        for limit in self.limits:
+        """Report a paused queue, tenant or task, also before a worker has set the job aside."""
+        limits = {limit.id: limit for limit in self.limits}
+        if (
+            self.job.task
+            and (pause := LimitId.for_task_pause(self.job.task)) in self.snapshot.task_limits
+        ):
+            limits[pause] = self.snapshot.task_limits[pause]
+        for limit in limits.values():
             if limit.paused_until_ms:
                 yield f"{limit.name} is {format_pause(limit.paused_until_ms)}"
 
@@ -200,7 +273,7 @@ class _Explainer:
         for job in jobs[:MAX_LISTED_NAMES]:
             envelope, _ = self.store.get_reserved_message(job.delivery_tag)
             message = summarize_message(envelope or {})  # The job may have finished meanwhile.
-            task = " ".join(filter(None, (message.task, message.task_id)))
+            task = " ".join(filter(None, (message.task, message.task_id))) or "a job"
             worker = job.worker if job.worker_is_alive else f"{job.worker} (dead)"
             runtime = format_duration((self.snapshot.now_ms - job.started_at_ms) / 1000)
             descriptions.append(f"{task} on {worker} for {runtime}")

@@ -4,31 +4,36 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from typing import NamedTuple
+from itertools import accumulate
+from typing import NamedTuple, get_args
 
 from celery import Celery
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.core import Metric as MetricFamily
 from prometheus_client.registry import Collector
+from prometheus_client.utils import floatToGoString
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
-from celery_strategies.admin.snapshot import JobState, Queue, Snapshot
+from celery_strategies.admin.snapshot import JobState, Latency, Queue, Snapshot
+from celery_strategies.broker.stats import RUNTIME_BOUNDS, OutcomeKind
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 
 logger = logging.getLogger(__name__)
 
-#: The label under which the tenants that have no series of their own are summed.
-OTHER_TENANTS = "(others)"
+#: The label under which the tenants and the limits that have no series of their own are summed.
+OTHERS = "(others)"
 
 
 class Metric(NamedTuple):
-    """The help text and the label names of a gauge."""
+    """The help text, the label names and the type of a metric."""
 
     description: str
     labels: tuple[str, ...] = ()
+    family: type[GaugeMetricFamily | CounterMetricFamily] = GaugeMetricFamily
 
 
-#: All gauges, by their name without the prefix ``celery_strategies_``.
+#: All gauges and counters, by their name without the prefix ``celery_strategies_``.
 METRICS = {
     "up": Metric("1 if Redis is reachable. If 0, no other metric is exported."),
     "workers": Metric("Live workers."),
@@ -40,10 +45,31 @@ METRICS = {
     "slots_wanted": Metric("Running jobs plus jobs that are ready to start.", ("queue",)),
     "longest_run_seconds": Metric("Runtime of the oldest running job.", ("queue",)),
     "consumers": Metric("Workers that consume a queue, excluding standby workers.", ("queue",)),
+    "latency_seconds": Metric(
+        "Age of the oldest job that could run. Absent if unknown. May be a lower bound.", ("queue",)
+    ),
+    "starving": Metric(
+        "1 if the priority strategy has kept a queue waiting for a minute.", ("queue",)
+    ),
+    "attempts_total": Metric(
+        "Attempts that have ended, by outcome: succeeded, failed or retried.",
+        ("queue", "task", "outcome"),
+        CounterMetricFamily,
+    ),
+    "failed_dropped_total": Metric(
+        "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
+    ),
+    "task_paused": Metric("1 for each paused task.", ("task",)),
     "tenant_backlog": Metric("Waiting, throttled and paused jobs.", ("queue", "tenant")),
     "limit_running_jobs": Metric("Running jobs that count toward a limit.", ("limit",)),
     "limit_backlog": Metric("Queued jobs that a limit applies to.", ("limit",)),
 }
+
+#: The one histogram.
+RUNTIME_NAME, RUNTIME = (
+    "runtime_seconds",
+    Metric("Run time of the attempts that have ended.", ("task",)),
+)
 
 #: A key of ``METRICS``, the label values, and the value.
 _Sample = tuple[str, tuple[str, ...], float]
@@ -61,22 +87,22 @@ class MetricsCollector(Collector):
         self.app = app
         self.max_series = max_series
 
-    def collect(self) -> list[GaugeMetricFamily]:
+    def collect(self) -> list[MetricFamily]:
         """Return all metrics. Without Redis, return only ``up``: zeros would make an autoscaler stop workers."""
-        gauges = {
-            name: GaugeMetricFamily(f"celery_strategies_{name}", description, labels=labels)
-            for name, (description, labels) in METRICS.items()
+        families = {
+            name: family(f"celery_strategies_{name}", description, labels=labels)
+            for name, (description, labels, family) in METRICS.items()
         }
         try:
             with connect(self.app) as store:
                 snapshot = collect_snapshot(self.app, store)
         except (StrategiesError, ImproperlyConfigured) as error:
             logger.warning("Cannot collect metrics: %s", error)
-            gauges["up"].add_metric((), 0)
-            return [gauges["up"]]
+            families["up"].add_metric((), 0)
+            return [families["up"]]
         for name, labels, value in self._iter_samples(snapshot):
-            gauges[name].add_metric(labels, value)
-        return list(gauges.values())
+            families[name].add_metric(labels, value)
+        return [*families.values(), _build_runtime_histogram(snapshot)]
 
     def _iter_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
         """Yield every sample of a snapshot."""
@@ -86,7 +112,18 @@ class MetricsCollector(Collector):
         yield "slots", (), sum(worker.slots for worker in workers)
         for queue in snapshot.queues.values():
             yield from self._iter_queue_samples(snapshot, queue)
-        for limit in snapshot.get_active_limits()[: self.max_series]:
+        for task in snapshot.tasks.values():
+            if task.paused_until_ms:
+                yield "task_paused", (task.name,), 1
+        limits, others = snapshot.get_active_limits(), slice(self.max_series, None)
+        if limits[others]:
+            yield (
+                "limit_running_jobs",
+                (OTHERS,),
+                sum(len(each.running_jobs) for each in limits[others]),
+            )
+            yield "limit_backlog", (OTHERS,), sum(each.backlog for each in limits[others])
+        for limit in limits[: self.max_series]:
             yield "limit_running_jobs", (limit.name,), len(limit.running_jobs)
             yield "limit_backlog", (limit.name,), limit.backlog
 
@@ -99,10 +136,36 @@ class MetricsCollector(Collector):
         oldest_ms = min((job.started_at_ms for job in queue.running_jobs), default=snapshot.now_ms)
         yield "longest_run_seconds", (queue.name,), (snapshot.now_ms - oldest_ms) / 1000
         yield "consumers", (queue.name,), len(queue.consumers)
+        if queue.latency is not None and queue.latency != Latency(0, is_lower_bound=True):
+            yield "latency_seconds", (queue.name,), queue.latency.seconds
+        yield "starving", (queue.name,), bool(snapshot.get_starving_behind(queue))
+        yield "failed_dropped_total", (queue.name,), queue.failed_dropped
+        for task, activity in queue.activity_by_task.items():
+            for outcome in get_args(OutcomeKind):
+                yield (
+                    "attempts_total",
+                    (queue.name, task, outcome),
+                    getattr(activity.totals, outcome),
+                )
         tenants = list(queue.tenants.values()) if queue.has_tenants else []
         for tenant in tenants[: self.max_series]:
             # Prometheus treats an empty label as absent.
             yield "tenant_backlog", (queue.name, tenant.name or ""), tenant.backlog
         if others := tenants[self.max_series :]:
             backlog = sum(tenant.backlog for tenant in others)
-            yield "tenant_backlog", (queue.name, OTHER_TENANTS), backlog
+            yield "tenant_backlog", (queue.name, OTHERS), backlog
+
+
+def _build_runtime_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
+    """Return the run times of the tasks that have any."""
+    name = f"celery_strategies_{RUNTIME_NAME}"
+    histogram = HistogramMetricFamily(name, RUNTIME.description, labels=RUNTIME.labels)
+    for task in snapshot.tasks.values():
+        totals = task.activity.totals
+        if totals.runtime_buckets:
+            counts = accumulate(
+                totals.runtime_buckets[index] for index in range(len(RUNTIME_BOUNDS))
+            )
+            buckets = list(zip(map(floatToGoString, RUNTIME_BOUNDS), counts, strict=True))
+            histogram.add_metric((task.name,), buckets, totals.runtime_total)
+    return histogram

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from datetime import datetime
 
-from celery_strategies.admin.snapshot import INDEFINITELY
+from celery_strategies.admin.snapshot import INDEFINITELY, Latency
 from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.stats import RUNTIME_BOUNDS
+
+#: Stands for a figure that is unknown, or has nothing to be computed from.
+UNKNOWN = "-"
 
 
 def format_count(count: int, noun: str = "job") -> str:
@@ -19,6 +25,43 @@ def format_duration(seconds: float) -> str:
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"
     return f"{max(0, seconds):.1f} s"
+
+
+def format_runtime(seconds: float | None) -> str:
+    """Format a run time, such as ``2.5 ms`` or ``3.2 s``."""
+    if seconds is None:
+        return UNKNOWN
+    return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else format_duration(seconds)
+
+
+def format_percentile(bound: float | None) -> str:
+    """Format the upper bound of a run time bucket, such as ``<= 250 ms``."""
+    if bound == math.inf:
+        return f"> {format_runtime(RUNTIME_BOUNDS[-2])}"
+    return UNKNOWN if bound is None else f"<= {format_runtime(bound)}"
+
+
+def format_latency(latency: Latency | None) -> str:
+    """Format a queue latency, such as ``3.2 s`` or ``>= 21 min``."""
+    if latency is None or (latency.is_lower_bound and not latency.seconds):
+        return UNKNOWN
+    return (">= " if latency.is_lower_bound else "") + format_duration(latency.seconds)
+
+
+def format_throughput(per_second: float | None) -> str:
+    """Format a throughput, such as ``1,200/s``, ``3.5/s`` or ``2.0/min``."""
+    if per_second is None:
+        return UNKNOWN
+    if 0 < per_second < 1:
+        return f"{60 * per_second:.1f}/min"
+    return f"{per_second:,.{1 if 0 < per_second < 100 else 0}f}/s"
+
+
+def format_fraction(fraction: float | None) -> str:
+    """Format a fraction as a percentage. One that is not zero is never rounded to zero."""
+    if fraction is None:
+        return UNKNOWN
+    return "< 0.1 %" if 0 < fraction < 0.001 else f"{100 * fraction:.1f} %"
 
 
 def format_rate(interval_ms: float) -> str | None:
@@ -35,8 +78,33 @@ def format_pause(until_ms: int) -> str:
     """Describe a pause that ends at a Unix time in milliseconds, in the local time zone."""
     if until_ms >= INDEFINITELY:
         return "paused indefinitely"
-    end = datetime.fromtimestamp(until_ms / 1000).astimezone()
-    return f"paused until {end:%Y-%m-%d %H:%M:%S %Z}"
+    return f"paused until {format_time(until_ms)}"
+
+
+def format_time(time_ms: float) -> str:
+    """Format a Unix time in milliseconds, in the local time zone."""
+    try:
+        return f"{datetime.fromtimestamp(time_ms / 1000).astimezone():%Y-%m-%d %H:%M:%S %Z}"
+    except (OverflowError, OSError, ValueError):  # A message may claim any time.
+        return UNKNOWN
+
+
+def format_audit_details(details: Mapping[str, object]) -> str:
+    """Format the details of an audit entry, such as ``queue=reports, paused indefinitely``."""
+    parts = []
+    for name, value in details.items():
+        if name == "until_ms" and isinstance(value, int):
+            parts.append(format_pause(value))
+        elif value is True:
+            parts.append(name)
+        else:
+            parts.append(f"{name}={' '.join(value) if isinstance(value, list) else value}")
+    return ", ".join(parts)
+
+
+def format_task(name: str | None) -> str:
+    """Return a task's name, or a placeholder for messages that name no known task."""
+    return name or "(no known task)"
 
 
 def format_tenant(name: str | None) -> str:
@@ -46,6 +114,8 @@ def format_tenant(name: str | None) -> str:
 
 def format_limit_name(limit_id: LimitId) -> str:
     """Return the name of a task limit or a queue, or ``acme in reports`` for a tenant."""
+    if task := limit_id.paused_task:
+        return f"task {task}"
     if limit_id.scope == "retry":
         priority, _, tenant = str(limit_id.name).partition(":")
         return (

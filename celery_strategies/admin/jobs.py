@@ -1,198 +1,402 @@
-"""Inspect individual jobs: find one by task id, or peek at the front of a queue."""
+"""The jobs API: one selector, and the verbs list, show, retry, run now, move and delete."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+import time
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from typing import TypeAlias
 
-from celery_strategies.admin.formatting import format_duration
-from celery_strategies.admin.messages import MessageSummary, summarize_message
-from celery_strategies.admin.snapshot import JobState, Snapshot
-from celery_strategies.broker import browse
-from celery_strategies.broker.batching import BATCH_SIZE, with_deadline
-from celery_strategies.broker.models import DeliveryTag
-from celery_strategies.broker.queries import JobList
+from celery import Celery
+
+from celery_strategies.admin.collect import get_consumed_priorities, get_own_priorities
+from celery_strategies.admin.messages import rewrite_message
+from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
+from celery_strategies.admin.search import Message, Search
+from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
+from celery_strategies.broker import audit, queries
+from celery_strategies.broker.audit import Actor
+from celery_strategies.broker.browse import ReservedMessage, get_fingerprint, parse_envelope
+from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.editing import MAX_DISTANCE, Edit, QueueEditor, StoredMessage
+from celery_strategies.broker.models import QueueOptions, QueueSpec, get_broadcast_queue
 from celery_strategies.broker.store import Store
+from celery_strategies.consumer.queues import is_broadcast
 from celery_strategies.errors import StrategiesError
+from celery_strategies.settings import validate_name
+
+ALL_JOBS = JobSelector()
+#: The audit log names up to this many ids.
+MAX_AUDITED_IDS = 20
+
+#: Receives the number of jobs that an operation has changed so far.
+ProgressCallback: TypeAlias = Callable[[int], object]
+#: Returns how to change a job, why to skip it, or None if the operation does not concern it.
+Verb: TypeAlias = Callable[[Job, StoredMessage], Edit | str | None]
 
 
 class JobNotFoundError(StrategiesError):
-    """The broker has no message with the given task id."""
+    """The broker has no message with the given id."""
 
 
-class Position(NamedTuple):
-    """The list that holds a queued job, and the number of jobs ahead of it in that list."""
+class Jobs:
+    """Find jobs and act on them, beside running workers.
 
-    job_list: JobList
-    jobs_ahead: int
+    A message's body is never deserialized. The operations work in small atomic steps, so an interrupted one has
+    changed some jobs and left the others as they were. A job that a worker fetches meanwhile is not changed.
 
-
-@dataclass(frozen=True)
-class Job:
-    """A job that :func:`find_job` located."""
-
-    state: JobState
-    queue: str
-    message: MessageSummary
-    #: The state as a phrase that follows the task name, such as ``is scheduled to run in 10 min``.
-    description: str
-    #: Set for waiting, throttled and paused jobs.
-    position: Position | None = None
-
-
-@dataclass(frozen=True)
-class JobPreview:
-    """A job in the result of :func:`peek_jobs`."""
-
-    task: str
-    task_id: str | None
-    state: JobState
-    runtime_ms: int | None = None
-
-
-def find_job(store: Store, snapshot: Snapshot, task_id: str, timeout: float = math.inf) -> Job:
-    """Locate a job by scanning the broker's messages. A million messages take a few seconds.
+    Every method raises `StrategiesError` if the selector names an unknown queue.
 
     Args:
-        store: A connection from :func:`~celery_strategies.admin.connect`.
-        snapshot: A recent snapshot, which names the queues to search.
-        task_id: The job's task id.
-        timeout: Seconds after which to give up.
+        app: The Celery app.
+        store: A connection from [`connect`][celery_strategies.admin.connect].
+        actor: Whom the audit log names. By default, the user of this process.
 
-    Returns:
-        The job and its state.
-
-    Raises:
-        JobNotFoundError: No message has this id.
-        StrategiesError: The search timed out.
+    Example:
+        ```python
+        with connect(app) as store:
+            Jobs(app, store).retry(JobSelector(task="proj.sync", error="TimeoutError"))
+        ```
     """
-    store = with_deadline(store, timeout)
-    # Each search yields candidates. Running jobs are searched twice, because the job may start meanwhile.
-    searches = (_search_running, _search_scheduled, _search_failed, _search_queued, _search_running)
-    try:
-        for search in searches:
-            for job in search(store, snapshot, task_id):
-                if job.message.task_id == task_id:
-                    return job
-    except TimeoutError:
-        raise StrategiesError(
-            f"the search timed out after {timeout:g} s; `celery strategies explain` has no time limit"
-        ) from None
-    raise JobNotFoundError(
-        f"job {task_id} not found: it has finished, was never published, or went to another broker"
-    )
 
+    def __init__(self, app: Celery, store: Store, actor: Actor | None = None) -> None:
+        self.app = app
+        self.store = store
+        self.actor = actor or Actor.for_current_user()
 
-def peek_jobs(
-    store: Store, snapshot: Snapshot, queue_name: str, tenant: str | None = None, max_jobs: int = 5
-) -> list[JobPreview]:
-    """Preview the jobs at the front of a queue without consuming them.
+    def list(
+        self,
+        selector: JobSelector = ALL_JOBS,
+        *,
+        offset: int = 0,
+        limit: int | None = 50,
+        timeout: float = math.inf,
+    ) -> JobPage:
+        """Return a page of jobs. The search ends as soon as the page is full.
 
-    Args:
-        store: A connection from :func:`~celery_strategies.admin.connect`.
-        snapshot: A recent snapshot.
-        queue_name: The queue.
-        tenant: Include only this tenant's jobs.
-        max_jobs: The maximum number of running jobs, and of queued jobs.
-
-    Returns:
-        Running jobs, followed by the first jobs of the list that is served next.
-
-    Raises:
-        StrategiesError: The queue is unknown.
-    """
-    queue, previews = snapshot.get_queue(queue_name), []
-    for job in [job for job in queue.running_jobs if tenant in (None, job.tenant)][:max_jobs]:
-        envelope, _ = store.get_reserved_message(job.delivery_tag)
-        if envelope:  # The job may have finished since the snapshot.
-            message, runtime_ms = summarize_message(envelope), snapshot.now_ms - job.started_at_ms
-            previews.append(JobPreview(message.task, message.task_id, JobState.RUNNING, runtime_ms))
-    job_list = queue.next_list if tenant is None else queue.next_list_by_tenant.get(tenant)
-    if job_list:
-        [envelopes] = browse.peek_messages(store, [job_list], max_jobs)
-        state = snapshot.get_state(queue, job_list)
-        previews += [
-            JobPreview(message.task, message.task_id, state)
-            for message in map(summarize_message, envelopes)
-        ]
-    return previews
-
-
-def measure_latencies(store: Store, lists: Sequence[JobList], now_ms: int) -> dict[JobList, float]:
-    """Return the seconds that each list's next job has been queued, since it was published or became due.
-
-    A list is omitted if it is empty, or if its next message has no timestamp.
-    """
-    latencies = {}
-    for job_list, envelopes in zip(lists, browse.peek_messages(store, lists, 1), strict=True):
-        for message in map(summarize_message, envelopes):
-            if message.sent_at is not None:
-                latencies[job_list] = max(0, now_ms / 1000 - max(message.sent_at, message.eta or 0))
-    return latencies
-
-
-def _get_search_bytes(task_id: str) -> bytes:
-    """Return a task id, or of a UUID only the last group, because Kombu stores ``UUID`` objects without hyphens."""
-    parts = task_id.split("-")
-    return (parts[-1] if [len(part) for part in parts] == [8, 4, 4, 4, 12] else task_id).encode()
-
-
-def _search_running(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
-    """Yield the reserved jobs whose message contains a task id."""
-    for envelope, queue, tag in browse.search_reserved(store, _get_search_bytes(task_id)):
-        description = _describe_reservation(store, snapshot, tag)
-        yield Job(JobState.RUNNING, queue, summarize_message(envelope), description)
-
-
-def _describe_reservation(store: Store, snapshot: Snapshot, tag: DeliveryTag | None) -> str:
-    """Describe which worker holds a job, and what happens to the job if that worker is dead."""
-    if tag is None:
-        return "is reserved by a stock worker"
-    worker = next((worker for worker in snapshot.workers if worker.id == tag.worker_id), None)
-    if worker and not worker.is_alive:
-        _, acked_early = store.get_reserved_message(tag)
-        return f"was running on {worker.name}, which is dead. " + (
-            "The job was acknowledged when it started, so it becomes a dead letter"
-            if acked_early
-            else "Any live worker with -P strategies requeues the job"
+        Args:
+            selector: The jobs to list.
+            offset: The number of jobs to skip.
+            limit: The largest number of jobs to return, or None for all.
+            timeout: Seconds after which to return the jobs found so far.
+        """
+        search, jobs, timed_out = Search(self.app, self.store, selector, timeout), [], False
+        try:
+            for job in islice(search, offset, None if limit is None else offset + limit + 1):
+                jobs.append(job)  # noqa: PERF402  # A timeout must keep the jobs found so far.
+        except TimeoutError:
+            timed_out = True
+        return JobPage(
+            jobs=jobs[:limit],
+            has_more=limit is not None and len(jobs) > limit,
+            timed_out=timed_out,
+            examined=search.examined,
+            unknown_age=len(search.unknown_age),
+            now_ms=search.now_ms,
         )
-    runtime = format_duration(snapshot.now_ms / 1000 - tag.fetched_at_us / 1_000_000)
-    return f"has been running on {worker.name if worker else tag.worker_id} for {runtime}"
+
+    def show(self, job_id: str, *, queue: str | None = None, timeout: float = math.inf) -> Job:
+        """Return the job with an id. If an earlier attempt has failed too, return the one that has not.
+
+        Args:
+            job_id: The task id.
+            queue: Search only this queue, which is faster.
+            timeout: Seconds after which to give up. A million jobs take a few seconds.
+
+        Raises:
+            JobNotFoundError: No message has this id.
+            StrategiesError: The search timed out.
+        """
+        search = Search(self.app, self.store, JobSelector(queue=queue, ids=[job_id]), timeout)
+        try:
+            # The job may start while the queues are searched.
+            job = next(iter(search), None) or next(search.iter_running(), None)
+        except TimeoutError:
+            raise StrategiesError(
+                f"the search timed out after {timeout:g} s; `celery strategies jobs show` has no time limit"
+            ) from None
+        if job is not None:
+            return job
+        raise JobNotFoundError(
+            f"job {job_id} not found: it has finished, was never published, or went to another broker"
+        )
+
+    def group_failures(self, selector: JobSelector = ALL_JOBS) -> Sequence[FailureGroup]:
+        """Return the selected failed jobs by exception class and task, the largest group first.
+
+        Args:
+            selector: The jobs to group. Its states are ignored.
+        """
+        counts = Counter[tuple[str, str | None]]()
+        latest: dict[tuple[str, str | None], Job] = {}
+        for job in Search(self.app, self.store, replace(selector, states=[JobState.FAILED])):
+            assert job.failure is not None
+            key = job.failure.error, job.task
+            counts[key] += 1
+            latest.setdefault(key, job)
+        return [FailureGroup(*key, count, latest[key]) for key, count in counts.most_common()]
+
+    def retry(
+        self,
+        selector: JobSelector,
+        *,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Move failed jobs to the back of their queues, each for one more attempt under the same id.
+
+        Covers only the jobs that had failed when the call began. Skips those that a worker would discard as revoked
+        or expired, and a worker's copies of broadcast jobs.
+
+        Args:
+            selector: The jobs to retry. Only failed jobs are considered.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+
+        Raises:
+            StrategiesError: The selector excludes failed jobs.
+        """
+        operation = _Operation(self, "retry", selector, {JobState.FAILED})
+        now_ms = operation.search.now_ms
+
+        def retry(job: Job, message: StoredMessage) -> Edit | str:
+            if job.is_revoked or job.has_expired(now_ms):
+                return "revoked" if job.is_revoked else "expired"
+            if _is_broadcast_copy(job):
+                return "broadcast"
+            replacement = rewrite_message(message.raw, sent_at=time.time())
+            return Edit(message, replacement, job.queue, job.priority or 0)
+
+        return operation.run(retry, dry_run, on_progress)
+
+    def run_now(
+        self,
+        selector: JobSelector,
+        *,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Make jobs that wait for their ETA due now. Pauses and limits still apply to them.
+
+        Skips jobs that are revoked or expired, and those of task protocol 1, whose ETA is in the body.
+
+        Args:
+            selector: The jobs to run. Only those with an ETA in the future are considered.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+
+        Raises:
+            StrategiesError: The selector includes only running or failed jobs.
+        """
+        operation = _Operation(self, "run now", selector, {JobState.SCHEDULED, *QUEUED_STATES})
+        now_ms = operation.search.now_ms
+
+        def run_now(job: Job, message: StoredMessage) -> Edit | str | None:
+            if (job.eta_ms or 0) <= now_ms:
+                return "already due" if selector.ids else None
+            if job.is_revoked or job.has_expired(now_ms):
+                return "revoked" if job.is_revoked else "expired"
+            if "eta" not in (parse_envelope(message.raw).get("headers") or ()):
+                return "ETA in the body"
+            return Edit(message, rewrite_message(message.raw, sent_at=time.time(), clear_eta=True))
+
+        return operation.run(run_now, dry_run, on_progress)
+
+    def move(
+        self,
+        selector: JobSelector,
+        to: str,
+        *,
+        create: bool = False,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Move queued and scheduled jobs to the back of another queue, where their retries then go as well.
+
+        A job keeps its tenant and its ETA. It keeps its priority too, or gets the next higher one that the queue has.
+
+        Args:
+            selector: The jobs to move. Failed jobs are not considered, and running ones are skipped.
+            to: The name of the queue.
+            create: Accept a queue that neither the app nor the broker knows.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+
+        Raises:
+            StrategiesError: The queue is unknown or a broadcast queue, or the selector includes only failed jobs.
+            ValueError: The queue's name is invalid.
+        """
+        operation = _Operation(self, "move", selector, set(JobState) - {JobState.FAILED}, to=to)
+        search, configured = operation.search, self.app.amqp.queues.get(validate_name(to))
+        if not create:
+            search.require_queue(to)
+        if to.startswith(get_broadcast_queue("").name) or (configured and is_broadcast(configured)):
+            raise StrategiesError(f"cannot move jobs to {to}, which is a broadcast queue")
+        if selector.queue == to:
+            raise StrategiesError(f"the jobs are already in {to}")
+        search.queues = [queue for queue in search.queues if queue != to]
+        steps = get_consumed_priorities(self.app, to)
+
+        def move(job: Job, message: StoredMessage) -> Edit | str:
+            if _is_broadcast_copy(job):
+                return "broadcast"
+            priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
+            return Edit(message, rewrite_message(message.raw, queue=to), to, priority)
+
+        return operation.run(move, dry_run, on_progress)
+
+    def delete(
+        self,
+        selector: JobSelector,
+        *,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Delete jobs. As with a purge, their results do not change, and their chains and chords are not told.
+
+        Args:
+            selector: The jobs to delete, which includes failed ones unless it names states. Running jobs are skipped.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+        """
+        operation = _Operation(self, "delete", selector, set(JobState))
+        return operation.run(lambda _, message: Edit(message), dry_run, on_progress)
 
 
-def _search_scheduled(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
-    """Yield the scheduled jobs whose message contains a task id."""
-    for queue in snapshot.queues:
-        for envelope, due_at_ms in browse.search_scheduled(
-            store, queue, _get_search_bytes(task_id)
-        ):
-            delay = format_duration((due_at_ms - snapshot.now_ms) / 1000)
-            description = f"is scheduled to run in {delay}"
-            yield Job(JobState.SCHEDULED, queue, summarize_message(envelope), description)
+def _is_broadcast_copy(job: Job) -> bool:
+    """Return whether a job is one worker's copy of a broadcast message."""
+    return job.queue.startswith(get_broadcast_queue("").name)
 
 
-def _search_failed(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
-    """Yield all dead letters, as candidates for a task id."""
-    for queue in snapshot.queues.values():
-        if queue.counts.failed:
-            for record in browse.iter_dead_letters(store, queue.name, BATCH_SIZE):
-                message = summarize_message(record.envelope)
-                description = f"has failed and is a dead letter: {record.reason}"
-                yield Job(JobState.FAILED, queue.name, message, description)
+class _Operation:
+    """Apply a verb to the selected jobs in some states, and record that in the audit log."""
+
+    def __init__(
+        self, jobs: Jobs, name: str, selector: JobSelector, states: set[JobState], **details: object
+    ) -> None:
+        if not (selected_states := selector.get_states() & states):
+            names = ", ".join(state.value for state in JobState if state in states)
+            raise StrategiesError(f"{name} applies only to jobs that are {names}")
+        self.search = Search(jobs.app, jobs.store, replace(selector, states=selected_states))
+        self._jobs, self._action = jobs, f"{name} jobs"
+        self._details = {**_describe_selector(selector), **details}
+        self._changed = 0
+        #: Fingerprints by reason, because a job may be seen twice.
+        self._skipped = defaultdict[str, set[str]](set)
+
+    def run(
+        self, verb: Verb, dry_run: bool, on_progress: ProgressCallback | None
+    ) -> OperationResult:
+        """Change the jobs, or with *dry_run* only count them."""
+        self._verb, self._on_progress = verb, on_progress
+        if dry_run:
+            for job in self.search:
+                self._changed += len(self._plan([job]))
+            return self._get_result()
+        store, actor = self._jobs.store, self._jobs.actor
+        first_entry = audit.add_entry(
+            store, actor, self._action, {**self._details, "unfinished": True}
+        )
+        details = {**self._details, "replaces": first_entry}
+        try:
+            self._edit_all()
+        except BaseException:
+            with suppress(*REDIS_ERRORS):
+                store.close()  # The interrupted call may have left a reply unread.
+                details.update(changed=self._changed, interrupted=True)
+                audit.add_entry(store, actor, self._action, details)
+            raise
+        audit.add_entry(store, actor, self._action, {**details, "changed": self._changed})
+        return self._get_result()
+
+    def _get_result(self) -> OperationResult:
+        """Return the counts so far."""
+        skipped = {**self._skipped, "age unknown": self.search.unknown_age}
+        return OperationResult(
+            self._changed, {name: len(jobs) for name, jobs in skipped.items() if jobs}
+        )
+
+    def _edit_all(self) -> None:
+        """Change the selected jobs of all queues."""
+        search = self.search
+        failed_queues = search.queues if JobState.FAILED in search.states else ()
+        last_failures = {queue: search.reader.get_last_failure_id(queue) for queue in failed_queues}
+        self._plan(search.iter_running())
+        for queue in search.queues:
+            editor = QueueEditor(search.store, queue, self._count)
+            if last_id := last_failures.get(queue):
+                for batch in search.reader.iter_failed(queue, last_id):
+                    editor.apply(self._plan(search.select(queue, batch)))
+            self._edit_queued(editor, queue)
+
+    def _edit_queued(self, editor: QueueEditor, queue: str) -> None:
+        """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
+        search = self.search
+
+        def plan(messages: Sequence[Message]) -> list[Edit]:
+            return self._plan(search.select(queue, messages))
+
+        has_consumers = search.has_consumers(queue)
+        has_tenants = search.options.get(queue, QueueOptions()).tenant_header is not None
+        is_classified = has_tenants and self._classify_if_needed(editor, queue, has_consumers)
+        for lists in search.iter_subqueues(queue):
+            editor.edit_lists(lists, plan)
+        for lists in () if is_classified else search.iter_kombu_lists(queue):
+            editor.edit_lists(lists, plan)
+        for batch in search.iter_scheduled(queue):
+            editor.apply(plan(batch))
+        # Meanwhile, workers may have throttled jobs, or promoted scheduled ones.
+        for lists in search.iter_subqueues(queue) if has_consumers else ():
+            if aside := [each for each in lists if each.throttled_by or each.kind == "due"]:
+                editor.edit_lists(aside, plan)
+
+    def _classify_if_needed(self, editor: QueueEditor, queue: str, has_consumers: bool) -> bool:
+        """Classify a queue's new jobs if they cannot be changed where they are, and return whether that was so."""
+        search = self.search
+        if not search.states & QUEUED_STATES:
+            return False
+        priorities = get_own_priorities(search.app, search.store, queue)
+        lengths = [each.length for each in queries.get_kombu_lists(search.store, queue, priorities)]
+        if not has_consumers and max(lengths, default=0) <= MAX_DISTANCE:
+            return False
+        editor.classify(QueueSpec(queue, priorities), sum(lengths))
+        return True
+
+    def _plan(self, jobs: Iterable[Job]) -> list[Edit]:
+        """Return the edits for some jobs, and note those that are skipped."""
+        edits = []
+        for job in jobs:
+            message = job.stored
+            decision = (
+                "running" if isinstance(message, ReservedMessage) else self._verb(job, message)
+            )
+            if isinstance(decision, Edit):
+                edits.append(decision)
+            elif decision is not None:
+                self._skipped[decision].add(get_fingerprint(message.raw))
+        return edits
+
+    def _count(self, changed: int) -> None:
+        """Add to the number of changed jobs, and report the progress."""
+        self._changed += changed
+        if self._on_progress is not None:
+            self._on_progress(self._changed)
 
 
-def _search_queued(store: Store, snapshot: Snapshot, task_id: str) -> Iterator[Job]:
-    """Yield the waiting, throttled and paused jobs whose message contains a task id."""
-    for queue in snapshot.queues.values():
-        for job_list in queue.job_lists:
-            for envelope, jobs_ahead in browse.search_list(
-                store, job_list, _get_search_bytes(task_id)
-            ):
-                message, state = summarize_message(envelope), snapshot.get_state(queue, job_list)
-                description = f"is {state.value} (priority {job_list.priority})"
-                # A job with an ETA becomes scheduled only once a worker has fetched it.
-                if message.eta and (delay := message.eta - snapshot.now_ms / 1000) > 0:
-                    description += f", and is due in {format_duration(delay)}"
-                yield Job(state, queue.name, message, description, Position(job_list, jobs_ahead))
+def _describe_selector(selector: JobSelector) -> dict[str, object]:
+    """Return a selector's conditions as JSON data of a bounded size."""
+    conditions = selector.get_conditions()
+    if selector.states:
+        conditions["states"] = [state.value for state in JobState if state in selector.states]
+    if selector.ids:
+        ids = sorted(selector.ids)
+        omitted = len(ids) - MAX_AUDITED_IDS
+        conditions["ids"] = ids[:MAX_AUDITED_IDS] + (
+            [f"and {omitted:,} more"] if omitted > 0 else []
+        )
+    return conditions

@@ -1,25 +1,38 @@
-"""Summarize a task message from its headers. The body is never deserialized."""
+"""Read and change the envelope of a task message. The body is never deserialized."""
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from celery.utils.time import maybe_iso8601
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from celery_strategies.broker.models import Envelope
-from celery_strategies.publishing.sender import SENT_AT_HEADER
+from celery_strategies.publishing.sender import SENT_AT_HEADER, SENT_AT_PROPERTY
 
 
 class MessageSummary(NamedTuple):
-    """The metadata of a task message. Times are Unix timestamps in seconds."""
+    """The metadata of a task message. Times are Unix timestamps in milliseconds. None means absent or invalid."""
 
-    task: str
+    task: str | None
     task_id: str | None
     #: ``argsrepr`` and ``kwargsrepr``, which a producer can redact.
     arguments: str | None
-    eta: float | None
-    sent_at: float | None
+    retries: int
+    eta_ms: int | None
+    expires_ms: int | None
+    sent_at_ms: int | None
+    headers: dict[str, Any]
+
+    def get_tenant(self, header: str | None) -> str | None:
+        """Return the tenant or group in a header, as ``read_headers`` in ``lua/lib/messages.lua`` does."""
+        value = self.headers.get(header) if header else None
+        if isinstance(value, int | float) and not isinstance(value, bool):
+            return format(value, ".0f")
+        if isinstance(value, str) and "\0" not in value and "\n" not in value:
+            return value or None
+        return None
 
 
 def summarize_message(envelope: Envelope) -> MessageSummary:
@@ -31,15 +44,50 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
     # Task protocol 1 has the id only in the properties, and the task name only in the body.
     task_id = headers.get("id") or properties.get("correlation_id")
     arguments = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if headers.get(name)]
-    eta = sent_at = None
-    with suppress(TypeError, ValueError):
-        eta = maybe_iso8601(headers.get("eta"))
-    with suppress(KeyError, TypeError, ValueError):
-        sent_at = float(headers[SENT_AT_HEADER])
+    sent_at_ms, retries = None, headers.get("retries")
+    with suppress(KeyError, TypeError, ValueError, OverflowError):
+        sent_at_ms = int(1000 * float(properties.get(SENT_AT_PROPERTY) or headers[SENT_AT_HEADER]))
     return MessageSummary(
-        task=str(headers.get("task") or "(unknown task)"),
+        task=str(headers["task"]) if headers.get("task") else None,
         task_id=str(task_id) if task_id else None,
         arguments=" ".join(arguments) or None,
-        eta=eta.timestamp() if eta else None,
-        sent_at=sent_at,
+        retries=retries if isinstance(retries, int) else 0,
+        eta_ms=_parse_time(headers.get("eta")),
+        expires_ms=_parse_time(headers.get("expires")),
+        sent_at_ms=sent_at_ms,
+        headers=headers,
     )
+
+
+def _parse_time(value: Any) -> int | None:
+    """Convert an ISO 8601 header to a Unix time in milliseconds. Return None if it is absent or invalid."""
+    if value:
+        with suppress(AttributeError, TypeError, ValueError, OverflowError):
+            moment: Any = maybe_iso8601(value)
+            return int(1000 * maybe_make_aware(moment).timestamp())
+    return None
+
+
+def rewrite_message(
+    raw: bytes, *, queue: str | None = None, sent_at: float | None = None, clear_eta: bool = False
+) -> bytes:
+    """Return a message with a changed envelope. A message that is not a Kombu envelope is returned as it is.
+
+    Args:
+        raw: The stored message.
+        queue: The new queue, to which the job's retries then go as well.
+        sent_at: The new time of publication, in Unix seconds.
+        clear_eta: Whether to remove the ETA from the headers.
+    """
+    try:
+        envelope = json.loads(raw)  # Not Kombu's decoder, so that typed values stay as they are.
+        properties = envelope["properties"]
+        if queue is not None:
+            properties["delivery_info"].update(exchange="", routing_key=queue)
+        if sent_at is not None:
+            properties[SENT_AT_PROPERTY] = round(sent_at, 3)
+        if clear_eta and (envelope["headers"] or {}).get("eta"):
+            envelope["headers"]["eta"] = None
+    except (AttributeError, KeyError, TypeError, ValueError, RecursionError):
+        return raw
+    return json.dumps(envelope).encode()

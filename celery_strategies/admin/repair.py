@@ -5,19 +5,22 @@ from __future__ import annotations
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.formatting import format_count
-from celery_strategies.broker import maintenance
+from celery_strategies.broker import audit, maintenance
+from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.store import Store
+from celery_strategies.errors import truncate_line
 
 #: Subqueues per script call.
 REINDEX_BATCH_SIZE = 100
 
 
-def repair_indexes(store: Store, *, dry_run: bool = False) -> list[str]:
+def repair_indexes(store: Store, *, dry_run: bool = False, actor: Actor | None = None) -> list[str]:
     """Rebuild the subqueue indexes, the wait lists, the job counters and the worker registry from the remaining keys.
 
     Args:
         store: A connection from :func:`~celery_strategies.admin.connect`.
         dry_run: Only report problems. Wait lists and job counters are not checked in this mode.
+        actor: Whom the audit log names if anything was repaired. By default, the user of this process.
 
     Returns:
         One line for each problem found.
@@ -39,4 +42,7 @@ def repair_indexes(store: Store, *, dry_run: bool = False) -> list[str]:
     if not dry_run:
         for worker_id in worker_ids:
             maintenance.register_as_expired(store, worker_id)
+        if problems:
+            details = {"problems": truncate_line("; ".join(problems))}
+            audit.add_entry(store, actor or Actor.for_current_user(), "repair", details)
     return problems

@@ -7,12 +7,21 @@ paused jobs.
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import cached_property
+from typing import NamedTuple
 
-from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions
+from celery_strategies.broker.models import (
+    STARVATION_SECONDS,
+    DeliveryTag,
+    LimitId,
+    QueueOptions,
+    Retention,
+)
 from celery_strategies.broker.queries import JobList
+from celery_strategies.broker.stats import Stats as Stats
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.settings import Strategy
 
@@ -31,12 +40,67 @@ class JobState(str, Enum):
     SCHEDULED = "scheduled"
     #: Set aside by a worker until a task limit has capacity, or in an ordered sequence whose first job must wait.
     THROTTLED = "throttled"
-    #: Would be waiting or throttled, but its queue or tenant is paused.
+    #: Would be waiting or throttled, but its queue or tenant is paused. Or set aside by a worker, as its task is.
     PAUSED = "paused"
     #: Reserved by a slot.
     RUNNING = "running"
-    #: Kept as a dead letter.
+    #: Kept after its last attempt has failed, or because no worker could run it.
     FAILED = "failed"
+
+
+#: The states of the jobs in a backlog.
+QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED))
+
+
+class Latency(NamedTuple):
+    """The age of the oldest job that could run, counted from its publication or its ETA.
+
+    That is a waiting or due job whose queue and tenant are within their limits. Without one, the latency is 0.
+    """
+
+    seconds: float
+    #: True if the producer has not recorded the time, so that it is only known since when the job has been next.
+    is_lower_bound: bool = False
+
+
+@dataclass(frozen=True)
+class Activity:
+    """How the jobs of a queue, of a task or of the whole broker have ended, on workers with ``-P strategies``."""
+
+    #: Since the counters were created.
+    totals: Stats
+    #: In the last five minutes or so. None if no such worker has consumed the queues in that time.
+    recent: Stats | None
+    #: The attempts that have ended per second, in the same period.
+    throughput: float | None
+
+    @classmethod
+    def add_up(cls, parts: Iterable[Activity]) -> Activity:
+        """Return the total of several queues or tasks."""
+        parts = list(parts)
+        recent = [part.recent for part in parts if part.recent is not None]
+        return cls(
+            Stats.add_up(part.totals for part in parts),
+            Stats.add_up(recent) if recent else None,
+            sum(part.throughput or 0 for part in parts) if recent else None,
+        )
+
+    @property
+    def failure_rate(self) -> float | None:
+        """The recent failed jobs as a fraction of those that succeeded or failed. None if there are neither."""
+        return self.recent.failure_rate if self.recent else None
+
+
+@dataclass(frozen=True)
+class Task:
+    """A task that a worker knows, that has run, or that is paused."""
+
+    #: An empty string stands for the messages that name no known task.
+    name: str
+    activity: Activity
+    paused_until_ms: int | None
+    #: The jobs that workers have set aside because of a pause.
+    paused: int
 
 
 @dataclass(frozen=True)
@@ -109,6 +173,8 @@ class Limit:
     #: When the rate allows the next start.
     available_at_ms: float
     paused_until_ms: int | None
+    #: Whether an operator has set the concurrency or the rate.
+    is_overridden: bool
     #: The queued jobs that the limit applies to. Throttled jobs count only for their task limit.
     backlog: int
     running_jobs: list[RunningJob]
@@ -151,6 +217,8 @@ class Tenant:
     running: int
     weight: float
     limit: Limit
+    #: None if unknown.
+    latency: Latency | None = None
 
     @property
     def backlog(self) -> int:
@@ -170,7 +238,7 @@ class Queue:
     #: The non-empty lists that producers publish to, one per priority.
     kombu_lists: list[JobList]
     subqueues: list[JobList]
-    #: Largest backlog first.
+    #: Those with jobs, a weight override, a limit override or a pause. Paused ones first, then by backlog.
     tenants: dict[str | None, Tenant]
     running_jobs: list[RunningJob]
     #: The live workers with the highest consumer priority.
@@ -180,6 +248,14 @@ class Queue:
     #: The name of the worker that holds the single active consumer lock.
     lock_holder: str | None
     limit: Limit
+    activity: Activity
+    activity_by_task: dict[str, Activity]
+    #: How many failed jobs the retention has dropped.
+    failed_dropped: int
+    #: None if unknown.
+    latency: Latency | None = None
+    #: For at least how many seconds the next job has been the same, although its limits let it start.
+    stalled_seconds: float = 0
 
     @property
     def has_tenants(self) -> bool:
@@ -252,8 +328,40 @@ class Snapshot:
     now_ms: int
     workers: list[Worker]
     queues: dict[str, Queue]
-    #: Only the task limits that have running or throttled jobs.
+    #: The task limits that have running or throttled jobs, an override or a pause.
     task_limits: dict[LimitId, Limit]
+    #: Sorted by name.
+    tasks: dict[str, Task]
+    retention: Retention
+
+    @cached_property
+    def activity(self) -> Activity:
+        """The total of all queues."""
+        return Activity.add_up(queue.activity for queue in self.queues.values())
+
+    def get_starving_behind(self, queue: Queue) -> list[str]:
+        """Return the queues because of which a queue starves, or an empty list if it does not.
+
+        A queue starves if its next job has not started for a minute, while all of its consumers use the ``priority``
+        strategy, have no free slot, and run jobs of queues with a better rank.
+
+        Args:
+            queue: A queue of this snapshot.
+        """
+        preferred: dict[str, None] = {}
+        for worker in queue.consumers if queue.stalled_seconds >= STARVATION_SECONDS else ():
+            busy = {job.queue for job in worker.running_jobs}
+            names = [
+                name for name in worker.queues[: worker.queues.index(queue.name)] if name in busy
+            ]
+            if (
+                worker.strategy != "priority"
+                or len(worker.running_jobs) < worker.slots
+                or not names
+            ):
+                return []
+            preferred.update(dict.fromkeys(names))
+        return list(preferred)
 
     def get_queue(self, name: str) -> Queue:
         """Return the queue with this name.
@@ -282,7 +390,7 @@ class Snapshot:
     def find_tenants(
         self, queue_name: str | None = None, search: str | None = None
     ) -> list[tuple[Queue, Tenant]]:
-        """Return tenants with their queues, those with the most queued and running jobs first.
+        """Return tenants with their queues: paused ones first, then those with the most queued and running jobs.
 
         Args:
             queue_name: Include only this queue.
@@ -295,7 +403,9 @@ class Snapshot:
             for tenant in queue.tenants.values()
             if not search or search.lower() in (tenant.name or "").lower()
         ]
-        pairs.sort(key=lambda pair: -pair[1].backlog - pair[1].running)
+        pairs.sort(
+            key=lambda pair: (not pair[1].limit.paused_until_ms, -pair[1].backlog - pair[1].running)
+        )
         return sorted(pairs, key=lambda pair: pair[1].name != search) if search else pairs
 
     def get_limits(self, queue: Queue, job_list: JobList) -> list[Limit]:
@@ -328,16 +438,23 @@ class Snapshot:
             queue: A queue of this snapshot.
             job_list: One of the queue's Kombu lists or subqueues.
         """
-        return get_queued_state(job_list, self.get_limits(queue, job_list))
+        paused = [limit.id for limit in self.get_limits(queue, job_list) if limit.paused_until_ms]
+        return get_queued_state(queue.name, job_list, paused)
 
     def get_active_limits(self) -> list[Limit]:
-        """Return the task limits in use and the active queue and tenant limits, largest backlog first."""
+        """Return the task limits in use and the active queue and tenant limits: pauses first, then by backlog."""
         limits = list(self.task_limits.values())
         for queue in self.queues.values():
             candidates = [queue.limit, *(tenant.limit for tenant in queue.tenants.values())]
             limits += [limit for limit in candidates if limit.is_active]
         return sorted(
-            limits, key=lambda limit: (-limit.backlog, -len(limit.running_jobs), limit.name)
+            limits,
+            key=lambda limit: (
+                not limit.paused_until_ms,
+                -limit.backlog,
+                -len(limit.running_jobs),
+                limit.name,
+            ),
         )
 
     def count_ready_jobs(self, queue: Queue) -> int:
@@ -372,8 +489,12 @@ class Snapshot:
         return int(min(ready, queue.limit.get_scaling_capacity(self.now_ms)))
 
 
-def get_queued_state(job_list: JobList, limits: list[Limit]) -> JobState:
-    """Return whether the jobs of a list are paused, throttled or waiting, given their queue and tenant limits."""
-    if any(limit.paused_until_ms for limit in limits):
+def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId]) -> JobState:
+    """Return whether the jobs of a list are paused, throttled or waiting, given the limits that are paused."""
+    if paused and (
+        LimitId.for_queue(queue) in paused
+        or (job_list.tenant is not None and LimitId.for_tenant(queue, job_list.tenant) in paused)
+        or (job_list.throttled_by or job_list.blocked_by) in paused
+    ):
         return JobState.PAUSED
     return JobState.THROTTLED if job_list.throttled_by or job_list.blocked_by else JobState.WAITING

@@ -9,7 +9,7 @@ from typing import Literal
 
 from redis.exceptions import ResponseError
 
-from celery_strategies.broker.connection import Command, RedisConnection, Reply
+from celery_strategies.broker.connection import Command, Reply
 from celery_strategies.broker.store import Store
 
 #: Commands per pipeline, and elements per read of a large key.
@@ -53,23 +53,3 @@ def scan_items(
         yield from zip(flat[::2], flat[1::2], strict=True)
         if cursor == b"0":
             return
-
-
-def with_deadline(store: Store, timeout: float) -> Store:
-    """Return a store for queries that shares the connection, and raises TimeoutError *timeout* seconds from now."""
-    return Store(_DeadlineConnection(store.connection, timeout), store.keys.names)
-
-
-class _DeadlineConnection(RedisConnection):
-    """Forwards ``execute`` and ``pipeline`` to another connection until a deadline."""
-
-    def __init__(self, delegate: RedisConnection, timeout: float) -> None:
-        """Start the *timeout*, in seconds. The base class is not initialized, so only queries work."""
-        self._delegate = delegate
-        self._deadline = time.monotonic() + timeout
-
-    def pipeline(self, *commands: Command) -> list[Reply]:
-        """Forward the commands, or raise TimeoutError after the deadline."""
-        if time.monotonic() > self._deadline:
-            raise TimeoutError
-        return self._delegate.pipeline(*commands)

@@ -1,47 +1,80 @@
-"""Read stored messages without consuming them.
-
-Task ids are not indexed, so the ``search_*`` functions scan. They match a substring, which is far cheaper than
-decoding every message, and leave the exact comparison to the caller.
-"""
+"""Read stored messages without consuming them, in batches that are bounded in number and in bytes."""
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Iterator, Sequence
-from itertools import count
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from celery_strategies.broker.batching import BATCH_SIZE, execute_batched, scan_items
+from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.models import (
     DeliveryTag,
     Envelope,
+    FailureCause,
     decode_envelope,
     parse_scheduled_entry,
 )
 from celery_strategies.broker.queries import JobList
 from celery_strategies.broker.store import Store
 
+#: The bounds of one read. The number is ``BATCH_SIZE`` in ``lua/lib/scans.lua``.
+MAX_BATCH_SIZE, MAX_BATCH_BYTES = 500, 500_000
+#: As in ``lua/maintain_queues.lua``.
+FINGERPRINT_BYTES = 1000
+
+
+class QueuedMessage(NamedTuple):
+    """A message in a list."""
+
+    raw: bytes
+    job_list: JobList
+    #: The number of messages before this one in the list.
+    jobs_ahead: int
+
+
+class ScheduledMessage(NamedTuple):
+    """A member of a queue's ``scheduled`` set."""
+
+    raw: bytes
+    priority: int
+    due_at_ms: float
+    member: bytes
+
 
 class ReservedMessage(NamedTuple):
     """An entry of Kombu's ``unacked`` hash."""
 
-    envelope: Envelope
+    raw: bytes
     queue: str
     #: None if a stock worker holds the message.
     tag: DeliveryTag | None
 
 
-class DeadLetterRecord(NamedTuple):
+class FailedMessage(NamedTuple):
     """An entry of a queue's dead letter stream."""
 
+    raw: bytes
+    priority: int
+    queue: str
     entry_id: str
-    failed_at_ms: int
-    envelope: Envelope
+    cause: FailureCause
+    #: The name of the exception's class. Empty unless the task has raised one.
+    error: str
     reason: str
+    traceback: str
+    worker: str
+    started: bool
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """The Unix time of the failure in milliseconds, and a sequence number within that millisecond."""
+        time_ms, _, number = self.entry_id.partition("-")
+        return int(time_ms), int(number)
 
 
 def parse_envelope(raw: bytes) -> Envelope:
-    """Decode a stored message. Return an empty envelope if it is not a JSON object."""
+    """Decode a stored message, but not its body. Return an empty envelope if it is not a JSON object."""
     try:
         envelope = decode_envelope(raw)
     except Exception:  # A typed value may be invalid in any way.
@@ -49,67 +82,158 @@ def parse_envelope(raw: bytes) -> Envelope:
     return envelope if isinstance(envelope, dict) else {}
 
 
-def peek_messages(
-    store: Store, lists: Sequence[JobList], max_messages: int
-) -> list[list[Envelope]]:
-    """Return, for each list, its next *max_messages* messages in fetch order."""
-    commands = [("LRANGE", job_list.key, -max_messages, -1) for job_list in lists]
-    return [
-        [parse_envelope(raw) for raw in reversed(reply)]
-        for reply in execute_batched(store, commands)
-    ]
+def get_fingerprint(raw: bytes) -> str:
+    """Return a digest that identifies a message. The end of a message has its unique delivery tag."""
+    return hashlib.sha1(raw[-FINGERPRINT_BYTES:], usedforsecurity=False).hexdigest()
 
 
-def search_reserved(store: Store, substring: bytes) -> Iterator[ReservedMessage]:
-    """Yield the reserved messages that contain *substring*, including those of stock workers."""
-    for field, record in scan_items(store, "HSCAN", store.keys.unacked):
-        if substring in record:
-            stored, _exchange, queue = json.loads(record)
-            try:
-                tag = DeliveryTag.parse(field.decode())
-            except ValueError:
-                tag = None
-            # Decoded again, to restore typed values.
-            yield ReservedMessage(parse_envelope(json.dumps(stored).encode()), queue, tag)
+class MessageReader:
+    """Iterate over stored messages while workers and producers change them.
 
-
-def search_scheduled(
-    store: Store, queue: str, substring: bytes
-) -> Iterator[tuple[Envelope, float]]:
-    """Yield the scheduled messages that contain *substring*, each with its due time in Unix milliseconds.
-
-    The messages come in no particular order, and may repeat.
+    The size of a batch follows that of the messages read last. A message that stays in its place is read at least
+    once, and more often only if another operator removes messages at the same time.
     """
-    for entry, due_at_ms in scan_items(store, "ZSCAN", store.keys.scheduled(queue)):
-        if substring in entry:
-            yield parse_envelope(parse_scheduled_entry(entry)), float(due_at_ms)
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self._execute = store.connection.execute
+        self._batch_size = 8
+
+    def _adapt(self, messages: Sequence[bytes]) -> None:
+        """Choose the size of the next batch."""
+        if messages:
+            fitting = MAX_BATCH_BYTES // max(1, *map(len, messages))
+            self._batch_size = max(2, min(fitting, 2 * self._batch_size, MAX_BATCH_SIZE))
+
+    def read_front(self, job_list: JobList, offset: int = 0) -> list[bytes]:
+        """Return a batch of a list's messages in fetch order, skipping the first *offset*."""
+        batch = self._execute("LRANGE", job_list.key, -offset - self._batch_size, -offset - 1)
+        self._adapt(batch)
+        return list(reversed(batch))
+
+    def peek(self, lists: Sequence[JobList]) -> Iterator[tuple[JobList, bytes]]:
+        """Yield the next message of each list that is not empty."""
+        start = 0
+        while part := lists[start : start + self._batch_size]:
+            replies = execute_batched(self.store, [("LINDEX", each.key, -1) for each in part])
+            self._adapt(list(filter(None, replies)))
+            start += len(part)
+            yield from ((each, raw) for each, raw in zip(part, replies, strict=True) if raw)
+
+    def iter_list(self, job_list: JobList) -> Iterator[list[QueuedMessage]]:
+        """Yield batches of a list's messages in fetch order, up to as many as the list had when it was measured."""
+        # Fetches shift all positions, so each read begins with the message at which the previous one has ended.
+        offset, overlap, last, remaining = 0, 0, b"", job_list.length
+        while remaining > 0:
+            size, batch = self._batch_size, self.read_front(job_list, offset)
+            if last and last in batch:
+                # Equal messages are possible, so prefer the position where the message was.
+                is_unmoved = batch[overlap : overlap + 1] == [last]
+                start = (overlap if is_unmoved else batch.index(last)) + 1
+            elif offset:
+                offset = max(0, offset - self._batch_size + 1)
+                continue
+            else:
+                start = 0
+            if new := batch[start : start + remaining]:
+                positions = range(offset + start, offset + len(batch))
+                yield [
+                    QueuedMessage(raw, job_list, position)
+                    for raw, position in zip(new, positions, strict=False)
+                ]
+            if len(batch) < size:
+                return
+            offset, last, remaining = offset + len(batch) - 1, batch[-1], remaining - len(new)
+            # With an overlap, a few fetches between two reads cause no additional read.
+            overlap = min(offset, self._batch_size // 10)
+            offset -= overlap
+
+    def iter_scheduled(self, queue: str) -> Iterator[list[ScheduledMessage]]:
+        """Yield batches of a queue's scheduled messages, earliest first. The caller may remove them meanwhile."""
+        key, last = self.store.keys.scheduled(queue), b""
+        while True:
+            rank = self._execute("ZRANK", key, last) if last else None
+            start = 0 if rank is None else rank + 1
+            flat = self._execute("ZRANGE", key, start, start + self._batch_size - 1, "WITHSCORES")
+            if not (members := flat[::2]):
+                return
+            self._adapt(members)
+            entries = zip(map(parse_scheduled_entry, members), flat[1::2], members, strict=True)
+            yield [
+                ScheduledMessage(raw, priority, float(score), member)
+                for (priority, raw), score, member in entries
+            ]
+            for candidates in (members[-1:], members):
+                scores = self._execute("ZMSCORE", key, *candidates)
+                if kept := [each for each, score in zip(candidates, scores, strict=True) if score]:
+                    last = kept[-1]
+                    break
+
+    def get_last_failure_id(self, queue: str) -> str | None:
+        """Return the entry id of a queue's latest dead letter, or None if it has none."""
+        entries = self._execute("XREVRANGE", self.store.keys.dead(queue), "+", "-", "COUNT", 1)
+        return entries[0][0].decode() if entries else None
+
+    def iter_failed(
+        self, queue: str, last_id: str = "+", *, newest_first: bool = False
+    ) -> Iterator[list[FailedMessage]]:
+        """Yield batches of a queue's dead letters up to and including *last_id*, by default oldest first."""
+        command, start, end = (
+            ("XREVRANGE", last_id, "-") if newest_first else ("XRANGE", "-", last_id)
+        )
+        key = self.store.keys.dead(queue)
+        while entries := self._execute(command, key, start, end, "COUNT", self._batch_size):
+            self._adapt([b"".join(fields) for _, fields in entries])
+            yield [_parse_dead_letter(queue, *entry) for entry in entries]
+            start = f"({entries[-1][0].decode()}"
+
+    def iter_reserved(self) -> Iterator[list[ReservedMessage]]:
+        """Yield batches of the reserved messages of all queues, including those of stock workers."""
+        cursor, seen = b"0", set[bytes]()
+        while True:
+            key = self.store.keys.unacked
+            cursor, flat = self._execute("HSCAN", key, cursor, "COUNT", self._batch_size)
+            records = {tag: record for tag, record in _pairs(flat) if tag not in seen}
+            seen.update(records)
+            self._adapt(flat[1::2])
+            yield list(filter(None, map(_parse_reserved, records.items())))
+            if cursor == b"0":
+                return
 
 
-def search_list(
-    store: Store, job_list: JobList, substring: bytes
-) -> Iterator[tuple[Envelope, int]]:
-    """Yield the messages of a list that contain *substring*, each with the number of jobs ahead of it."""
-    # Start at the end that producers push to, so that concurrent fetches cannot make the scan skip a message.
-    for start in count(0, BATCH_SIZE):
-        batch = store.connection.execute("LRANGE", job_list.key, start, start + BATCH_SIZE - 1)
-        matches = [(index, raw) for index, raw in enumerate(batch, start) if substring in raw]
-        if matches:
-            length = store.connection.execute("LLEN", job_list.key)
-            yield from ((parse_envelope(raw), max(0, length - 1 - index)) for index, raw in matches)
-        if len(batch) < BATCH_SIZE:
-            return
+def _pairs(flat: Sequence[bytes]) -> Iterable[tuple[bytes, bytes]]:
+    """Return the pairs of a reply that alternates between names and values."""
+    return zip(flat[::2], flat[1::2], strict=True)
 
 
-def iter_dead_letters(store: Store, queue: str, batch_size: int) -> Iterator[DeadLetterRecord]:
-    """Yield the dead letters of a queue, oldest first, reading *batch_size* at a time."""
-    key, start = store.keys.dead(queue), b"-"
-    while entries := store.connection.execute("XRANGE", key, start, "+", "COUNT", batch_size):
-        for entry_id, flat in entries:
-            fields = dict(zip(flat[::2], flat[1::2], strict=True))
-            yield DeadLetterRecord(
-                entry_id=entry_id.decode(),
-                failed_at_ms=int(entry_id.partition(b"-")[0]),
-                envelope=parse_envelope(fields[b"message"]),
-                reason=fields[b"reason"].decode(errors="replace"),
-            )
-        start = b"(" + entries[-1][0]
+def _parse_dead_letter(queue: str, entry_id: bytes, flat: Sequence[bytes]) -> FailedMessage:
+    """Parse an entry of a dead letter stream."""
+    fields = dict(_pairs(flat))
+    raw = fields.pop(b"message", b"")
+    text = {name.decode(): value.decode(errors="replace") for name, value in fields.items()}
+    return FailedMessage(
+        raw=raw,
+        priority=int(text.get("priority", 0)),
+        queue=queue,
+        entry_id=entry_id.decode(),
+        cause=FailureCause(text.get("cause", FailureCause.ERROR.value)),
+        error=text.get("error", ""),
+        reason=text.get("reason", ""),
+        traceback=text.get("traceback", ""),
+        worker=text.get("worker", ""),
+        started=text.get("started") == "1",
+    )
+
+
+def _parse_reserved(item: tuple[bytes, bytes]) -> ReservedMessage | None:
+    """Parse an entry of Kombu's ``unacked`` hash. Return None if its message is not JSON, and so cannot run."""
+    field, record = item
+    try:
+        message, _exchange, queue = json.loads(record)
+    except (TypeError, ValueError):
+        return None
+    try:
+        tag = DeliveryTag.parse(field.decode())
+    except ValueError:
+        tag = None
+    return ReservedMessage(json.dumps(message).encode(), queue, tag)

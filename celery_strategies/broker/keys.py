@@ -40,6 +40,8 @@ class Keys:
         self.running = f"{self.root}running"
         self.revoked = f"{self.root}revoked"
         self.subscriptions = f"{self.root}subscriptions"
+        self.overrides = f"{self.root}overrides"
+        self.retention = f"{self.root}retention"
 
     def kombu_list(self, queue: str, priority: int = 0) -> str:
         """Return the key of the list to which Kombu publishes messages of a priority."""
@@ -99,18 +101,22 @@ class Keys:
         """Return the key of the list with a subqueue's due and requeued messages, which precede the others."""
         return self._queue_key(queue, f"due:{priority}:{subqueue.encode()}")
 
+    def scanned(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
+        """Return the key of the list with the messages that an unfinished scan has taken from :meth:`jobs`."""
+        return self._queue_key(queue, f"scanned:{priority}:{subqueue.encode()}")
+
     def unblocked(self, queue: str, priority: int, tenant: str | None) -> str:
         """Return the key of the sorted set of a tenant's throttled subqueues that wait only for the tenant's turn."""
         return self._queue_key(queue, f"unblocked:{priority}:{SubqueueId(tenant).encode()}")
 
     def jobs_pattern(self) -> str:
-        """Return a glob pattern that matches every result of :meth:`jobs` and :meth:`due`, among other keys."""
+        """Return a glob pattern that matches the lists of all subqueues, among other keys."""
         return self._queue_key("*", "*:[0-9]:*")
 
     def parse_jobs(self, key: str) -> tuple[str, int, SubqueueId] | None:
-        """Return the queue, priority and subqueue in a result of :meth:`jobs` or :meth:`due`, else None."""
+        """Return the queue, priority and subqueue in the key of a subqueue's list, else None."""
         match = re.fullmatch(
-            r"\{(.+?)\}:(?:jobs|due):(\d):(.*)", key.removeprefix(self.root), re.DOTALL
+            r"\{(.+?)\}:(?:jobs|due|scanned):(\d):(.*)", key.removeprefix(self.root), re.DOTALL
         )
         return (match[1], int(match[2]), SubqueueId.parse(match[3])) if match else None
 
@@ -121,6 +127,14 @@ class Keys:
     def dead(self, queue: str) -> str:
         """Return the key of a queue's dead letter stream."""
         return self._queue_key(queue, "dead")
+
+    def stats(self, queue: str, checkpoint: int | None = None) -> str:
+        """Return the key of the hash that counts how a queue's jobs have ended, or of a numbered copy."""
+        return self._queue_key(queue, "stats" if checkpoint is None else f"stats:{checkpoint}")
+
+    def audit_log(self, stream: str) -> str:
+        """Return the key of one of the audit log's streams."""
+        return f"{self.root}audit_log:{stream}"
 
     def wakeup(self, queue: str) -> str:
         """Return the key of the counter that scripts increment to wake idle workers."""

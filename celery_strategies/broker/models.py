@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from enum import Enum
@@ -19,6 +20,10 @@ from celery_strategies.settings import ALL_TENANTS, DEFAULT_PRIORITY_STEPS, Limi
 ALL_PRIORITIES = tuple(range(10))
 #: Separates the parts of an identifier. Tenant names cannot contain it.
 _ID_SEPARATOR = "\n"
+_PAUSE_PREFIX = "pause of "
+#: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
+STARVATION_SECONDS = 60
+STARVATION_REMEDY = "Start a worker with -Q {queue}, add slots, or use --strategy round_robin"
 
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]
@@ -85,6 +90,18 @@ class LimitId(NamedTuple):
     def for_task(cls, name: str) -> LimitId:
         """Identify a limit that ``@limit``, ``rate_limit`` or the settings put on tasks."""
         return cls("task", name=name)
+
+    @classmethod
+    def for_task_pause(cls, task: str) -> LimitId:
+        """Identify the limit that stores the pause of a task."""
+        return cls.for_task(_PAUSE_PREFIX + task)
+
+    @property
+    def paused_task(self) -> str | None:
+        """The task, if this is a result of :meth:`for_task_pause`."""
+        name = self.name or ""
+        is_pause = self.scope == "task" and name.startswith(_PAUSE_PREFIX)
+        return name.removeprefix(_PAUSE_PREFIX) if is_pause else None
 
     @classmethod
     def for_queue(cls, queue: str) -> LimitId:
@@ -230,6 +247,8 @@ class Reservation(NamedTuple):
     throttled_by: LimitId | None
     #: The ordered sequence in which the job is first, if any: a group, or a queue with a single active consumer.
     sequence_id: str | None
+    #: The names of the tasks that may be paused, encoded as UTF-8.
+    paused_tasks: Sequence[bytes] = ()
 
 
 class ReservationRecord(NamedTuple):
@@ -240,6 +259,7 @@ class ReservationRecord(NamedTuple):
     tenant: str | None
     #: The limits that count the job as running.
     limits: tuple[LimitId, ...]
+    priority: int
 
     @classmethod
     def parse(cls, text: str | bytes) -> ReservationRecord:
@@ -250,13 +270,14 @@ class ReservationRecord(NamedTuple):
             record["queue"],
             SubqueueId.parse(record.get("subqueue", "")).tenant,
             tuple(map(LimitId.parse, record.get("limits", ()))),
+            int(record["priority"]),
         )
 
 
-def parse_scheduled_entry(entry: bytes) -> bytes:
-    """Return the message in a member of a queue's ``scheduled`` set."""
-    _tag, _priority, message = entry.split(b" ", 2)
-    return message
+def parse_scheduled_entry(entry: bytes) -> tuple[int, bytes]:
+    """Return the priority and the message in a member of a queue's ``scheduled`` set, as ``scheduled.lua`` does."""
+    match = re.match(rb"\S+ (\d) ", entry)
+    return (int(match[1]), entry[match.end() :]) if match else (0, entry)
 
 
 class RequeueReason(Enum):
@@ -376,6 +397,31 @@ class Failure(NamedTuple):
     cause: FailureCause
     #: Starts at 1.
     attempt: int
+    #: Whether the job had started.
+    started: bool
+
+
+class RaisedError(NamedTuple):
+    """The exception with which a job has failed."""
+
+    #: The name of its class.
+    name: str
+    message: str
+    traceback: str
+
+
+class Retention(NamedTuple):
+    """How many failed jobs each queue keeps. Only jobs that have run count, and the oldest are dropped first.
+
+    Attributes:
+        max_jobs: The number of jobs. 0 keeps none.
+        max_bytes: The total size of their messages, reasons and tracebacks.
+        max_age: Seconds since a job has failed.
+    """
+
+    max_jobs: int = 10_000
+    max_bytes: int = 50_000_000
+    max_age: int = 30 * 86_400
 
 
 class RecoveredJobs(NamedTuple):

@@ -9,22 +9,26 @@ from typing import Any
 from kombu.exceptions import OperationalError
 from redis import Redis
 
+from celery_strategies.broker import audit
 from celery_strategies.broker.connect import get_kombu_names, open_store
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import QueueSpec
 
 
-def purge_hidden_jobs(channel: Any, queue: str, used_priorities: Iterable[int]) -> int:
-    """Delete the jobs of a queue that Kombu does not see, and return their number.
+def purge_hidden_jobs(
+    channel: Any, queue: str, used_priorities: Iterable[int], already_deleted: int
+) -> int:
+    """Delete the jobs of a queue that Kombu does not see, record the purge in the audit log, and return their number.
 
     These are the scheduled, throttled and classified jobs, and those in additional priority levels. For a queue that
-    has none, no script runs, so an app that does not use the package needs no further permission.
+    shows no trace of the package, no script runs, so an app that does not use it needs no further permission.
 
     Args:
         channel: A channel of Kombu's Redis transport.
         queue: The name of the queue.
         used_priorities: The priorities for which the queue's app has lists.
+        already_deleted: The number of jobs that Kombu has deleted.
 
     Raises:
         OperationalError: The connection failed.
@@ -33,7 +37,7 @@ def purge_hidden_jobs(channel: Any, queue: str, used_priorities: Iterable[int]) 
     keys = Keys(get_kombu_names(connection))
     priorities = keys.get_own_priorities(used_priorities)
     lists = keys.kombu_lists([QueueSpec(queue, priorities)])
-    evidence = [keys.state(queue), keys.scheduled(queue), *lists]
+    evidence = [keys.state(queue), keys.scheduled(queue), keys.stats(queue), *lists]
     try:
         # A plain client, because Kombu's adds the key prefix to only some commands.
         if not Redis(connection_pool=channel.pool).exists(*evidence):
@@ -42,6 +46,10 @@ def purge_hidden_jobs(channel: Any, queue: str, used_priorities: Iterable[int]) 
         return 0
     try:
         with closing(open_store(connection)) as store:
-            return store.purge(queue, priorities)
+            deleted = store.purge(queue, priorities)
+            if total := already_deleted + deleted:
+                details = {"queue": queue, "changed": total}
+                audit.add_entry(store, audit.Actor.for_current_user(), "purge", details)
+            return deleted
     except ConnectionLost as error:
         raise OperationalError(str(error)) from error

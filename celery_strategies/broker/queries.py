@@ -5,9 +5,11 @@ Times are Unix timestamps in milliseconds, by the Redis clock. The queries are n
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from typing import Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker.batching import execute_batched, scan_items, scan_keys
 from celery_strategies.broker.connection import Argument
@@ -16,6 +18,7 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     ReservationRecord,
+    Retention,
     SubqueueId,
     WorkerInfo,
 )
@@ -36,32 +39,48 @@ class WorkerRecord(NamedTuple):
     last_heartbeat_ms: int
     is_alive: bool
     reservations: list[ReservationRecord]
+    task_names: frozenset[str]
+
+
+#: Which list holds a queued job: Kombu's, or one of the three of a subqueue.
+ListKind: TypeAlias = Literal["kombu", "due", "scanned", "jobs"]
+#: In fetch order.
+SUBQUEUE_LISTS: tuple[ListKind, ...] = ("due", "scanned", "jobs")
 
 
 class JobList(NamedTuple):
-    """A Redis list of queued jobs: one of Kombu's priority lists, or a subqueue."""
+    """A Redis list of queued jobs: one of Kombu's priority lists, or a part of a subqueue."""
 
     key: str
     priority: int
     length: int
+    kind: ListKind = "kombu"
     #: The remaining fields apply only to a subqueue.
-    is_subqueue: bool = False
     tenant: str | None = None
     #: The task limit that throttles these jobs.
     throttled_by: LimitId | None = None
     #: Within a priority, the subqueue with the lowest value is served next.
     virtual_finish_time: float = 0
-    #: Whether this is the subqueue's list of due and requeued jobs, which precede its other jobs.
-    is_due: bool = False
     #: When a limit unblocked this throttled subqueue. Infinite for all other lists.
     unblocked_at: float = math.inf
     #: The limit for which an earlier job of the same ordered sequence waits.
     blocked_by: LimitId | None = None
 
     @property
-    def order_in_tenant(self) -> tuple[float, bool]:
+    def is_subqueue(self) -> bool:
+        """Whether the list is part of a subqueue."""
+        return self.kind != "kombu"
+
+    @property
+    def subqueue(self) -> SubqueueId:
+        """The subqueue of which the list is a part."""
+        return SubqueueId(self.tenant, self.throttled_by)
+
+    @property
+    def order_in_tenant(self) -> tuple[float, int]:
         """A sort key for the lists of one tenant and priority, as ``select_subqueue`` in ``dequeue.lua`` has them."""
-        return 0 if self.is_due and not self.throttled_by else self.unblocked_at, not self.is_due
+        is_first = self.kind == "due" and not self.throttled_by
+        return 0 if is_first else self.unblocked_at, (*SUBQUEUE_LISTS, "kombu").index(self.kind)
 
     @property
     def is_blocked(self) -> bool:
@@ -77,7 +96,13 @@ class QueueRecord(NamedTuple):
     scheduled: int
     #: Scheduled jobs whose ETA has passed, and that no worker has promoted yet.
     due: int
+    #: The ETA of the earliest of those.
+    first_due_ms: float | None
     dead_letters: int
+    #: How many failed jobs the retention has dropped.
+    evicted: int
+    #: The fingerprint of the job that workers have last seen to be next, and since when. See ``maintain_queues.lua``.
+    next_job: tuple[str, int] | None
     #: The id of the worker that holds the single active consumer lock.
     lock_owner: str | None
     #: Weights by tenant, from message headers.
@@ -94,6 +119,7 @@ class LimitRecord(NamedTuple):
     available_at_ms: float = 0
     #: May be in the past. 0 if the limit has no pause.
     paused_until_ms: int = 0
+    is_overridden: bool = False
 
 
 def get_time_ms(store: Store) -> int:
@@ -109,14 +135,55 @@ def get_workers(store: Store, now_ms: int) -> list[WorkerRecord]:
         worker_id, lease_expiry_ms = member.decode(), float(score)
         fields = dict(_read_pairs(store, "HGETALL", store.keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
-        reservations = [
-            ReservationRecord.parse(value) for field, value in fields.items() if field.isdigit()
-        ]
-        heartbeat_ms = int(lease_expiry_ms - 1000 * info.stale_after)
         workers.append(
-            WorkerRecord(worker_id, info, heartbeat_ms, now_ms < lease_expiry_ms, reservations)
+            WorkerRecord(
+                id=worker_id,
+                info=info,
+                last_heartbeat_ms=int(lease_expiry_ms - 1000 * info.stale_after),
+                is_alive=now_ms < lease_expiry_ms,
+                reservations=_parse_reservations(fields.items()),
+                task_names=_parse_task_names(fields.get(b"tasks", b"[]")),
+            )
         )
     return workers
+
+
+def get_reservations(store: Store, worker_id: str) -> list[ReservationRecord]:
+    """Return the reservations of one worker."""
+    return _parse_reservations(scan_items(store, "HSCAN", store.keys.worker(worker_id)))
+
+
+def _parse_reservations(fields: Iterable[tuple[bytes, bytes]]) -> list[ReservationRecord]:
+    """Return the reservations among the fields of a worker's hash."""
+    return [ReservationRecord.parse(value) for field, value in fields if field.isdigit()]
+
+
+@lru_cache(maxsize=16)
+def _parse_task_names(encoded: bytes) -> frozenset[str]:
+    """Return the tasks that a worker knows. Most workers have the same."""
+    return frozenset(json.loads(encoded))
+
+
+def get_retention(store: Store) -> Retention:
+    """Return how many failed jobs each queue keeps."""
+    values = store.connection.execute("HMGET", store.keys.retention, *Retention._fields)
+    pairs = zip(values, Retention(), strict=True)
+    return Retention(*(default if value is None else int(value) for value, default in pairs))
+
+
+def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
+    """Return the limits that an operator has overridden or paused. Configured rules are not applied."""
+    members = scan_items(store, "ZSCAN", store.keys.overrides)
+    return get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
+
+
+def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
+    """Return those task ids that workers have recorded as revoked."""
+    if not task_ids:
+        return set()
+    encoded = [task_id.encode(errors="replace") for task_id in task_ids]
+    scores = store.connection.execute("ZMSCORE", store.keys.revoked, *encoded)
+    return {task_id for task_id, score in zip(task_ids, scores, strict=True) if score}
 
 
 def get_queue_options(store: Store) -> dict[str, QueueOptions]:
@@ -143,17 +210,20 @@ def get_bound_queues(store: Store) -> set[str]:
     }
 
 
-def get_queue(store: Store, queue: str, now_ms: int) -> QueueRecord:
-    """Return the state of a queue, apart from its subqueues and limits."""
-    lists = [store.keys.kombu_list(queue, priority) for priority in ALL_PRIORITIES]
-    *lengths, scheduled, due, dead_letters = execute_batched(
+def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) -> QueueRecord:
+    """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
+    scheduled, due, dead_letters = execute_batched(
         store,
         [
-            *(("LLEN", key) for key in lists),
             ("ZCARD", store.keys.scheduled(queue)),
             ("ZCOUNT", store.keys.scheduled(queue), "-inf", now_ms),
             ("XLEN", store.keys.dead(queue)),
         ],
+    )
+    first_due = (
+        store.connection.execute("ZRANGE", store.keys.scheduled(queue), 0, 0, "WITHSCORES")
+        if due
+        else ()
     )
     state = {
         field.decode(errors="replace"): value.decode()
@@ -171,22 +241,60 @@ def get_queue(store: Store, queue: str, now_ms: int) -> QueueRecord:
             overrides[SubqueueId.parse(suffix).tenant] = float(state[field])
     is_locked = abs(now_ms - float(state.get("lock_renewed_at", 0))) < LOCK_TTL_MS
     return QueueRecord(
-        kombu_lists=[
-            JobList(key, priority, length)
-            for key, priority, length in zip(lists, ALL_PRIORITIES, lengths, strict=True)
-            if length
-        ],
+        kombu_lists=get_kombu_lists(store, queue, priorities),
         scheduled=scheduled,
         due=due,
+        first_due_ms=float(first_due[1]) if first_due else None,
         dead_letters=dead_letters,
+        evicted=int(state.get("evicted", 0)),
+        next_job=(state["next_job"], int(state["next_job_since"]))
+        if state.keys() >= {"next_job", "next_job_since"}
+        else None,
         lock_owner=state.get("lock_owner") if is_locked else None,
         weights=weights,
         weight_overrides=overrides,
     )
 
 
+def get_kombu_lists(store: Store, queue: str, priorities: Iterable[int]) -> list[JobList]:
+    """Return the non-empty lists to which Kombu publishes these priorities of a queue."""
+    lists = [JobList(store.keys.kombu_list(queue, each), each, 0) for each in priorities]
+    return measure_lists(store, lists)
+
+
+def measure_lists(store: Store, lists: Sequence[JobList]) -> list[JobList]:
+    """Return the lists that are not empty, with their current lengths."""
+    lengths = execute_batched(store, [("LLEN", job_list.key) for job_list in lists])
+    return [
+        job_list._replace(length=length)
+        for job_list, length in zip(lists, lengths, strict=True)
+        if length
+    ]
+
+
 def get_subqueues(store: Store, queue: str) -> list[JobList]:
     """Return the non-empty lists of the indexed subqueues in all priorities of a queue."""
+    return measure_subqueues(store, queue, get_subqueue_index(store, queue))
+
+
+def measure_subqueues(store: Store, queue: str, subqueues: Iterable[JobList]) -> list[JobList]:
+    """Return the non-empty lists of some results of :func:`get_subqueue_index`, each subqueue's in fetch order."""
+    lists = [
+        JobList(
+            getattr(store.keys, kind)(queue, each.priority, each.subqueue),
+            each.priority,
+            0,
+            kind,
+            *each[4:],
+        )
+        for each in subqueues
+        for kind in SUBQUEUE_LISTS
+    ]
+    return measure_lists(store, lists)
+
+
+def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
+    """Return the last list of each indexed subqueue of a queue. Its length is not read, and is 0."""
     # A dict, because ZSCAN may return a member twice.
     finish_times = {
         (priority, SubqueueId.parse(member.decode(errors="replace"))): float(score)
@@ -208,25 +316,17 @@ def get_subqueues(store: Store, queue: str) -> list[JobList]:
             finish_times[priority, subqueue] = finish_times.get(
                 (priority, SubqueueId(subqueue.tenant)), math.inf
             )
-    lists = [
+    return [
         JobList(
-            build_key(queue, priority, subqueue),
+            store.keys.jobs(queue, priority, subqueue),
             priority,
             0,
-            True,
+            "jobs",
             *subqueue,
             finish_time,
-            is_due,
             unblocked_at[priority, subqueue],
         )
         for (priority, subqueue), finish_time in finish_times.items()
-        for build_key, is_due in ((store.keys.due, True), (store.keys.jobs, False))
-    ]
-    lengths = execute_batched(store, [("LLEN", job_list.key) for job_list in lists])
-    return [
-        job_list._replace(length=length)
-        for job_list, length in zip(lists, lengths, strict=True)
-        if length
     ]
 
 
@@ -242,13 +342,21 @@ def get_limits(
         limit_ids: Task limits, or the queue and tenant limits of one queue.
         options: That queue's options, which supply the rules that are not overridden.
     """
-    fields = ("concurrency", "interval_ms", "burst", "workers", "next_start", "paused_until")
+    fields = (
+        "concurrency",
+        "interval_ms",
+        "burst",
+        "workers",
+        "next_start",
+        "paused_until",
+        "override",
+    )
     replies = execute_batched(
         store, [("HMGET", store.keys.limit(limit_id), *fields) for limit_id in limit_ids]
     )
     records = {}
     for limit_id, reply in zip(limit_ids, replies, strict=True):
-        concurrency, interval_ms, burst, workers, next_start, paused_until = (
+        concurrency, interval_ms, burst, workers, next_start, paused_until, override = (
             None if value is None else float(value) for value in reply
         )
         if options and concurrency is None and interval_ms is None:
@@ -261,7 +369,9 @@ def get_limits(
             burst=int(burst or 1),
         )
         available_at_ms = (next_start or 0) - rule.interval_ms * (rule.burst - 1)
-        records[limit_id] = LimitRecord(rule, available_at_ms, int(paused_until or 0))
+        records[limit_id] = LimitRecord(
+            rule, available_at_ms, int(paused_until or 0), bool(override)
+        )
     return records
 
 

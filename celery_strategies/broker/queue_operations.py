@@ -15,6 +15,7 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     QueueSpec,
+    Retention,
     SubqueueId,
     decode_envelope,
     parse_scheduled_entry,
@@ -66,11 +67,26 @@ class QueueOperations(ScriptClient):
 
     def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
         """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
-        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms)
+        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms, None)
 
     def resume(self, queue: str, tenant: str | None = None) -> None:
         """End the pause of a tenant, or with None of a queue."""
-        self.run_script("resume", _get_pause_target(queue, tenant).encode())
+        self.run_script("resume", _get_pause_target(queue, tenant).encode(), None)
+
+    def pause_task(self, task: str, until_ms: float) -> None:
+        """Stop starting a task's jobs, in all queues, until a Unix time in milliseconds."""
+        self.run_script("pause", LimitId.for_task_pause(task).encode(), until_ms, task)
+
+    def resume_task(self, task: str) -> None:
+        """End the pause of a task."""
+        self.run_script("resume", LimitId.for_task_pause(task).encode(), task)
+
+    def set_retention(self, retention: Retention, queues: Iterable[str]) -> None:
+        """Change how many failed jobs each queue keeps, and drop the surplus of these queues now."""
+        self.run_script("set_retention", *retention)
+        for queue in queues:
+            while not self.run_script("trim_failed", queue):
+                pass
 
     def set_weight(self, queue: str, tenant: str | None, weight: float | None) -> None:
         """Override a tenant's weight, also for waiting jobs. With None, the message headers decide again."""
@@ -79,7 +95,7 @@ class QueueOperations(ScriptClient):
     def get_scheduled(self, queue: str) -> list[Envelope]:
         """Return the messages that wait for their ETA, earliest first."""
         entries = self._read_sorted_set(self.keys.scheduled(queue))
-        return [decode_envelope(parse_scheduled_entry(entry)) for entry in entries]
+        return [decode_envelope(parse_scheduled_entry(entry)[1]) for entry in entries]
 
     def get_backlog(self, queue: QueueSpec) -> int:
         """Return the number of waiting, throttled and paused jobs in a queue."""
@@ -112,14 +128,6 @@ class QueueOperations(ScriptClient):
         while deleted := self.run_script("purge", queue, digits, batch_size):
             total += deleted
         return total
-
-    def purge_subqueues(self, queue: str, subqueues: Iterable[SubqueueId]) -> int:
-        """Delete subqueues in all priorities of a queue, and return the number of jobs deleted."""
-        return self.run_script("purge_subqueues", queue, *(each.encode() for each in subqueues))
-
-    def retry_dead_letter(self, queue: str, entry_id: str) -> bool:
-        """Move a dead letter to the back of its queue. Return False if the stream has no such entry."""
-        return bool(self.run_script("retry_dead_letter", queue, entry_id))
 
     def reindex_subqueues(
         self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False

@@ -24,6 +24,7 @@ from celery_strategies.broker.models import (
     Placement,
     QueueOptions,
     QueueSpec,
+    RaisedError,
     RecoveredJobs,
     RequeueReason,
     Reservation,
@@ -61,6 +62,7 @@ class Store(QueueOperations):
         *,
         ack: DeliveryTag | None = None,
         sequence: int = 0,
+        outcome: bytes = b"",
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
 
@@ -71,17 +73,18 @@ class Store(QueueOperations):
             strategy: How to choose among the queues.
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             sequence: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
+            outcome: How the acked job has ended, from ``stats.encode_outcome``.
 
         Returns:
             The slot's reservation, or None if no job may run.
         """
         lists, queue_arguments = _encode_queues(self.keys.names, tuple(queues))
         acked = ack.encode() if ack else None
-        arguments = (worker_id, slot, acked, strategy, sequence)
+        arguments = (worker_id, slot, acked, strategy, sequence, outcome)
         reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
         if not reply:
             return None
-        tag, queue, message, fencing_token, subqueue, sequence_id = reply
+        tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks = reply
         return Reservation(
             DeliveryTag.parse(tag.decode()),
             queue.decode(),
@@ -89,6 +92,7 @@ class Store(QueueOperations):
             int(fencing_token) if fencing_token else None,
             SubqueueId.parse(subqueue.decode(errors="replace")).limit if subqueue else None,
             sequence_id.decode(errors="replace") if sequence_id else None,
+            paused_tasks,
         )
 
     def acquire_limits(self, tag: DeliveryTag, limits: Iterable[TaskLimit]) -> bool:
@@ -131,9 +135,12 @@ class Store(QueueOperations):
             or execute("HEXISTS", self.keys.unacked, encoded)
         )
 
-    def ack(self, tag: DeliveryTag, *, started: bool = True) -> bool:
-        """End a reservation and delete its message. A job that has not *started* is refunded to limits and tenant."""
-        return bool(self.run_script("ack", tag.encode(), int(started)))
+    def ack(self, tag: DeliveryTag, *, started: bool = True, outcome: bytes = b"") -> bool:
+        """End a reservation, delete its message, and count its *outcome*, as :meth:`fetch` does.
+
+        A job that has not *started* is refunded to limits and tenant.
+        """
+        return bool(self.run_script("ack", tag.encode(), int(started), outcome))
 
     def classify_retry(self, tag: DeliveryTag) -> None:
         """Move the retry that a reserved job has published to the front of the job's ordered sequence, if any."""
@@ -183,12 +190,18 @@ class Store(QueueOperations):
         _log_dead_letter(reply)
         return bool(reply)
 
+    def keep_failed(self, tag: DeliveryTag, error: RaisedError, outcome: bytes = b"") -> bool:
+        """End the reservation of a job whose failure Celery has recorded, and keep its message as a dead letter."""
+        name, reason, traceback = (text.encode(errors="backslashreplace") for text in error)
+        arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, outcome)
+        return bool(self.run_script("dead_letter", tag.encode(), *arguments))
+
     def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
         """Claim a dead letter that has not taken Celery's failure path. Each new claim lasts twice as long."""
         reply = self.run_script("claim_failure", time.time() * 1000, claim_ms, *queues)
         if not reply:
             return None
-        queue, entry_id, message, reason, cause, attempt = reply
+        queue, entry_id, message, reason, cause, attempt, started = reply
         return Failure(
             queue.decode(),
             entry_id.decode(),
@@ -196,6 +209,7 @@ class Store(QueueOperations):
             reason.decode(),
             FailureCause(cause.decode()),
             attempt,
+            started == b"1",
         )
 
     def confirm_failure(self, failure: Failure, *, delete: bool = False) -> None:
@@ -359,6 +373,16 @@ class Store(QueueOperations):
         """
         return self.run_script("promote_scheduled", time.time() * 1000, *queues)
 
+    def maintain_queues(self, queues: Sequence[QueueSpec]) -> dict[str, float]:
+        """Take checkpoints of the counters, apply the retention of failed jobs, and observe each queue's next job.
+
+        Returns:
+            For the first queues, as far as the call got: the seconds for which the next job has been the same.
+        """
+        _, arguments = _encode_queues(self.keys.names, tuple(queues))
+        stalled_ms = self.run_script("maintain_queues", *arguments)
+        return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
+
     def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 100) -> int | None:
         """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
 
@@ -382,6 +406,6 @@ def _log_dead_letter(reply: int | list[bytes]) -> None:
     if isinstance(reply, list):
         queue, reason = (part.decode(errors="replace") for part in reply)
         logger.error(
-            "A job of queue %s became a dead letter: %s. See `celery strategies dead-letters %s`",
-            *(queue, reason, queue),
+            "A job of queue %s became a dead letter: %s. See `celery strategies jobs list --state failed`",
+            *(queue, reason),
         )

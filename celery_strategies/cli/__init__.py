@@ -15,9 +15,10 @@ from celery_strategies.install import add_worker_options
 
 #: Subcommand name -> the module of this package that defines it.
 COMMANDS = {
-    **dict.fromkeys(("status", "tenants", "limits", "explain"), "inspect"),
+    **dict.fromkeys(("status", "tasks", "tenants", "limits", "explain", "audit-log"), "inspect"),
+    **dict.fromkeys(("jobs", "dead-letters"), "jobs"),
     **dict.fromkeys(("pause", "resume", "weight", "limit", "purge"), "control"),
-    **dict.fromkeys(("dead-letters", "rollback"), "control"),
+    **dict.fromkeys(("retention", "rollback"), "control"),
     **dict.fromkeys(("doctor", "alive", "repair", "simulate"), "diagnostics"),
     **dict.fromkeys(("exporter", "web"), "servers"),
 }

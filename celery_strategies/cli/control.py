@@ -2,30 +2,30 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
-from typing import Literal
 
 import click
 from celery import Celery
 
-from celery_strategies.admin import Control, connect
+from celery_strategies.admin import Control, collect_snapshot, connect
 from celery_strategies.admin.control import validate_weight
-from celery_strategies.admin.formatting import format_count, format_pause
+from celery_strategies.admin.formatting import format_count, format_duration, format_pause
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.cli.options import (
     CLIContext,
     Duration,
     force_option,
     format_example,
+    get_actor,
     json_option,
-    max_rows_option,
     optional_tenant_argument,
     reset_option,
     tenant_argument,
 )
-from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
+from celery_strategies.cli.output import print_json, print_line, show_progress
 from celery_strategies.settings import ALL_TENANTS, parse_limit_rule
 
 
@@ -35,7 +35,7 @@ def _open_control(
 ) -> Iterator[Control]:
     """Connect to the broker. Warn if *tenant* has no jobs in *queue*, since its name may be mistyped."""
     with connect(app) as store:
-        control = Control(app, store)
+        control = Control(app, store, get_actor())
         if queue is not None and tenant is not None:
             known = [name for name in control.get_queue(queue, tenant).tenants if name]
             if tenant not in known:
@@ -51,31 +51,60 @@ def _confirm_deletion(description: str) -> None:
     click.confirm(f"Delete {description}? This cannot be undone.", abort=True)
 
 
+def _describe_target(queue: str | None, tenant: str | None, task: str | None) -> str:
+    """Name what a pause applies to. Raise UsageError unless that is either a queue or a task."""
+    if (queue is None) == (task is None):
+        raise click.UsageError("specify either a queue or a task with --task")
+    if task is not None:
+        return f"task {task}"
+    return f"queue {queue}" if tenant is None else f"tenant {tenant} in {queue}"
+
+
+task_option = click.option(
+    "--task", metavar="NAME", help="A task in all queues, instead of a queue."
+)
+
+
 @click.command(epilog=format_example("pause reports acme --for 10m"))
-@click.argument("queue")
+@click.argument("queue", required=False)
 @optional_tenant_argument
+@task_option
 @click.option(
     "--for", "seconds", type=Duration(), help="Resume automatically after 30s, 10m, 2h, 1d, etc."
 )
 @click.pass_obj
-def pause(context: CLIContext, queue: str, tenant: str | None, seconds: float | None) -> None:
-    """Pause QUEUE, or one TENANT in it. Running jobs continue."""
+def pause(
+    context: CLIContext,
+    queue: str | None,
+    tenant: str | None,
+    task: str | None,
+    seconds: float | None,
+) -> None:
+    """Pause QUEUE, one TENANT in it, or a task. Running jobs continue."""
+    target = _describe_target(queue, tenant, task)
     with _open_control(context.app, queue, tenant) as control:
         now_ms = control.snapshot.now_ms
         until_ms = INDEFINITELY if seconds is None else now_ms + round(1000 * seconds)
-        control.pause(queue, tenant, until_ms)
-    print_line(f"{tenant or queue} is {format_pause(until_ms)}")
+        if queue is None:
+            control.pause_task(str(task), until_ms)
+        else:
+            control.pause(queue, tenant, until_ms)
+    print_line(f"{target} is {format_pause(until_ms)}")
 
 
 @click.command(epilog=format_example("resume reports acme"))
-@click.argument("queue")
+@click.argument("queue", required=False)
 @optional_tenant_argument
+@task_option
 @click.pass_obj
-def resume(context: CLIContext, queue: str, tenant: str | None) -> None:
-    """Resume QUEUE, or one TENANT in it."""
+def resume(context: CLIContext, queue: str | None, tenant: str | None, task: str | None) -> None:
+    """Resume QUEUE, one TENANT in it, or a task."""
+    target = _describe_target(queue, tenant, task)
     with _open_control(context.app, queue, tenant) as control:
-        control.resume(queue, tenant)
-    print_line(f"{tenant or queue} resumed")
+        was_paused = (
+            control.resume_task(str(task)) if queue is None else control.resume(queue, tenant)
+        )
+    print_line(f"{target} {'resumed' if was_paused else 'was not paused'}")
 
 
 @click.command(epilog=format_example("weight reports acme 3"))
@@ -147,7 +176,7 @@ def limit(
 def purge(context: CLIContext, queue: str, tenant: str | None, force: bool) -> None:
     """Delete the queued jobs of QUEUE, or of one TENANT in it.
 
-    Running jobs and dead letters are not affected.
+    Running and failed jobs are not affected.
     """
     with _open_control(context.app, queue, tenant) as control:
         if not force:
@@ -172,43 +201,50 @@ def rollback(context: CLIContext, queue: str) -> None:
     print_line(f"{format_count(moved)} moved. Stock workers can now see all jobs of {queue}")
 
 
-@click.command(name="dead-letters", epilog=format_example("dead-letters reports --retry"))
-@click.argument("queue", required=False)
-@click.argument("ids", metavar="[TASK_ID]...", nargs=-1)
-@click.option("--retry", "action", flag_value="retry", help="Requeue the dead letters.")
-@click.option("--discard", "action", flag_value="discard", help="Delete the dead letters.")
+@click.command(epilog=format_example("retention --jobs 50000 --age 7d"))
+@click.option(
+    "--jobs", "max_jobs", type=click.IntRange(0, 10**15), help="Number of jobs. 0 keeps none."
+)
+@click.option("--megabytes", type=click.IntRange(0, 10**9), help="Their total size.")
+@click.option(
+    "--age", "max_age", type=Duration(), help="Time since the failure, such as 12h or 7d."
+)
 @force_option
-@max_rows_option
 @json_option
 @click.pass_obj
-def dead_letters(
+def retention(
     context: CLIContext,
-    queue: str | None,
-    ids: tuple[str, ...],
-    action: Literal["retry", "discard"] | None,
+    max_jobs: int | None,
+    megabytes: int | None,
+    max_age: float | None,
     force: bool,
-    max_rows: int,
     as_json: bool,
 ) -> None:
-    """List, retry or discard failed jobs that no worker could run.
+    """Show or change how many failed jobs each queue keeps.
 
-    Applies to all dead letters, unless QUEUE or TASK_ID narrows the selection.
+    The oldest are dropped first. A job that has never started is not counted, and is never dropped.
     """
+    values = {
+        "max_jobs": max_jobs,
+        "max_bytes": megabytes and megabytes * 10**6,
+        "max_age": max_age,
+    }
+    changes = {name: int(value) for name, value in values.items() if value is not None}
     with _open_control(context.app) as control:
-        letters = control.select_dead_letters(queue, ids or None)
-        if action == "retry":
-            print_line(f"{format_count(control.retry_dead_letters(letters))} requeued")
-        elif action == "discard":
-            if not force:
-                _confirm_deletion(format_count(len(letters)))
-            print_line(f"{format_count(control.discard_dead_letters(letters))} deleted")
-        elif as_json:
-            print_json(letters)
-        elif not letters:
-            click.echo("No dead letters.")
-        else:
-            rows = [
-                (letter.queue, letter.task, letter.task_id or letter.entry_id, letter.reason)
-                for letter in letters
-            ]
-            print_table(("queue", "task", "id", "reason"), rows, max_rows)
+        limits = control.snapshot.retention._replace(**changes)
+        if not force and any(map(operator.lt, limits, control.snapshot.retention)):
+            _confirm_deletion("the failed jobs that exceed the lower limits")
+        if changes:
+            with show_progress("Dropping failed jobs"):
+                control.set_retention(limits)
+        queues = collect_snapshot(context.app, control.store).queues.values()
+    dropped = {queue.name: queue.failed_dropped for queue in queues if queue.failed_dropped}
+    if as_json:
+        print_json({**limits._asdict(), "dropped": dropped})
+        return
+    print_line(
+        f"Each queue keeps up to {format_count(limits.max_jobs, 'failed job')} and "
+        f"{limits.max_bytes / 10**6:g} MB, for {format_duration(limits.max_age)}"
+    )
+    for name, count in dropped.items():
+        print_line(f"{name}: {format_count(count)} dropped so far")

@@ -14,7 +14,7 @@ from celery_strategies.admin import (
     run_checks,
     simulate_strategy,
 )
-from celery_strategies.cli.options import CLIContext, format_example, json_option
+from celery_strategies.cli.options import CLIContext, format_example, get_actor, json_option
 from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import load_settings
@@ -71,7 +71,7 @@ def alive(context: CLIContext, node_name: str) -> None:
 def repair(context: CLIContext) -> None:
     """Recover jobs that became unreachable because Redis keys were deleted."""
     with connect(context.app) as store, show_progress("Scanning keys"):
-        problems = repair_indexes(store)
+        problems = repair_indexes(store, actor=get_actor())
     for problem in problems:
         print_line(f"repaired: {problem}")
     if not problems:

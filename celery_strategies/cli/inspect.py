@@ -1,30 +1,44 @@
-"""Read-only commands: ``status``, ``tenants``, ``limits`` and ``explain``."""
+"""Read-only commands: ``status``, ``tenants``, ``limits``, ``explain``, ``tasks`` and ``audit-log``."""
 
 from __future__ import annotations
 
 import time
 from dataclasses import asdict
+from itertools import islice
 
 import click
 
 from celery_strategies.admin import (
+    Jobs,
     JobState,
     Snapshot,
     collect_snapshot,
     connect,
     explain_job,
-    find_job,
+    iter_audit_log,
 )
 from celery_strategies.admin.formatting import (
+    UNKNOWN,
+    format_audit_details,
     format_count,
     format_duration,
+    format_fraction,
+    format_latency,
     format_pause,
+    format_percentile,
     format_rate,
+    format_runtime,
+    format_task,
     format_tenant,
+    format_throughput,
+    format_time,
 )
-from celery_strategies.admin.snapshot import Queue
+from celery_strategies.admin.snapshot import Activity, Queue, Stats, Task
 from celery_strategies.cli.options import CLIContext, format_example, json_option, max_rows_option
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table, show_progress
+
+#: How many tasks ``status`` lists, apart from paused ones, and how many paused tenants of a queue it names.
+MAX_STATUS_TASKS, MAX_STATUS_TENANTS = 10, 3
 
 
 @click.command()
@@ -32,7 +46,11 @@ from celery_strategies.cli.output import Cell, print_json, print_line, print_tab
 @json_option
 @click.pass_obj
 def status(context: CLIContext, watch: bool, as_json: bool) -> None:
-    """Show the job counts of each queue, and the workers."""
+    """Show the queues, the busiest tasks, and the workers.
+
+    Latency is the age of the oldest job that could run. Throughput, failure rate and run time cover the last five
+    minutes. "-" means unknown, or that nothing has happened from which to compute the figure.
+    """
     with connect(context.app) as store:
         while True:
             snapshot = collect_snapshot(context.app, store)
@@ -43,6 +61,7 @@ def status(context: CLIContext, watch: bool, as_json: bool) -> None:
                     click.clear()
                 _print_queues(snapshot)
                 click.echo()
+                _print_active_tasks(snapshot)
                 _print_workers(snapshot)
             if not watch:
                 break
@@ -50,7 +69,7 @@ def status(context: CLIContext, watch: bool, as_json: bool) -> None:
 
 
 def _print_status_json(snapshot: Snapshot) -> None:
-    """Print the queues and workers as JSON."""
+    """Print the queues, tasks and workers as JSON."""
     queues = {
         queue.name: {
             **asdict(queue.counts),
@@ -59,10 +78,16 @@ def _print_status_json(snapshot: Snapshot) -> None:
             "standby": [worker.name for worker in queue.standby],
             "lock_holder": queue.lock_holder,
             "paused_until_ms": queue.limit.paused_until_ms,
+            "paused_tenants": _get_paused_tenants(queue),
+            "latency": queue.latency,
+            "starving_behind": snapshot.get_starving_behind(queue),
+            "failed_dropped": queue.failed_dropped,
+            **_serialize_activity(queue.activity),
         }
         for queue in snapshot.queues.values()
     }
-    print_json({"queues": queues, "workers": snapshot.workers})
+    all_tasks = {task.name: _serialize_task(task) for task in snapshot.tasks.values()}
+    print_json({"queues": queues, "tasks": all_tasks, "workers": snapshot.workers})
 
 
 def _print_queues(snapshot: Snapshot) -> None:
@@ -72,11 +97,31 @@ def _print_queues(snapshot: Snapshot) -> None:
             queue.name,
             *(queue.counts[state] for state in JobState),
             len(queue.consumers),
-            _format_notes(queue),
+            format_latency(queue.latency),
+            format_throughput(queue.activity.throughput),
+            format_fraction(queue.activity.failure_rate),
+            _format_notes(snapshot, queue),
         )
         for queue in snapshot.queues.values()
     ]
-    print_table(("queue", *(state.value for state in JobState), "consumers", ""), rows)
+    figures = ("consumers", "latency", "throughput", "failure rate")
+    print_table(("queue", *(state.value for state in JobState), *figures, ""), rows)
+
+
+def _print_active_tasks(snapshot: Snapshot) -> None:
+    """Print the tasks that are paused or have recently run, if there are any."""
+    active = [
+        task for task in snapshot.tasks.values() if task.paused_until_ms or task.activity.throughput
+    ]
+    if active:
+        max_rows = MAX_STATUS_TASKS + sum(bool(task.paused_until_ms) for task in active)
+        _print_tasks(active, max_rows, "`celery strategies tasks` lists them")
+        click.echo()
+
+
+def _get_paused_tenants(queue: Queue) -> list[str]:
+    """Return the names of a queue's paused tenants."""
+    return [name for name, tenant in queue.tenants.items() if name and tenant.limit.paused_until_ms]
 
 
 def _print_workers(snapshot: Snapshot) -> None:
@@ -95,11 +140,19 @@ def _print_workers(snapshot: Snapshot) -> None:
     print_table(("worker", "heartbeat", "slots", "pool", "strategy", "queues"), rows)
 
 
-def _format_notes(queue: Queue) -> str:
-    """Describe the pause, the lock holder and the standby workers of a queue, if it has any."""
+def _format_notes(snapshot: Snapshot, queue: Queue) -> str:
+    """Describe what is unusual about a queue: starvation, pauses, dropped failures, its lock and standby workers."""
     notes = []
+    if preferred := snapshot.get_starving_behind(queue):
+        notes.append(f"starving behind {', '.join(preferred)}")
     if queue.limit.paused_until_ms:
         notes.append(format_pause(queue.limit.paused_until_ms))
+    if paused := _get_paused_tenants(queue):
+        omitted = len(paused) - MAX_STATUS_TENANTS
+        names = ", ".join(paused[:MAX_STATUS_TENANTS])
+        notes.append(f"paused tenants: {names}" + (f" and {omitted:,} more" if omitted > 0 else ""))
+    if queue.failed_dropped:
+        notes.append(f"{format_count(queue.failed_dropped, 'failed job')} dropped")
     if queue.lock_holder:
         notes.append(f"locked by {queue.lock_holder}")
     if queue.standby:
@@ -139,13 +192,24 @@ def _print_tenants(queue: Queue, max_rows: int) -> None:
             tenant.throttled,
             tenant.paused,
             tenant.running,
+            format_latency(tenant.latency),
             f"{tenant.weight:g}",
             tenant.limit.concurrency,
             format_pause(tenant.limit.paused_until_ms) if tenant.limit.paused_until_ms else None,
         )
         for tenant in queue.tenants.values()
     ]
-    headers = ("tenant", "waiting", "throttled", "paused", "running", "weight", "limit", "")
+    headers = (
+        "tenant",
+        "waiting",
+        "throttled",
+        "paused",
+        "running",
+        "latency",
+        "weight",
+        "limit",
+        "",
+    )
     print_table(headers, rows, max_rows)
 
 
@@ -169,10 +233,11 @@ def limits(context: CLIContext, max_rows: int, as_json: bool) -> None:
                 format_rate(limit.interval_ms),
                 len(limit.running_jobs),
                 limit.backlog,
+                format_pause(limit.paused_until_ms) if limit.paused_until_ms else None,
             )
             for limit in active
         ]
-        print_table(("limit", "concurrency", "rate", "running", "backlog"), rows, max_rows)
+        print_table(("limit", "concurrency", "rate", "running", "backlog", ""), rows, max_rows)
 
 
 @click.command(epilog=format_example("explain TASK_ID --json"))
@@ -182,20 +247,102 @@ def limits(context: CLIContext, max_rows: int, as_json: bool) -> None:
 def explain(context: CLIContext, task_id: str, as_json: bool) -> None:
     """Show the state of the job TASK_ID, and why it is not running."""
     with connect(context.app) as store, show_progress("Searching the queues"):
-        snapshot = collect_snapshot(context.app, store)
-        job = find_job(store, snapshot, task_id)
-        reasons = explain_job(store, snapshot, job)
+        job = Jobs(context.app, store).show(task_id)
+        explanation = explain_job(store, collect_snapshot(context.app, store), job)
     if as_json:
-        print_json(
-            {
-                "task": job.message.task,
-                "queue": job.queue,
-                "state": job.state,
-                "description": job.description,
-                "reasons": reasons,
-            }
-        )
+        print_json({"task": job.task, "queue": job.queue, "state": job.state, **vars(explanation)})
     else:
-        print_line(f"{job.message.task} in {job.queue} {job.description}")
-        for reason in reasons:
+        print_line(f"{job.task or 'A message'} in {job.queue} {explanation.description}")
+        for reason in explanation.reasons:
             print_line(f"  {reason.step.value}: {reason.message}")
+
+
+@click.command()
+@max_rows_option
+@json_option
+@click.pass_obj
+def tasks(context: CLIContext, max_rows: int, as_json: bool) -> None:
+    """Show the throughput, failure rate and run time of each task, over the last five minutes."""
+    with connect(context.app) as store:
+        snapshot = collect_snapshot(context.app, store)
+    if as_json:
+        print_json({task.name: _serialize_task(task) for task in snapshot.tasks.values()})
+    elif snapshot.tasks:
+        _print_tasks(list(snapshot.tasks.values()), max_rows)
+    else:
+        click.echo("No tasks: start a worker with -P strategies.")
+
+
+def _serialize_task(task: Task) -> dict[str, object]:
+    """Return a task as JSON data."""
+    pause = {"paused": task.paused, "paused_until_ms": task.paused_until_ms}
+    return {**_serialize_activity(task.activity), **pause}
+
+
+def _serialize_activity(activity: Activity) -> dict[str, object]:
+    """Return the recent figures, with null for those that are unknown, and the totals."""
+    recent, totals = activity.recent or Stats(), activity.totals
+    return {
+        "throughput": activity.throughput,
+        "failure_rate": activity.failure_rate,
+        "mean_runtime": recent.mean_runtime,
+        "p95_runtime": recent.p95_runtime,
+        "totals": {
+            "succeeded": totals.succeeded,
+            "failed": totals.failed,
+            "retried": totals.retried,
+        },
+    }
+
+
+def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = None) -> None:
+    """Print the table of tasks: paused ones first, then the busiest."""
+    rows = []
+    for task in sorted(
+        all_tasks, key=lambda task: (not task.paused_until_ms, -(task.activity.throughput or 0))
+    ):
+        recent, note = task.activity.recent or Stats(), None
+        if task.paused_until_ms:
+            note = f"{format_pause(task.paused_until_ms)}, {format_count(task.paused)} set aside"
+        rows.append(
+            (
+                format_task(task.name),
+                format_throughput(task.activity.throughput),
+                format_fraction(task.activity.failure_rate),
+                format_runtime(recent.mean_runtime),
+                format_percentile(recent.p95_runtime),
+                note,
+            )
+        )
+    headers = ("task", "throughput", "failure rate", "mean run time", "p95", "")
+    print_table(headers, rows, max_rows, more_hint)
+
+
+@click.command("audit-log")
+@max_rows_option
+@json_option
+@click.pass_obj
+def audit_log(context: CLIContext, max_rows: int, as_json: bool) -> None:
+    """Show the changes that operators have made, newest first."""
+    with connect(context.app) as store:
+        entries = list(islice(iter_audit_log(store), max_rows + 1 if max_rows else None))
+    shown = entries[: max_rows or None]
+    if as_json:
+        print_json({"entries": shown, "has_more": len(shown) < len(entries)})
+        return
+    rows = [
+        (
+            format_time(each.time_ms),
+            each.user or UNKNOWN,
+            each.interface,
+            each.action,
+            format_audit_details(each.details),
+        )
+        for each in shown
+    ]
+    if rows:
+        print_table(("time", "user", "interface", "action", ""), rows)
+    else:
+        click.echo("The audit log is empty.")
+    if len(shown) < len(entries):
+        click.echo("There are older entries: -n 0 prints all.")

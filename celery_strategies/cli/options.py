@@ -8,6 +8,7 @@ from typing import Protocol
 import click
 from celery import Celery
 
+from celery_strategies.admin import Actor
 from celery_strategies.settings import validate_name
 
 SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -33,6 +34,11 @@ class Duration(click.ParamType):
         return float(match[1]) * SECONDS_PER_UNIT[match[2]]
 
 
+def get_actor() -> Actor:
+    """Return whom the audit log names for a command's changes."""
+    return Actor.for_current_user("command")
+
+
 def format_example(arguments: str) -> str:
     """Return a help epilog that shows ``celery strategies`` with *arguments*."""
     # "\b" stops Click from wrapping the paragraph.
@@ -44,7 +50,13 @@ tenant_argument = click.argument("tenant", type=validate_name)
 optional_tenant_argument = click.argument("tenant", type=validate_name, required=False)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 max_rows_option = click.option(
-    "-n", "max_rows", metavar="N", default=20, show_default=True, help="Print at most N rows."
+    "-n",
+    "max_rows",
+    metavar="N",
+    type=click.IntRange(min=0),
+    default=20,
+    show_default=True,
+    help="Print at most N rows. 0 prints all.",
 )
 force_option = click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
 reset_option = click.option(

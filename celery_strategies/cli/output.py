@@ -6,9 +6,10 @@ Rich is imported inside the functions that need it, so that probes such as ``ali
 from __future__ import annotations
 
 import json
+import math
 import sys
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, is_dataclass
 
 import click
@@ -30,7 +31,10 @@ def print_json(data: object) -> None:
 
 
 def print_table(
-    headers: Sequence[str], rows: Sequence[Sequence[Cell]], max_rows: int | None = None
+    headers: Sequence[str],
+    rows: Sequence[Sequence[Cell]],
+    max_rows: int | None = None,
+    more_hint: str | None = None,
 ) -> None:
     """Print a borderless table.
 
@@ -38,6 +42,7 @@ def print_table(
         headers: The column titles.
         rows: The cells. Integers are right-aligned, and None is left blank.
         max_rows: Print only this many rows, followed by the number omitted. None or 0 prints all.
+        more_hint: How to see the omitted rows, if not with the option ``-n``.
     """
     from rich.console import Console
     from rich.table import Table
@@ -63,7 +68,8 @@ def print_table(
     for line in capture.get().splitlines():
         click.echo(line.rstrip())
     if len(rows) > len(visible):
-        click.echo(f"and {len(rows) - len(visible):,} more: -n {len(rows)} prints all")
+        hint = more_hint or f"-n {len(rows)} prints all"
+        click.echo(f"and {len(rows) - len(visible):,} more: {hint}")
 
 
 def show_progress(description: str) -> AbstractContextManager[object]:
@@ -75,12 +81,27 @@ def show_progress(description: str) -> AbstractContextManager[object]:
     return Console(stderr=True).status(description)
 
 
+@contextmanager
+def show_progress_bar(total: int | None) -> Iterator[Callable[[int], object]]:
+    """Show a bar on stderr, if that is a terminal, and yield a function that receives the number of jobs done."""
+    from rich.console import Console
+    from rich.progress import MofNCompleteColumn, Progress
+
+    columns = (*Progress.get_default_columns(), MofNCompleteColumn())
+    console, is_hidden = Console(stderr=True), not sys.stderr.isatty()
+    with Progress(*columns, console=console, transient=True, disable=is_hidden) as progress:
+        task = progress.add_task("Changing jobs", total=total)
+        yield lambda done: progress.update(task, completed=done)
+
+
 def _to_json_value(value: object) -> object:
     """Recursively convert dataclasses and named tuples to dicts."""
     if is_dataclass(value) and not isinstance(value, type):
         value = asdict(value)
     elif hasattr(value, "_asdict"):
         value = value._asdict()
+    if value == math.inf:
+        return "+Inf"  # JSON has no such number.
     if isinstance(value, dict):
         return {key: _to_json_value(item) for key, item in value.items()}
     return [_to_json_value(item) for item in value] if isinstance(value, (list, tuple)) else value

@@ -15,6 +15,7 @@ from celery_strategies.broker.models import (
     Envelope,
     FailureCause,
     Placement,
+    RaisedError,
     RequeueReason,
     Reservation,
     decode_envelope,
@@ -189,6 +190,12 @@ class MessageSlot(Slot):
             lambda store: store.dead_letter(
                 self.reservation.tag, reason, cause, started=self.job_started
             )
+        )
+
+    def keep_failed(self, error: RaisedError) -> None:
+        """Keep the current message as a dead letter whose failure is already recorded. This replaces the ack."""
+        self._release(
+            lambda store: store.keep_failed(self.reservation.tag, error, self.state.outcome)
         )
 
     def _release(self, operation: Callable[[Store], object]) -> None:

@@ -7,6 +7,7 @@ are pinned by ``tests/worker/test_upstream.py``.
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Any, cast
@@ -20,6 +21,7 @@ from celery_strategies.broker.connect import validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.broker.stats import encode_outcome
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import MessageSlot, get_owner
 from celery_strategies.consumer.queues import is_broadcast, resolve_queues, validate_queue_names
@@ -58,8 +60,10 @@ class ConsumerSlot(MessageSlot):
                 return
             super().ack()
         self.table.phases[self.index] = Phase.RUNNING
+        started_at = time.monotonic()
         try:
             consumer._receive_callback(message)
+            self.state.outcome = encode_outcome("succeeded", "", time.monotonic() - started_at)
         except ConnectionLost:
             raise
         except Exception:

@@ -139,7 +139,7 @@ class Slot(ABC):
         # In this order: if the process dies between the two lines, the job counts as not started.
         self.table.phases[self.index] = Phase.FETCHED
         self.state.job = reservation.tag.fetched_at_us
-        self.state.label = b""
+        self.state.label = self.state.outcome = b""
         self.reservation = reservation
         self._wake_next_slot()
         if reservation.message is None or reservation.tag == previous_ack:
@@ -200,6 +200,7 @@ class Slot(ABC):
                 context.settings.strategy,
                 ack=self.pending_ack,
                 sequence=self.state.sequence,
+                outcome=self.state.outcome,
             )
         if self.pending_ack:
             self._last_ack, self.pending_ack = self.pending_ack, None

@@ -13,7 +13,7 @@ from celery_strategies.broker.models import DeliveryTag, JobProgress
 from celery_strategies.system import create_anonymous_file
 
 #: In bytes.
-MAX_LABEL_SIZE = 128
+MAX_LABEL_SIZE = 256
 
 
 class Phase(IntEnum):
@@ -98,6 +98,8 @@ class SlotState(SharedStruct):
     job: int
     #: The job's name for the log, such as ``proj.add[<task id>]``.
     label: bytes
+    #: How the job has ended, for its ack: see ``stats.encode_outcome``. Empty until then.
+    outcome: bytes
     #: The length of the job's record in a child's message file.
     message_size: int
     #: Unix time in seconds.

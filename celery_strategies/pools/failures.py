@@ -6,18 +6,24 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
-from billiard.einfo import ExceptionInfo
-from celery import Celery, signals, states
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery import Celery, Task, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
+from celery.utils.serialization import UnpickleableExceptionWrapper
+from celery.worker.request import Request
 from celery.worker.strategy import proto1_to_proto2
 from kombu.serialization import prepare_accept_content
+from kombu.utils.encoding import safe_repr, safe_str
 
-from celery_strategies.broker.models import Failure, FailureCause, decode_envelope
+from celery_strategies.broker.models import Failure, FailureCause, RaisedError, decode_envelope
 from celery_strategies.consumer.messages import build_message
 from celery_strategies.errors import StrategiesError
+
+#: In characters.
+MAX_REASON_LENGTH, MAX_TRACEBACK_LENGTH = 1000, 16_000
 
 
 def capture_exception(error: Exception) -> ExceptionInfo:
@@ -28,11 +34,60 @@ def capture_exception(error: Exception) -> ExceptionInfo:
         return ExceptionInfo()
 
 
+def unwrap_exception(info: ExceptionInfo) -> BaseException:
+    """Return the exception in Celery's report of a failure."""
+    error: Any = info.exception
+    return error.exc if isinstance(error, ExceptionWithTraceback) else error
+
+
+def describe_failure(info: ExceptionInfo) -> RaisedError:
+    """Return the name, message and traceback with which a failed job is kept. Long texts lose their middle."""
+    error = unwrap_exception(info)
+    name, message = type(error).__name__, safe_repr(error)
+    with suppress(Exception):  # From the exception's own __str__.
+        message = str(error)
+    if isinstance(error, UnpickleableExceptionWrapper):
+        name, message = str(error.exc_cls_name), ", ".join(map(safe_str, error.exc_args or ()))
+    traceback = _shorten(info.traceback or "", MAX_TRACEBACK_LENGTH)
+    return RaisedError(name, _shorten(message, MAX_REASON_LENGTH), traceback)
+
+
+def _shorten(text: str, max_length: int) -> str:
+    """Return a text without its middle if it is too long, saying how much is missing."""
+    if (omitted := len(text) - max_length) <= 0:
+        return text
+    head = max_length // 4
+    return f"{text[:head]} [{omitted:,} characters omitted] {text[head + omitted :]}"
+
+
+def record_events(request: Request) -> list[str]:
+    """Return a list that receives the types of the events which a request sends from now on, or would send.
+
+    Only these tell what Celery has made of a lost process: a failure, a retry, a revoke, or a success after all.
+    """
+    types: list[str] = []
+    send_event = request.send_event
+
+    def record_and_send(event_type: str, /, **fields: object) -> None:
+        """Note the type, and let the request send the event."""
+        types.append(event_type)
+        send_event(event_type, **fields)
+
+    vars(request)["send_event"] = record_and_send
+    return types
+
+
+def should_keep_failed(task: Task) -> bool:
+    """Return whether a task's jobs are kept after they have run and failed."""
+    return bool(getattr(task, "keep_failed", True))
+
+
 def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatcher | None) -> bool:
     """Tell a dead letter's callers that the job has failed.
 
     Returns:
-        True if the dead letter can be deleted, because the job succeeded just before its worker died.
+        True if the dead letter can be deleted, because the job succeeded just before its worker died, or
+        because it has run and its task has ``keep_failed=False``.
 
     Raises:
         Exception: Whatever the result backend raises, or the broker when an errback is published.
@@ -41,6 +96,7 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
     if request is None:
         return False
     task = app.tasks.get(request.task)
+    is_unwanted = task is not None and failure.started and not should_keep_failed(task)
     backend: Any = (task or app).backend
     is_readable = backend.persistent and not isinstance(backend, DisabledBackend)
     state = backend.get_state(request.id) if is_readable else states.PENDING
@@ -51,7 +107,7 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
         and state in states.READY_STATES
     ):
         # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
-        return state == states.SUCCESS and not request.chord
+        return not request.chord if state == states.SUCCESS else is_unwanted
     has_dependents = request.errbacks or request.chord or request.chain
     if (
         failure.cause is FailureCause.NOT_REGISTERED
@@ -79,7 +135,7 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
             event_dispatcher.send(
                 "task-failed", uuid=request.id, exception=repr(error), traceback=info.traceback
             )
-    return False
+    return is_unwanted
 
 
 def _build_exception(failure: Failure, task_name: str) -> Exception:

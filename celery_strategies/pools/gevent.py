@@ -6,7 +6,9 @@ from functools import partial
 
 import gevent
 from celery.concurrency.gevent import Timer
+from celery.exceptions import TimeLimitExceeded
 
+from celery_strategies.pools.failures import capture_exception
 from celery_strategies.pools.tasks import Trace, TraceResult
 from celery_strategies.pools.threads import CancellableSlot, GreenPool, trace_in_greenlet
 
@@ -20,6 +22,7 @@ class GeventSlot(CancellableSlot):
         result = self.greenlet.get()
         if result is None:
             self.request.on_timeout(False, self.time_limits.hard)
+            self.record_failure(capture_exception(TimeLimitExceeded(self.time_limits.hard)))
         return None if isinstance(result, gevent.GreenletExit) else result
 
     def _trace_within_limit(self, trace: Trace) -> TraceResult | None:

@@ -31,11 +31,17 @@ from celery_strategies.broker.models import (
     decode_envelope,
     with_sequence_header,
 )
+from celery_strategies.broker.stats import encode_outcome
 from celery_strategies.errors import truncate_line
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools.base import SlotPool
 from celery_strategies.pools.child import Child
-from celery_strategies.pools.failures import capture_exception
+from celery_strategies.pools.failures import (
+    capture_exception,
+    describe_failure,
+    record_events,
+    should_keep_failed,
+)
 from celery_strategies.pools.process_slot import ChildConfig, SlotWorker
 from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.system import create_anonymous_file
@@ -216,28 +222,37 @@ class ProcessPool(SlotPool[Child]):
         super().sync_worker_state()  # The event about the job must have a later clock than the child's events.
         try:
             if job := self.get_running_job(child):
-                self._fail_request(child, job.request)
+                self._fail_job(child, job)
         except Exception as error:  # From the result backend, or from user code.
             logger.exception("Cannot record the failure of a job whose child process has exited")
             child.report_error = error
 
-    def _fail_request(self, child: Child, request: Request) -> None:
-        """Tell a request why its child has died: a time limit, a signal from the main process, or a crash."""
+    def _fail_job(self, child: Child, job: DetachedJob) -> None:
+        """Tell a request why its child has died: a time limit, a signal from the main process, or a crash.
+
+        If Celery records a failure or a retry, also sets the slot's outcome and, for a failure, ``job.failure``.
+        """
+        request, events = job.request, record_events(job.request)
         if (limit := child.exceeded_time_limit) is not None:
             # Celery's own pool calls both, in this order.
-            request.on_failure(capture_exception(TimeLimitExceeded(limit)))
+            request.on_failure(info := capture_exception(TimeLimitExceeded(limit)))
             request.on_timeout(False, limit)
         elif signum := child.sent_signal.get(child.job_id):
             # Until the main thread has announced a cancellation, Celery would take this for a revoke.
             if not self._was_cancelled(child, request):
                 request.on_failure(capture_exception(Terminated(-signum)))
+            return
         else:
             status = human_status(child.process.exitcode)
-            request.on_failure(
-                capture_exception(
-                    WorkerLostError(f"Worker exited prematurely: {status} Job: {request.id}.")
-                )
-            )
+            error = WorkerLostError(f"Worker exited prematurely: {status} Job: {request.id}.")
+            request.on_failure(info := capture_exception(error))
+        runtime = time.time() - child.state.started_at
+        if "task-retried" in events:
+            child.state.outcome = encode_outcome("retried", request.type, runtime)
+        elif "task-failed" in events:
+            child.state.outcome = encode_outcome("failed", request.type, runtime)
+            # The traceback would show only the main process.
+            job.failure = describe_failure(info)._replace(traceback="")
 
     def reap(self, index: int) -> None:
         """Settle an exited child's message and join the process. Back off if the child crashed at startup."""
@@ -258,7 +273,7 @@ class ProcessPool(SlotPool[Child]):
             worker_state.task_ready(child.job.request)
 
     def on_job_lost(self, tag: DeliveryTag) -> None:
-        """Ack or requeue the job of a dead child as its request has decided. Keep the job if nothing was recorded."""
+        """Ack or requeue the job of a dead child as its request has decided. Keep it if it has failed."""
         child, store = self.slots[tag.slot], self.context.store
         job = child.job if child.job_id == tag.fetched_at_us else None
         store.classify_retry(tag)  # The child or the request may have published a retry.
@@ -271,8 +286,10 @@ class ProcessPool(SlotPool[Child]):
             pass  # Unregistering the worker settles all such jobs, in their order.
         elif not job.request.acknowledged:
             super().on_job_lost(tag)
+        elif job.failure and should_keep_failed(job.request.task):
+            store.keep_failed(tag, job.failure, child.state.outcome)
         else:
-            store.ack(tag)
+            store.ack(tag, outcome=child.state.outcome)
 
     def _was_cancelled(self, child: Child, request: Request) -> bool:
         """Return whether a cold shutdown has ended a child's job, for which Celery records no failure."""

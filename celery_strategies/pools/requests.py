@@ -14,7 +14,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import Envelope
+from celery_strategies.broker.models import Envelope, RaisedError
 from celery_strategies.consumer.messages import build_message
 
 
@@ -44,6 +44,8 @@ class DetachedJob:
         """Build the request from the envelope, without running it. Raise KeyError for an unknown task."""
         #: Whether Celery has rejected the message and asked for its redelivery.
         self.should_requeue = False
+        #: Why Celery has recorded the job as failed, if it has.
+        self.failure: RaisedError | None = None
         message = build_message(envelope, self)
         message.accept = prepare_accept_content(app.conf.accept_content)
         body, headers, decoded, utc = message.body, message.headers, False, True

@@ -26,7 +26,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause
+from celery_strategies.broker.models import FailureCause, LimitId, TaskLimit
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.messages import get_owner
@@ -43,7 +43,7 @@ from celery_strategies.pools.requests import is_hybrid
 from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.publishing.sender import SENT_AT_HEADER
-from celery_strategies.settings import Settings
+from celery_strategies.settings import LimitRule, Settings
 
 logger = get_logger(__name__)
 
@@ -138,9 +138,11 @@ class TaskRunner(Consumer):
         return self._add_admission_checks(task, task.start_strategy(self.app, self))
 
     def _add_admission_checks(self, task: Task, handler: MessageHandler) -> MessageHandler:
-        """Wrap a task's handler so that Celery sees only jobs that are due and within their limits."""
+        """Wrap a task's handler so that Celery sees only jobs that are due, not paused, and within their limits."""
         configured = self.context.settings.limits.tasks
         is_limited = has_limits(task, configured)
+        encoded_name = task.name.encode(errors="replace")
+        pause = TaskLimit(str(LimitId.for_task_pause(task.name).name), LimitRule())
 
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
@@ -152,13 +154,14 @@ class TaskRunner(Consumer):
                 return
             if slot.schedule_if_not_due(fields):
                 return
+            pauses = [pause] if encoded_name in slot.reservation.paused_tasks else []
             # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
-            if is_limited or slot.reservation.throttled_by:
+            if is_limited or pauses or slot.reservation.throttled_by:
                 body = message.payload
                 args, kwargs = (
                     (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
                 )
-                if not slot.acquire_limits(get_job_limits(task, configured, args, kwargs)):
+                if not slot.acquire_limits(pauses + get_job_limits(task, configured, args, kwargs)):
                     return
             handler(message, protocol1_body, *rest)
             if fields.get("eta"):

@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
-from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
 from celery import VERSION as CELERY_VERSION
-from celery.exceptions import InvalidTaskError, Reject, Retry
+from celery.exceptions import Ignore, InvalidTaskError, Reject, Retry
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker.request import Request
@@ -28,12 +28,20 @@ from celery_strategies.broker.models import (
     TaskLimit,
     get_broadcast_queue,
 )
+from celery_strategies.broker.stats import OutcomeKind, encode_outcome
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import upstream
-from celery_strategies.pools.failures import capture_exception, report_failure
+from celery_strategies.pools.failures import (
+    capture_exception,
+    describe_failure,
+    record_events,
+    report_failure,
+    should_keep_failed,
+    unwrap_exception,
+)
 from celery_strategies.pools.running import running_slots
 
 if TYPE_CHECKING:
@@ -73,6 +81,8 @@ class TaskSlot(MessageSlot):
     time_limits: TimeLimits
     #: Whether the current job has published a retry.
     has_retried = False
+    #: When the current job has started, in ``time.monotonic()`` seconds.
+    _started_at = 0.0
     #: Unix time in seconds.
     _last_offer_at = 0.0
 
@@ -256,9 +266,8 @@ class TaskSlot(MessageSlot):
             if self.is_child_process and is_exit:
                 self.state.should_stop = True  # As in Celery, sys.exit() ends the task's process.
             self._preserve_retry_order()
-            request.on_failure(
-                capture_exception(WorkerLostError(repr(error))) if is_lost else ExceptionInfo()
-            )
+            info = capture_exception(WorkerLostError(repr(error))) if is_lost else ExceptionInfo()
+            self.report_lost_job(info)
         else:
             if result is not None:
                 self._report_result(request, result)
@@ -268,7 +277,8 @@ class TaskSlot(MessageSlot):
     def _record_start(self, request: Request, time_limits: TimeLimits) -> None:
         """Make a request the slot's current job: set its deadlines, count its start and mark the slot as running."""
         self.request, self.time_limits = request, time_limits
-        state, now = self.state, time.monotonic()
+        state = self.state
+        self._started_at = now = time.monotonic()
         state.started_at = time.time()
         state.time_limit = time_limits.hard or math.inf
         state.soft_deadline = now + (time_limits.soft or math.inf)
@@ -279,15 +289,41 @@ class TaskSlot(MessageSlot):
     def _report_result(self, request: Request, result: TraceResult) -> None:
         """Pass the tracer's result to the request. Keep a job as a dead letter if its retry could not be published."""
         failed, value, _ = result
-        error = value.exception if failed else None
-        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
-        if self.has_retried or isinstance(error, Retry):
+        error = unwrap_exception(value) if failed else None
+        if is_retry := self.has_retried or isinstance(error, Retry):
             self._preserve_retry_order()
         request.on_success(result)
         # Task.retry() raises such a Reject, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
         if isinstance(reason, Exception) and not self.released:
             self.dead_letter(f"rejected: {truncate_line(repr(reason))}", REJECT_CAUSE)
+        elif is_retry or error is None or isinstance(error, Ignore):
+            self._record_outcome("retried" if is_retry else "succeeded")
+        else:
+            self.record_failure(value)
+
+    def report_lost_job(self, info: ExceptionInfo) -> None:
+        """Tell the request about an exception that has escaped the tracer, and keep the job if that makes it fail."""
+        events = record_events(self.request)
+        self.request.on_failure(info)
+        if "task-retried" in events:
+            self._record_outcome("retried")
+        elif "task-failed" in events:
+            self.record_failure(info)
+
+    def _record_outcome(self, kind: OutcomeKind) -> None:
+        """Note how the current job has ended, which its ack then counts."""
+        runtime = time.monotonic() - self._started_at
+        self.state.outcome = encode_outcome(kind, self.request.type, runtime)
+
+    def record_failure(self, info: ExceptionInfo) -> None:
+        """Count and keep a job whose request has handled a failure, unless the job was retried or requeued."""
+        if self.has_retried:
+            self._record_outcome("retried")
+        elif self.pending_ack and not self.released:
+            self._record_outcome("failed")
+            if should_keep_failed(self.request.task):
+                self.keep_failed(describe_failure(info))
 
     def _preserve_retry_order(self) -> None:
         """If the job is ordered, put any retry that it has published first, while the job still blocks the rest.

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery
 from kombu import Producer, Queue
+from kombu.utils.functional import maybe_list
 
 from celery_strategies.publishing.errbacks import add_errback_headers
 from celery_strategies.publishing.tenant import Publication, get_header_specs, resolve_headers
@@ -19,8 +21,10 @@ from celery_strategies.upstream import TaskSender, override_priority_steps
 if TYPE_CHECKING:
     from celery.app.amqp import task_message
 
-#: The header with the Unix time of publication, from which queue latency is computed.
+#: The header with the Unix time of publication, which shows that a producer has tried to set the tenant or group.
 SENT_AT_HEADER = "fair_sent"
+#: The message property with that time, from which queue latency is computed. Unlike a header, tasks do not see it.
+SENT_AT_PROPERTY = "sent_at"
 
 
 def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
@@ -31,16 +35,23 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
         send: Celery's own sender.
 
     Returns:
-        A ``StrategiesSender``, or ``send`` itself if the app has no ``strategies_*`` settings.
+        A ``StrategiesSender`` if the app has ``strategies_*`` settings. Without any, a sender that only
+        adds the time of publication if the app has the package in ``imports``, else ``send`` itself.
 
     Raises:
         ImproperlyConfigured: A setting is invalid and ``strategies_strict`` is enabled. Celery
             caches only a successful result, so every later publish raises too.
     """
     settings = load_producer_settings(app.conf)
-    if settings == Settings(strict=settings.strict):
-        return send
-    return StrategiesSender(app, settings, send)
+    if settings != Settings(strict=settings.strict):
+        return StrategiesSender(app, settings, partial(_send_with_time, send))
+    is_listed = "celery_strategies" in (maybe_list(app.conf.imports) or ())
+    return partial(_send_with_time, send) if is_listed else send
+
+
+def _send_with_time(send: TaskSender, /, *args: Any, **options: Any) -> object:
+    """Publish a task message with the current time among its properties."""
+    return send(*args, **{**options, SENT_AT_PROPERTY: round(time.time(), 3)})
 
 
 def get_used_priorities(app: Celery, queue: str, steps: Iterable[int] | None) -> tuple[int, ...]:

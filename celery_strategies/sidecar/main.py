@@ -18,6 +18,7 @@ from celery_strategies.sidecar.batches import BatchRunner
 from celery_strategies.sidecar.classifier import Classifier
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.heartbeat import Heartbeat
+from celery_strategies.sidecar.maintainer import Maintainer
 from celery_strategies.sidecar.promoter import Promoter
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
@@ -38,6 +39,7 @@ class Sidecar:
         self.promoter = Promoter(context)
         self.classifier = Classifier(context)
         self.recoverer = Recoverer(context)
+        self.maintainer = Maintainer(context)
         self.batches = BatchRunner()
         self._interrupt_fds = [context.sidecar_wakeup.reader]
         # Without a notifier, the sidecar notices the main process's exit at the next heartbeat.
@@ -81,6 +83,8 @@ class Sidecar:
             if reply := self.heartbeat.send(now):
                 self._start_requested_work(reply)
             self.recoverer.run_periodic_repairs(now)
+            if self.maintainer.is_due(now):
+                self.batches.add("maintain", self.maintainer.run())
             self.promoter.run_soon()  # The worker that scheduled a job may be gone.
             self.classifier.run_soon()
         self.promoter.run_if_due(now)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -17,10 +17,12 @@ from celery.worker.consumer import Consumer
 from celery.worker.control import Panel, control_command, nok, ok
 from kombu import Queue
 
-from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker import audit
+from celery_strategies.broker.audit import Actor
+from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import LimitId
 from celery_strategies.consumer.queues import validate_queue_names
-from celery_strategies.errors import ImproperlyConfigured, invalid_setting
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -39,6 +41,8 @@ logger = get_logger(__name__)
 ETA_TIMER_PRIORITY = 6
 #: For how many seconds, and up to what number, Redis keeps revoked task ids: the same as a worker does.
 REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
+#: Commands that workers and monitors such as Flower send all the time.
+ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 
 
 @control_command(signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N] [rate=N/s] [burst=N]")
@@ -104,13 +108,30 @@ class ControlHandlers:
             return self.list_scheduled()
         # Tasks that were registered since the last command have not changed.
         self._task_limits.update(get_task_limits(self.pool.app) | self._task_limits)
+        reply: object = None
         try:
-            return handler(panel, **arguments)
+            reply = handler(panel, **arguments)
+            return reply
         finally:  # A handler may raise after it has made its change.
             if command == "hello":  # Brings the revokes of another worker.
                 self.propagate_changes(extend_revokes=False)
             elif not _is_builtin_inspect_command(command):
                 self.propagate_changes()
+            if _is_audited(command) and not (isinstance(reply, dict) and "error" in reply):
+                self._audit(command, arguments)
+
+    def _audit(self, command: str, arguments: Mapping[str, object]) -> None:
+        """Record a command in the audit log. A failure is logged, because the command has already run."""
+        # The arguments of an app's own command may be secret.
+        is_known = getattr(Panel.data[command], "__module__", None) in (Panel.__module__, __name__)
+        details = {
+            name: value if isinstance(value, int | float | None) else truncate_line(str(value))
+            for name, value in (arguments if is_known else {}).items()
+        }
+        try:
+            audit.add_entry(self.context.store, Actor(None, "remote control"), command, details)
+        except REDIS_ERRORS as error:
+            logger.warning("Cannot record the command %s in the audit log: %s", command, error)
 
     def _validate_new_queue(self, queue: Any, **options: object) -> None:
         """Raise ImproperlyConfigured for a queue that would be refused at startup.
@@ -214,6 +235,12 @@ def get_task_limits(app: Celery) -> dict[str, UpdateTask]:
         name: UpdateTask(name, task.rate_limit, task.time_limit, task.soft_time_limit)
         for name, task in app.tasks.copy().items()
     }
+
+
+def _is_audited(command: str) -> bool:
+    """Return whether a command is one with which operators change something."""
+    meta = Panel.meta.get(command)
+    return meta is not None and meta.type == "control" and command not in ROUTINE_COMMANDS
 
 
 def _is_builtin_inspect_command(command: str) -> bool:

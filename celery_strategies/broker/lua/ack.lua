@@ -1,15 +1,18 @@
 -- End a reservation and delete its message, without fetching another.
--- ARGV: prefix, delivery tag, started (0 for a job that was discarded as revoked or expired, which is refunded)
+-- ARGV: prefix, delivery tag, started (0 for a job that was discarded as revoked or expired, which is refunded),
+--   outcome (optional; Outcome in stats.py)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
+local stats = require('stats')
 
 local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
 settlement.release(reservation, ARGV[3] == '1')
+stats.record(reservation.queue, ARGV[4])
 limits.finish()
 return 1

@@ -1,7 +1,7 @@
 -- Claim a dead letter that has not taken Celery's failure path. The claim expires unless confirm_failure.lua follows,
 -- and lasts twice as long with each attempt.
 -- ARGV: prefix, the worker's time (Unix ms), duration of the first claim (ms), queue, ...
--- Returns: {queue, entry id, message, reason, cause, attempt}, or nil if no dead letter can be claimed
+-- Returns: {queue, entry id, message, reason, cause, attempt, started}, or nil if no dead letter can be claimed
 -- Safe to repeat: a claim whose reply is lost expires.
 local call = require('commands').call
 local clock = require('clock')
@@ -15,7 +15,7 @@ for i = 4, #ARGV do
   local queue = ARGV[i]
   for _, entry_id in ipairs(call('ZRANGEBYSCORE', keys.unreported(queue), '-inf', now, 'LIMIT', 0, BATCH_SIZE)) do
     call('ZREM', keys.unreported(queue), entry_id)
-    local letter = dead_letters.get(queue, entry_id) -- An operator may have retried or discarded it.
+    local letter = dead_letters.get(queue, entry_id) -- An operator may have retried or deleted it.
     if letter then
       local attempt = call('INCR', keys.report_attempts(queue, entry_id))
       local backoff_ms = claim_ms * 2 ^ (attempt - 1)
@@ -23,7 +23,7 @@ for i = 4, #ARGV do
       if attempt < MAX_ATTEMPTS then
         call('ZADD', keys.unreported(queue), now + backoff_ms, entry_id)
       end
-      return { queue, entry_id, letter.message, letter.reason, letter.cause, attempt }
+      return { queue, entry_id, letter.message, letter.reason, letter.cause, attempt, letter.started or '0' }
     end
   end
 end

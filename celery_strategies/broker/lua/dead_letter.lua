@@ -1,5 +1,6 @@
 -- End a reservation and keep its message as a dead letter.
--- ARGV: prefix, delivery tag, reason, cause (FailureCause in models.py), started (0 or 1)
+-- ARGV: prefix, delivery tag, reason, cause (FailureCause in models.py), started (0 or 1), then optionally: name of
+--   the exception, traceback, outcome (Outcome in stats.py)
 -- Returns: {queue, reason}; 1 if a stock worker has restored the message; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local dead_letters = require('dead_letters')
@@ -7,14 +8,21 @@ local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 
-local reservation, reason = reservations.find(ARGV[2]), ARGV[3]
+local reservation, reason, started = reservations.find(ARGV[2]), ARGV[3], ARGV[5] == '1'
 if not reservation then
   return 0
 end
 local message = reservations.get_message(reservation)
 if message then
-  dead_letters.add(reservation, message, reason, ARGV[4])
+  dead_letters.add(reservation, message, {
+    reason = reason,
+    cause = ARGV[4],
+    started = started,
+    error = ARGV[6],
+    traceback = ARGV[7],
+    outcome = ARGV[8],
+  })
 end
-settlement.release(reservation, ARGV[5] == '1')
+settlement.release(reservation, started)
 limits.finish()
 return message and { reservation.queue, reason } or 1

@@ -1,8 +1,8 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first
--- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, then
---   for each queue in rank order: name, priorities (digits, such as '0369')
--- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id}, or nil if no job may run
+-- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, the outcome of the acked
+--   job (optional; Outcome in stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
+-- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks}, or nil if no job may run
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
@@ -15,8 +15,8 @@ local reservations = require('reservations')
 
 local call = commands.call
 
-local worker_id, slot, acked_tag, strategy, sequence = unpack(ARGV, 2, 6)
-local FIRST_QUEUE_ARGUMENT = 7
+local worker_id, slot, acked_tag, strategy, sequence, outcome = unpack(ARGV, 2, 7)
+local FIRST_QUEUE_ARGUMENT = 8
 
 local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
 local held, last_sequence, registered, last_position, standby, lease_seconds =
@@ -35,7 +35,8 @@ local function build_reply(reservation, message)
     local ids = require('ids')
     sequence_id = ids.sequence(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
   end
-  return { reservation.tag, reservation.queue, message, fencing_token, subqueue, sequence_id }
+  local paused_tasks = call('ZRANGE', keys.paused_tasks, '0', '-1')
+  return { reservation.tag, reservation.queue, message, fencing_token, subqueue, sequence_id, paused_tasks }
 end
 
 local previous = commands.decode(held, worker_key)
@@ -53,6 +54,9 @@ if uses_limits then
 else
   -- Even with nothing to ack: if these keys cannot be written, the call must fail before a message leaves its queue.
   reservations.delete_message(acked_tag)
+end
+if previous then
+  require('stats').record(previous.queue, outcome)
 end
 
 -- The lists of the queue at position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1].

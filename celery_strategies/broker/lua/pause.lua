@@ -1,14 +1,22 @@
--- Stop fetching the jobs of a queue or a tenant until some time. Running jobs continue.
--- ARGV: prefix, limit id of the queue or tenant, end of the pause (Unix time in ms)
+-- Stop starting the jobs of a queue, a tenant or a task until some time. Running jobs continue.
+-- A fetch does not read task names. It returns the paused tasks, and the slot acquires the task's pause as a limit.
+-- ARGV: prefix, limit id, end of the pause (Unix time in ms), task name (only for a task)
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
+local call = require('commands').call
 local ids = require('ids')
+local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local queues = require('queues')
 
-local limit_id, until_ms = ARGV[2], ARGV[3]
+local limit_id, until_ms, task = ARGV[2], ARGV[3], ARGV[4]
 local _, queue = ids.parse_limit(limit_id)
-queues.enable_limits(queue)
+if queue then
+  queues.enable_limits(queue)
+else
+  call('ZADD', keys.paused_tasks, until_ms, task)
+end
 limit_rules.pause(limit_id, until_ms)
+limit_rules.update_index(limit_id)
 limits.finish()

@@ -3,15 +3,13 @@
 -- Returns: milliseconds until the next such time, or nil if nothing is scheduled
 -- Safe to repeat: each call promotes the next batch.
 local call = require('commands').call
+local classifier = require('classifier')
 local clock = require('clock')
 local ids = require('ids')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
-local messages = require('messages')
-local queues = require('queues')
 local scheduled = require('scheduled')
-local subqueues = require('subqueues')
 
 local worker_time_ms = tonumber(ARGV[2])
 -- The delay after which to call again if the call had no budget left to read the next ETA.
@@ -20,17 +18,11 @@ local RECHECK_MS = 500
 -- How many more messages and timers this call may handle.
 local remaining = 100
 
--- Put a queue's due messages before their tenants' backlogs, or at the back of Kombu's list if they are ordered or
--- marked for it. Returns the milliseconds until the next call is needed, or math.huge if nothing is scheduled.
+-- Enqueue a queue's due messages. Returns the milliseconds until the next call is needed, or math.huge if nothing is
+-- scheduled.
 local function promote_messages(queue)
   local count, next_due_ms = scheduled.drain(queue, worker_time_ms, remaining, function(priority, message, for_kombu)
-    local options = queues.get_options(queue) or {}
-    local tenant, weight = messages.read_headers(message, options)
-    if for_kombu or queues.keeps_order(options, tenant) then
-      subqueues.push_to_kombu(queue, priority, message)
-    else
-      subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })
-    end
+    classifier.enqueue_due(queue, priority, message, for_kombu)
   end)
   remaining = remaining - count
   return next_due_ms and next_due_ms - worker_time_ms or count > 0 and 0 or RECHECK_MS

@@ -26,7 +26,7 @@ if message then
   end
   local may_recur = reason == 'rejected' or reason == 'failed' or crashes > MAX_CRASHES_AT_FRONT
   if failure then
-    dead_letters.add(reservation, message, failure, 'worker_lost')
+    dead_letters.add(reservation, message, { reason = failure, cause = 'worker_lost', started = true })
   elseif may_recur and not reservation.ordered then
     subqueues.push_to_kombu(reservation.queue, reservation.priority, message)
   else

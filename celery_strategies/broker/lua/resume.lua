@@ -1,9 +1,14 @@
--- End the pause of a queue or a tenant.
--- ARGV: prefix, limit id of the queue or tenant
+-- End the pause of a queue, a tenant or a task.
+-- ARGV: prefix, limit id, task name (only for a task)
 -- Returns: nil
 -- Safe to repeat: the second call finds no pause.
+local call = require('commands').call
+local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 
-limit_rules.resume(ARGV[2])
+local limit_id, task = ARGV[2], ARGV[3]
+call('ZREM', keys.paused_tasks, task)
+limit_rules.resume(limit_id)
+limit_rules.update_index(limit_id)
 limits.finish()

@@ -16,5 +16,6 @@ if scope == 'tenants' then
   queues.save_options(queue, options)
 else
   limit_rules.set(limit_id, rule, source)
+  limit_rules.update_index(limit_id)
 end
 limits.finish()

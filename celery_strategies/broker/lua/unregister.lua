@@ -71,6 +71,7 @@ local function delete_broadcast_queue()
     return false
   end
   call('DEL', keys.state(queue), keys.wakeup(queue), keys.timers(queue), keys.unreported(queue))
+  call('DEL', keys.evictable(queue), keys.stats(queue))
   if call('EXISTS', keys.dead(queue)) == 1 then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.
   else
@@ -91,7 +92,7 @@ while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
     message = progress == 'started' and messages.mark_redelivered(message) or message
     local reason = progress == 'started' and get_failure_reason(reservation, message)
     if reason then
-      dead_letters.add(reservation, message, reason, 'worker_lost')
+      dead_letters.add(reservation, message, { reason = reason, cause = 'worker_lost', started = true })
       failed = failed + 1
     else
       settlement.requeue_front(reservation, message)

@@ -25,9 +25,12 @@ function classifier.classify(queue, priority, options, batch_size)
     budget.spend(message)
     local tenant, weight, retried_in = messages.read_headers(message, options)
     local keeps_position = retried_in and retried_in == ids.sequence(queue, priority, tenant)
-    local push = keeps_position and queues.keeps_order(options, tenant) and 'RPUSH' or 'LPUSH'
+    local push, get_list = 'LPUSH', keys.jobs
+    if keeps_position and queues.keeps_order(options, tenant) then
+      push, get_list = 'RPUSH', subqueues.get_front_list
+    end
     fair_share.record_weight(queue, priority, tenant, weight)
-    if call(push, keys.jobs(queue, priority, tenant), message) == 1 then
+    if call(push, get_list(queue, priority, tenant), message) == 1 then
       subqueues.register(queue, priority, tenant)
     end
     commands.call_list('LTRIM', source, 0, -2)
@@ -35,6 +38,18 @@ function classifier.classify(queue, priority, options, batch_size)
   end
   subqueues.adjust_size(queue, count)
   return count
+end
+
+-- Put a message that has come due before its tenant's backlog. If its order matters, or with `for_kombu`, put it at the
+-- back of Kombu's list instead.
+function classifier.enqueue_due(queue, priority, message, for_kombu)
+  local options = queues.get_options(queue) or {}
+  local tenant, weight = messages.read_headers(message, options)
+  if for_kombu or queues.keeps_order(options, tenant) then
+    subqueues.push_to_kombu(queue, priority, message)
+  else
+    subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })
+  end
 end
 
 return classifier

@@ -1,21 +1,22 @@
--- Dead letters: jobs that the workers have given up on, kept with the reason in one stream for each queue.
+-- Dead letters: failed jobs, kept with the reason in one stream for each queue.
+--
+-- A letter is evictable if its job has run and Celery has recorded the failure. Only those count toward the retention
+-- limits and are ever dropped, oldest first, because dropping any other would lose a job.
+local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
+local messages = require('messages')
+local reservations = require('reservations')
+local stats = require('stats')
+local workers = require('workers')
 
 local dead_letters = {}
 
--- Append a reserved message to its queue's dead letter stream. `cause` is a FailureCause of models.py. Unless that is
--- 'reported', the letter also waits for a slot to take Celery's failure path: see claim_failure.lua. The caller must
--- still release the reservation.
-function dead_letters.add(reservation, message, reason, cause)
-  local queue = reservation.queue
-  local fields = { 'reason', reason, 'cause', cause, 'priority', reservation.priority, 'message', message }
-  local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
-  if cause ~= 'reported' then
-    call('ZADD', keys.unreported(queue), 0, entry_id)
-  end
-end
+-- As Retention in models.py.
+local DEFAULT_MAX_JOBS, DEFAULT_MAX_BYTES, DEFAULT_MAX_AGE_SECONDS = 10000, 50000000, 30 * 86400
+-- How many more letters this call may drop. A later call continues.
+local evictions_left = 100
 
 -- Return the fields of a dead letter by name, as strings, or nil if the id is malformed or the stream has no such
 -- entry.
@@ -29,6 +30,116 @@ function dead_letters.get(queue, entry_id)
     fields[entry[2][i]] = entry[2][i + 1]
   end
   return fields
+end
+
+-- Return the bytes for which a letter counts.
+local function get_size(letter)
+  return #letter.message + #letter.reason + #(letter.traceback or '')
+end
+
+-- Return a queue's retention limits: jobs, bytes and milliseconds.
+local function get_retention()
+  local jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
+  local age_ms = 1000 * (tonumber(age) or DEFAULT_MAX_AGE_SECONDS)
+  return tonumber(jobs) or DEFAULT_MAX_JOBS, tonumber(bytes) or DEFAULT_MAX_BYTES, age_ms
+end
+
+-- Delete a letter and all references to it. Returns its fields, or nil if the stream has no such entry.
+function dead_letters.remove(queue, entry_id)
+  local letter = dead_letters.get(queue, entry_id)
+  if letter then
+    budget.spend(letter.message)
+    call('XDEL', keys.dead(queue), entry_id)
+  end
+  call('ZREM', keys.unreported(queue), entry_id)
+  if call('ZREM', keys.evictable(queue), entry_id) == 1 then
+    if call('EXISTS', keys.evictable(queue)) == 0 then
+      call('HDEL', keys.state(queue), 'evictable_bytes')
+    elseif letter then
+      call('HINCRBY', keys.state(queue), 'evictable_bytes', -get_size(letter))
+    end
+  end
+  return letter
+end
+
+-- Remove a letter, and count it as dropped.
+local function evict(queue, entry_id)
+  if dead_letters.remove(queue, entry_id) then
+    call('HINCRBY', keys.state(queue), 'evicted', 1)
+  end
+end
+
+-- Drop a queue's oldest evictable letters while they exceed a retention limit. Returns false if the call has no budget
+-- left to finish.
+function dead_letters.trim(queue)
+  local key = keys.evictable(queue)
+  while true do
+    local oldest, failed_at = unpack(call('ZRANGE', key, 0, 0, 'WITHSCORES'))
+    if not oldest then
+      return true
+    end
+    local max_jobs, max_bytes, max_age_ms = get_retention()
+    local bytes = tonumber(call('HGET', keys.state(queue), 'evictable_bytes')) or 0
+    if call('ZCARD', key) <= max_jobs and bytes <= max_bytes and clock.now_ms - failed_at <= max_age_ms then
+      return true
+    elseif evictions_left <= 0 or not budget.has_remaining() then
+      return false
+    end
+    evictions_left = evictions_left - 1
+    evict(queue, oldest)
+  end
+end
+
+-- Subject a letter to the retention limits if its job has run. The caller must check that the failure is recorded.
+function dead_letters.make_evictable(queue, entry_id, letter)
+  if letter.started ~= '1' then
+    return
+  end
+  local _, max_bytes = get_retention()
+  -- The fraction orders the letters of one millisecond.
+  local failed_at, number = entry_id:match('^(%d+)%-(%d+)$')
+  local score = failed_at .. string.format('.%03d', math.min(tonumber(number), 999))
+  if get_size(letter) > max_bytes then
+    evict(queue, entry_id) -- It would push out all others first.
+  elseif call('ZADD', keys.evictable(queue), score, entry_id) == 1 then
+    call('HINCRBY', keys.state(queue), 'evictable_bytes', get_size(letter))
+    dead_letters.trim(queue)
+  end
+end
+
+-- Append a reserved message to its queue's stream, and count the failure. `failure` has `reason`, `cause` (FailureCause
+-- in models.py), `started`, and optionally `error`, `traceback` and `outcome` (Outcome in stats.py). Unless the cause
+-- is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua. The caller must
+-- still release the reservation.
+function dead_letters.add(reservation, message, failure)
+  local queue, worker_id = reservation.queue, reservations.parse_tag(reservation.tag)
+  local letter = {
+    message = message,
+    priority = reservation.priority,
+    worker = workers.get_info(worker_id).name or worker_id,
+    reason = failure.reason,
+    cause = failure.cause,
+    started = failure.started and '1' or '0',
+    error = failure.error or '',
+    traceback = failure.traceback or '',
+  }
+  local fields = {}
+  for name, value in pairs(letter) do
+    table.insert(fields, name)
+    table.insert(fields, value)
+  end
+  local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
+  if failure.cause == 'reported' then
+    dead_letters.make_evictable(queue, entry_id, letter)
+  else
+    call('ZADD', keys.unreported(queue), 0, entry_id)
+  end
+  if (failure.outcome or '') ~= '' then
+    stats.record(queue, failure.outcome)
+  else
+    -- A message that no worker could run may name any task, and the number of counters must be bounded.
+    stats.record_failure(queue, failure.started and messages.read_task(message) or '')
+  end
 end
 
 -- Return the key that counts how many processes have died while running a message, named by a hash of its bytes.

@@ -14,6 +14,9 @@ local keys = {
   problems = root .. 'problems',
   clock = root .. 'clock',
   reconciled = root .. 'reconciled',
+  paused_tasks = root .. 'paused_tasks',
+  overrides = root .. 'overrides',
+  retention = root .. 'retention',
 }
 
 -- Return a function that builds the key 'strategies:<kind>:<id>' from an id.
@@ -42,6 +45,8 @@ keys.unknown_since = keyed_by_id('unknown_since')
 keys.limit = keyed_by_id('limit')
 keys.blocked_queues = keyed_by_id('blocked_queues')
 keys.crashes = keyed_by_id('crashes')
+keys.audit_log = keyed_by_id('audit_log')
+keys.audited = keyed_by_id('audited')
 
 keys.state = keyed_by_queue('state')
 keys.subqueues = keyed_by_queue('subqueues')
@@ -56,9 +61,13 @@ keys.timers = keyed_by_queue('timers')
 keys.declarations = keyed_by_queue('declarations')
 keys.unreported = keyed_by_queue('unreported')
 keys.report_attempts = keyed_by_queue('report_attempts')
+keys.evictable = keyed_by_queue('evictable')
+keys.stats = keyed_by_queue('stats')
+keys.editor = keyed_by_queue('editor')
 
 keys.jobs = keyed_by_subqueue('jobs')
 keys.due = keyed_by_subqueue('due')
+keys.scanned = keyed_by_subqueue('scanned')
 keys.unblocked = keyed_by_subqueue('unblocked')
 
 -- Return the name to which a key of the wrong type is moved.

@@ -76,4 +76,15 @@ function limit_rules.resume(limit_id)
   limits.mark_changed(limit_id)
 end
 
+-- List a limit in the index of operators' changes until its override or pause ends, or remove it if it has neither.
+-- Commands read the index, so that they also show a limit that has no jobs.
+function limit_rules.update_index(limit_id)
+  local override, paused_until = unpack(call('HMGET', keys.limit(limit_id), 'override', 'paused_until'))
+  if override or (tonumber(paused_until) or 0) > clock.now_ms then
+    call('ZADD', keys.overrides, override and 'inf' or paused_until, limit_id)
+  else
+    call('ZREM', keys.overrides, limit_id)
+  end
+end
+
 return limit_rules

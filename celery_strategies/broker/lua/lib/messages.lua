@@ -5,6 +5,8 @@ local ids = require('ids')
 local messages = {}
 
 local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
+-- As in stats.py.
+local MAX_TASK_NAME_BYTES = 200
 -- As in models.py.
 local SEQUENCE_HEADER = 'x-strategies-sequence'
 
@@ -48,6 +50,12 @@ function messages.read_headers(message, options)
   end
   weight = weight and weight > 0 and math.min(MAX_WEIGHT, math.max(MIN_WEIGHT, weight)) or nil
   return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[SEQUENCE_HEADER]
+end
+
+-- Return the task name in a message's headers, or an empty string.
+function messages.read_task(message)
+  local task = decode_headers(message).task
+  return type(task) == 'string' and task:sub(1, MAX_TASK_NAME_BYTES) or ''
 end
 
 -- Return the position after the last occurrence of `text` in a message, or nil.

@@ -1,7 +1,8 @@
 -- Add jobs to subqueues and remove them, keeping the index, the wait lists and the counters consistent.
 --
 -- In each priority, a tenant has one main subqueue, and one throttled subqueue for each task limit that its jobs wait
--- for. A subqueue is two FIFO lists: jobs that have come due or were requeued, and then all others.
+-- for. A subqueue is two FIFO lists: jobs that have come due or were requeued, and then all others. While an operator
+-- removes jobs from a long subqueue, a third list between them holds the jobs already scanned: see advance_scan.lua.
 local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
@@ -39,9 +40,22 @@ function subqueues.is_behind_throttled_job(queue, priority, tenant, options)
   return queues.keeps_order(options, tenant) and subqueues.has_throttled(queue, priorities, tenant)
 end
 
+-- Return the keys of a subqueue's lists, in fetch order.
+function subqueues.get_lists(queue, priority, subqueue)
+  local due, jobs = keys.due(queue, priority, subqueue), keys.jobs(queue, priority, subqueue)
+  return due, keys.scanned(queue, priority, subqueue), jobs
+end
+
+-- Return the key of the list that has the first of a subqueue's jobs that are not due, or would have.
+function subqueues.get_front_list(queue, priority, subqueue)
+  local _, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
+  return call('EXISTS', scanned) == 1 and scanned or jobs
+end
+
 -- Return the number of jobs in a subqueue.
 function subqueues.get_length(queue, priority, subqueue)
-  return call('LLEN', keys.due(queue, priority, subqueue)) + call('LLEN', keys.jobs(queue, priority, subqueue))
+  local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
+  return call('LLEN', due) + call('LLEN', scanned) + call('LLEN', jobs)
 end
 
 -- Add `delta` to the number of jobs in all subqueues of a queue.
@@ -70,8 +84,8 @@ end
 -- Add a message to the back of a subqueue. `placement` may have `front`, `due` (use the list of due jobs), and `weight`
 -- (the message's weight header). Also counts the job, enables the queue's subqueues and calls register().
 function subqueues.push(queue, priority, subqueue, message, placement)
-  local list = (placement.due and keys.due or keys.jobs)(queue, priority, subqueue)
-  call(placement.front and 'RPUSH' or 'LPUSH', list, message)
+  local get_list = placement.due and keys.due or placement.front and subqueues.get_front_list or keys.jobs
+  call(placement.front and 'RPUSH' or 'LPUSH', get_list(queue, priority, subqueue), message)
   subqueues.adjust_size(queue, 1)
   queues.enable_subqueues(queue)
   fair_share.record_weight(queue, priority, ids.parse_subqueue(subqueue), placement.weight, true)
@@ -89,8 +103,9 @@ end
 -- Pop a subqueue's next message, due jobs first, and update the queue's size. Returns the message (false if there is
 -- none), and true if it had come due, else nil. An emptied subqueue stays in the index.
 function subqueues.pop(queue, priority, subqueue)
-  local due_message = call('RPOP', keys.due(queue, priority, subqueue))
-  local message = due_message or call('RPOP', keys.jobs(queue, priority, subqueue))
+  local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
+  local due_message = call('RPOP', due)
+  local message = due_message or call('RPOP', scanned) or call('RPOP', jobs)
   subqueues.adjust_size(queue, message and -1 or 0)
   return message, due_message and true or nil
 end
@@ -98,8 +113,7 @@ end
 -- Remove a tenant from the index if it has neither jobs in its main subqueue nor an unblocked throttled subqueue. If it
 -- has no throttled jobs in the priority either, also forget its weight header.
 function subqueues.remove_tenant_if_idle(queue, priority, tenant)
-  local jobs, due = keys.jobs(queue, priority, tenant), keys.due(queue, priority, tenant)
-  if call('EXISTS', jobs, due, keys.unblocked(queue, priority, tenant)) == 0 then
+  if call('EXISTS', keys.unblocked(queue, priority, tenant), subqueues.get_lists(queue, priority, tenant)) == 0 then
     call('ZREM', keys.subqueues(queue, priority), tenant)
     if not subqueues.has_throttled(queue, tostring(priority), tenant) then
       fair_share.forget_weight(queue, priority, tenant)
@@ -136,7 +150,7 @@ end
 function subqueues.delete(queue, priority, subqueue)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local deleted = subqueues.get_length(queue, priority, subqueue)
-  call('UNLINK', keys.jobs(queue, priority, subqueue), keys.due(queue, priority, subqueue))
+  call('UNLINK', subqueues.get_lists(queue, priority, subqueue))
   subqueues.adjust_size(queue, -deleted)
   for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), throttled_by }) do
     wait_lists.remove(limit_id, queue, priority, subqueue)

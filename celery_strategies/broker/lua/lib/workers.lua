@@ -22,14 +22,15 @@ function workers.get_last_heartbeat(worker_id)
   return tonumber(call('HGET', keys.worker(worker_id), 'heartbeat_at'))
 end
 
--- Register a worker as a consumer of exactly these queues, with its consumer priority. Requests a timer review for each
--- new queue, and withdraws the worker's declared options from each queue that it leaves.
+-- Register a worker as a consumer of exactly these queues, with its consumer priority. For each new queue, requests a
+-- timer review and takes a checkpoint of the counters. Withdraws the declared options from each queue that it leaves.
 function workers.set_queues(worker_id, queue_names, consumer_priority)
   local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
   for _, queue in ipairs(queue_names) do
     consumed[queue] = true
     if call('ZADD', keys.consumers(queue), consumer_priority, worker_id) == 1 then
       queues.request_timer_review(queue)
+      require('stats').checkpoint(queue)
     end
   end
   local previous = call('HGET', key, 'queues')

@@ -1,0 +1,71 @@
+"""Measure queue latency from the next message of each list. See :class:`~celery_strategies.admin.snapshot.Latency`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import replace
+
+from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.snapshot import Latency, Queue
+from celery_strategies.broker.browse import MessageReader, get_fingerprint, parse_envelope
+from celery_strategies.broker.queries import JobList, QueueRecord
+
+
+def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_ms: int) -> Queue:
+    """Return a queue with its latency, those of its tenants, and the time for which it has been stalled."""
+    fingerprint, next_since_ms = record.next_job or (None, now_ms)
+    stalled_seconds, by_tenant = 0.0, defaultdict[str | None, list[Latency | None]](list)
+    ages: list[Latency | None] = []
+    for job_list, raw in reader.peek(
+        [each for each in queue.job_lists if _could_run(queue, each, now_ms)]
+    ):
+        age = _get_age(reader, job_list, raw, now_ms)
+        if fingerprint and get_fingerprint(raw) == fingerprint:
+            stalled_seconds = max(0, now_ms - next_since_ms) / 1000
+            age = age or Latency(stalled_seconds, is_lower_bound=True)
+        ages.append(age)
+        if job_list.is_subqueue:
+            by_tenant[job_list.tenant].append(age)
+    if record.first_due_ms is not None and queue.limit.get_capacity(now_ms):
+        ages.append(Latency(max(0, now_ms - record.first_due_ms) / 1000))
+    tenants = {
+        name: replace(tenant, latency=get_oldest(by_tenant.get(name, ())))
+        for name, tenant in queue.tenants.items()
+    }
+    return replace(
+        queue, tenants=tenants, latency=get_oldest(ages), stalled_seconds=stalled_seconds
+    )
+
+
+def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
+    """Return the largest of some latencies, as a lower bound if any is one or is unknown. None if all are unknown."""
+    latencies = list(latencies)
+    known = [each for each in latencies if each is not None]
+    if not known:
+        return None if latencies else Latency(0)
+    is_lower_bound = len(known) < len(latencies) or any(each.is_lower_bound for each in known)
+    return Latency(max(each.seconds for each in known), is_lower_bound)
+
+
+def _could_run(queue: Queue, job_list: JobList, now_ms: int) -> bool:
+    """Return whether a list's next job waits only for its turn."""
+    limits = [
+        queue.limit,
+        *([queue.tenants[job_list.tenant].limit] if job_list.is_subqueue else ()),
+    ]
+    is_throttled = job_list.throttled_by or job_list.blocked_by
+    return not is_throttled and all(limit.get_capacity(now_ms) for limit in limits)
+
+
+def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int) -> Latency | None:
+    """Return the age of a list's first job that is due, or None if its producer has not recorded the time."""
+    summary = summarize_message(parse_envelope(first))
+    if (summary.eta_ms or 0) > now_ms:  # No worker has put the job aside yet.
+        batch = [summarize_message(parse_envelope(raw)) for raw in reader.read_front(job_list)]
+        due = [each for each in batch if (each.eta_ms or 0) <= now_ms]
+        if not due:
+            return Latency(0) if len(batch) >= job_list.length else None
+        summary = due[0]
+    since_ms = max(summary.sent_at_ms or 0, summary.eta_ms or 0)
+    return Latency(max(0, now_ms - since_ms) / 1000) if since_ms else None

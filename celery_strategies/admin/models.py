@@ -1,0 +1,245 @@
+"""The values of the jobs API: a job, the selector, and the results. This module does no I/O.
+
+Times are Unix timestamps in milliseconds. None means unknown or not applicable.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, fields
+from functools import lru_cache
+
+from celery_strategies.admin.snapshot import JobState
+from celery_strategies.broker.browse import (
+    FailedMessage,
+    QueuedMessage,
+    ReservedMessage,
+    ScheduledMessage,
+)
+
+
+@dataclass(frozen=True)
+class JobFailure:
+    """Why a job has failed.
+
+    Attributes:
+        error: The name of the exception's class, such as `ValueError`, `TimeLimitExceeded` or `WorkerLostError`.
+        reason: The exception's message, or why no worker could run the job.
+        traceback: None if no task code raised the exception.
+        failed_at_ms: By the Redis clock.
+        has_run: False if the job never started. The retention does not drop such a job.
+    """
+
+    error: str
+    reason: str
+    traceback: str | None
+    failed_at_ms: int
+    has_run: bool
+
+
+@dataclass(frozen=True)
+class Job:
+    """A job in the broker, as its message's headers describe it.
+
+    Attributes:
+        id: The task id. A message without one gets an id that is derived from its bytes.
+        task: None if the headers name no task, as with task protocol 1.
+        queue: The queue name.
+        state: The same in which `status` counts the job.
+        tenant: The tenant or group.
+        priority: Of the list that holds or held the message. 0 is the highest.
+        arguments: As Celery logs them. A producer can redact them with `argsrepr` and `kwargsrepr`.
+        attempts: How often the job has started, going by Celery's count of retries.
+        sent_at_ms: When the job was published. Only producers that load this package record that.
+        eta_ms: Before this time, the job does not start.
+        expires_ms: After this time, a worker discards the job.
+        worker: The name of the worker that runs the job, or on which it has failed.
+        started_at_ms: When a running job was fetched.
+        failure: Set for a failed job.
+        is_revoked: Whether a worker will discard the job because its id is revoked.
+    """
+
+    id: str
+    task: str | None
+    queue: str
+    state: JobState
+    tenant: str | None
+    priority: int | None
+    arguments: str | None
+    attempts: int
+    sent_at_ms: int | None
+    eta_ms: int | None
+    expires_ms: int | None
+    #: The message and its place in Redis. Not part of the public API.
+    stored: QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage = field(
+        repr=False, compare=False
+    )
+    worker: str | None = None
+    started_at_ms: int | None = None
+    failure: JobFailure | None = None
+    is_revoked: bool = False
+
+    @property
+    def since_ms(self) -> int | None:
+        """The time from which the job's age counts: its failure, else its start, else its publication."""
+        return self.failure.failed_at_ms if self.failure else self.started_at_ms or self.sent_at_ms
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether a worker would discard the job as expired.
+
+        Args:
+            now_ms: The current time.
+        """
+        return self.expires_ms is not None and self.expires_ms < now_ms
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobSelector:
+    """Select the jobs that meet all of the given conditions. Without any, all jobs are selected.
+
+    Attributes:
+        queue: A queue name.
+        states: Any of these states.
+        task: A task name, in which `*` matches any text.
+        tenant: A tenant or group.
+        ids: Any of these ids.
+        error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
+        reason: Text that a failed job's reason contains, ignoring case.
+        worker: The name of the worker that runs the job, or on which it has failed.
+        older_than: Seconds since the job has failed, else started, else was published.
+        newer_than: Likewise. A job of unknown age matches neither.
+
+    Raises:
+        ValueError: A name is empty or an age is negative. An unset variable must not select all jobs.
+    """
+
+    queue: str | None = None
+    states: Collection[JobState | str] | None = None
+    task: str | None = None
+    tenant: str | None = None
+    ids: Collection[str] | None = None
+    error: str | None = None
+    reason: str | None = None
+    worker: str | None = None
+    older_than: float | None = None
+    newer_than: float | None = None
+
+    def __post_init__(self) -> None:
+        for name, value in self.get_conditions().items():
+            if name in ("older_than", "newer_than"):
+                if not isinstance(value, int | float) or not 0 <= value < math.inf:
+                    raise ValueError(f"{name} = {value!r}: must be a number of seconds")
+            elif not value:
+                raise ValueError(f"{name} must not be empty")
+            elif isinstance(value, str) == (name in ("states", "ids")):
+                kind = "a list" if name in ("states", "ids") else "a string"
+                raise ValueError(f"{name} = {value!r}: must be {kind}")
+        if self.states is not None:
+            object.__setattr__(self, "states", frozenset(map(JobState, self.states)))
+        if self.ids is not None:
+            object.__setattr__(self, "ids", frozenset(map(str, self.ids)))
+
+    def get_conditions(self) -> dict[str, object]:
+        """Return the conditions that are set, by name."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        return {name: value for name, value in values.items() if value is not None}
+
+    def get_states(self) -> set[JobState]:
+        """Return the states in which a job can match."""
+        states = set(map(JobState, self.states or JobState))
+        if self.error or self.reason:
+            states &= {JobState.FAILED}
+        if self.worker:
+            states &= {JobState.RUNNING, JobState.FAILED}
+        return states
+
+    def matches(self, job: Job, now_ms: int) -> bool | None:
+        """Return whether a job is selected, or None if that depends on its age, which is unknown.
+
+        Args:
+            job: The job.
+            now_ms: The current time.
+        """
+        failure = job.failure
+        if not (
+            self.queue in (None, job.queue)
+            and self.tenant in (None, job.tenant)
+            and self.worker in (None, job.worker)
+            and (self.states is None or job.state in self.states)
+            and (self.ids is None or job.id in self.ids)
+            and _matches_pattern(self.task, job.task)
+            and _matches_pattern(self.error, failure.error if failure else None)
+            and (not self.reason or (failure and self.reason.lower() in failure.reason.lower()))
+        ):
+            return False
+        if self.older_than is None and self.newer_than is None:
+            return True
+        if job.since_ms is None:
+            return None
+        age = max(0, now_ms - job.since_ms) / 1000
+        return (self.older_than or 0) <= age and (self.newer_than is None or age < self.newer_than)
+
+
+def _matches_pattern(pattern: str | None, name: str | None) -> bool:
+    """Return whether a name matches a pattern with ``*``. Any name matches None."""
+    return pattern is None or (name is not None and bool(_compile(pattern).fullmatch(name)))
+
+
+@lru_cache(maxsize=16)
+def _compile(pattern: str) -> re.Pattern[str]:
+    """Translate a pattern with ``*``. Unlike in ``fnmatch``, brackets stand for themselves."""
+    return re.compile(".*".join(map(re.escape, re.split(r"\*+", pattern))), re.DOTALL)
+
+
+@dataclass(frozen=True)
+class JobPage:
+    """A part of the selected jobs.
+
+    Attributes:
+        jobs: Running jobs first. Then, queue by queue, the queued jobs (each tenant's in fetch order) and the
+            scheduled ones (earliest first). Then the failed jobs, newest first.
+        has_more: Whether more jobs match.
+        timed_out: Whether the search has ended early, so that more jobs may match.
+        examined: The number of jobs that the search has looked at.
+        unknown_age: The number of jobs that were left out only because their age is unknown.
+        now_ms: When the search began, by the Redis clock.
+    """
+
+    jobs: list[Job]
+    has_more: bool
+    timed_out: bool
+    examined: int
+    unknown_age: int
+    now_ms: int
+
+
+@dataclass(frozen=True)
+class FailureGroup:
+    """The failed jobs of one task that have the same exception class.
+
+    Attributes:
+        error: The name of the class.
+        task: None for messages that name no task.
+        count: The number of jobs.
+        latest: The job that has failed last.
+    """
+
+    error: str
+    task: str | None
+    count: int
+    latest: Job
+
+
+@dataclass(frozen=True)
+class OperationResult:
+    """What an operation has done, or in a dry run would do.
+
+    Attributes:
+        changed: The number of jobs that were retried, made due, moved or deleted.
+        skipped: The number of selected jobs that were left alone, by the reason, such as `running` or `revoked`.
+    """
+
+    changed: int
+    skipped: Mapping[str, int]

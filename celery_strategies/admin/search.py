@@ -1,0 +1,288 @@
+"""Find the jobs that a selector matches. Nothing is indexed, so a search reads the messages that could match."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import re
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property
+from itertools import chain, groupby
+from typing import Any, TypeAlias
+
+from celery import Celery
+from celery.utils.functional import chunks
+from kombu import Queue
+
+from celery_strategies.admin.collect import (
+    find_queue_names,
+    get_own_priorities,
+    get_paused_limits,
+    mark_blocked,
+)
+from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.models import Job, JobFailure, JobSelector
+from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, get_queued_state
+from celery_strategies.broker import queries
+from celery_strategies.broker.browse import (
+    FailedMessage,
+    MessageReader,
+    QueuedMessage,
+    ReservedMessage,
+    ScheduledMessage,
+    get_fingerprint,
+    parse_envelope,
+)
+from celery_strategies.broker.models import FailureCause, QueueOptions
+from celery_strategies.broker.queries import JobList
+from celery_strategies.broker.store import Store
+from celery_strategies.consumer.queues import build_queue_options
+from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.settings import read_settings
+
+#: Subqueues whose lengths one pipeline reads.
+SUBQUEUES_PER_READ = 100
+#: The exception that Celery's failure path stores for a job that has not raised one itself.
+ERRORS_BY_CAUSE = {
+    FailureCause.WORKER_LOST: "WorkerLostError",
+    FailureCause.NOT_REGISTERED: "NotRegistered",
+    FailureCause.INVALID: "InvalidTaskError",
+    FailureCause.REPORTED: "Reject",
+}
+#: The id of a message that has no task id begins with this.
+DERIVED_ID_PREFIX = "message-"
+
+Message: TypeAlias = QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage
+
+
+class Search:
+    """One search. It reads the queues, their options and the workers when it is created.
+
+    Args:
+        app: The Celery app.
+        store: The broker connection.
+        selector: The jobs to find.
+        timeout: Seconds after which the iterators raise TimeoutError.
+
+    Raises:
+        StrategiesError: The selector's queue is unknown.
+    """
+
+    def __init__(
+        self, app: Celery, store: Store, selector: JobSelector, timeout: float = math.inf
+    ) -> None:
+        self._deadline = time.monotonic() + timeout
+        self.app, self.store, self.selector = app, store, selector
+        self.reader = MessageReader(store)
+        self.states = selector.get_states()
+        self.now_ms = queries.get_time_ms(store)
+        self.options = queries.get_queue_options(store)
+        self.workers = queries.get_workers(store, self.now_ms)
+        if selector.queue is not None:
+            self.require_queue(selector.queue)
+        self.queues = sorted(self.known_queues) if selector.queue is None else [selector.queue]
+        self.paused = get_paused_limits(queries.get_overrides(store), self.now_ms)
+        self.examined = 0
+        #: The fingerprints of the jobs that were left out only because their age is unknown.
+        self.unknown_age: set[str] = set()
+        self._fragments = _get_fragments(selector)
+        self._tenant_headers: dict[str, str | None] = {}
+
+    @cached_property
+    def known_queues(self) -> set[str]:
+        """The names of all queues."""
+        return find_queue_names(self.app, self.store, self.options, self.workers)
+
+    def require_queue(self, name: str) -> None:
+        """Raise StrategiesError for an unknown queue."""
+        if name not in self.options and name not in self.known_queues:
+            raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.known_queues)}")
+
+    def has_consumers(self, queue: str) -> bool:
+        """Return whether a live worker with ``-P strategies`` consumes a queue."""
+        return any(worker.is_alive and queue in worker.info.queues for worker in self.workers)
+
+    def __iter__(self) -> Iterator[Job]:
+        """Yield the selected jobs in the order that ``JobPage.jobs`` documents."""
+        yield from self.iter_running()
+        for queue in self.queues:
+            for lists in chain(self.iter_subqueues(queue), self.iter_kombu_lists(queue)):
+                for batch in chain.from_iterable(map(self.reader.iter_list, lists)):
+                    yield from self.select(queue, batch)
+            for scheduled in self.iter_scheduled(queue):
+                yield from self.select(queue, scheduled)
+        yield from heapq.merge(
+            *map(self._iter_failed, self.queues if JobState.FAILED in self.states else ()),
+            key=lambda job: job.since_ms or 0,
+            reverse=True,
+        )
+
+    def iter_running(self) -> Iterator[Job]:
+        """Yield the selected running jobs, oldest first. Those of stock workers are found only by their ids."""
+        jobs: list[Job] = []
+        for batch in self.reader.iter_reserved() if JobState.RUNNING in self.states else ():
+            messages = [message for message in batch if message.tag or self.selector.ids]
+            for queue, group in groupby(messages, lambda message: message.queue):
+                jobs += self.select(queue, list(group))
+        return iter(sorted(jobs, key=lambda job: job.started_at_ms or math.inf))
+
+    def _iter_failed(self, queue: str) -> Iterator[Job]:
+        """Yield the selected failed jobs of a queue, newest first."""
+        for batch in self.reader.iter_failed(queue, newest_first=True):
+            yield from self.select(queue, batch)
+
+    def iter_scheduled(self, queue: str) -> Iterator[list[ScheduledMessage]]:
+        """Yield batches of a queue's scheduled messages, if the selector includes them."""
+        return self.reader.iter_scheduled(queue) if JobState.SCHEDULED in self.states else iter(())
+
+    def iter_kombu_lists(self, queue: str) -> Iterator[list[JobList]]:
+        """Yield each of Kombu's lists of a queue whose jobs could match, as a list of one."""
+        if not self.states & QUEUED_STATES:
+            return
+        lists = queries.get_kombu_lists(
+            self.store, queue, get_own_priorities(self.app, self.store, queue)
+        )
+        options = self.options.get(queue, QueueOptions())
+        if options.single_active:
+            lists = mark_blocked(lists, queries.get_subqueue_index(self.store, queue), options)
+        yield from ([each] for each in lists if self._get_state(queue, each) in self.states)
+
+    def iter_subqueues(self, queue: str) -> Iterator[list[JobList]]:
+        """Yield the lists of each subqueue whose jobs could match, those of one tenant in the order of its jobs."""
+        if not self.states & QUEUED_STATES:
+            return
+        index = queries.get_subqueue_index(self.store, queue)
+        index = mark_blocked(index, index, self.options.get(queue, QueueOptions()))
+        candidates = [
+            each
+            for each in index
+            # In a queue that had no tenants yet, the jobs of any tenant may be in the subqueue without one.
+            if (self.selector.tenant in (None, each.tenant) or each.tenant is None)
+            and self._get_state(queue, each) in self.states
+        ]
+        turns = {
+            (each.priority, each.tenant): each.virtual_finish_time
+            for each in index
+            if not each.throttled_by
+        }
+        candidates.sort(
+            key=lambda each: (
+                each.priority,
+                turns.get((each.priority, each.tenant), math.inf),
+                each.tenant or "",
+                not each.throttled_by,
+            )
+        )
+        for part in chunks(iter(candidates), SUBQUEUES_PER_READ):
+            lists = queries.measure_subqueues(self.store, queue, part)
+            for _, group in groupby(lists, lambda each: (each.priority, each.subqueue)):
+                yield list(group)
+
+    def select(self, queue: str, messages: Sequence[Message]) -> list[Job]:
+        """Return the selected jobs among some messages of a queue."""
+        if time.monotonic() >= self._deadline:
+            raise TimeoutError
+        self.examined += len(messages)
+        jobs = []
+        for message in self._filter_by_text(messages):
+            job = self._build_job(queue, message)
+            if is_selected := self.selector.matches(job, self.now_ms):
+                jobs.append(job)
+            elif is_selected is None:
+                self.unknown_age.add(get_fingerprint(message.raw))
+        revoked = queries.find_revoked(self.store, [job.id for job in jobs])
+        return [replace(job, is_revoked=True) if job.id in revoked else job for job in jobs]
+
+    def _filter_by_text(self, messages: Iterable[Message]) -> Iterable[Message]:
+        """Drop the messages that cannot match, which is far cheaper than decoding them."""
+        for alternatives in self._fragments:
+            if len(alternatives) == 1:
+                messages = [each for each in messages if alternatives[0] in each.raw]
+            else:
+                messages = [
+                    each for each in messages if any(map(each.raw.__contains__, alternatives))
+                ]
+        return messages
+
+    def _get_state(self, queue: str, job_list: JobList) -> JobState:
+        """Return the state of the jobs in a list."""
+        return get_queued_state(queue, job_list, self.paused)
+
+    def _get_tenant_header(self, queue: str) -> str | None:
+        """Return the header that names a job's tenant, according to the queue's workers or else to the app."""
+        if queue not in self._tenant_headers:
+            configured = build_queue_options(Queue(queue), read_settings(self.app.conf)[0])
+            stored = self.options.get(queue, configured)
+            self._tenant_headers[queue] = stored.tenant_header or configured.tenant_header
+        return self._tenant_headers[queue]
+
+    def _build_job(self, queue: str, message: Message) -> Job:
+        """Describe a stored message."""
+        summary = summarize_message(parse_envelope(message.raw))
+        fields: dict[str, Any] = {"attempts": summary.retries, "eta_ms": summary.eta_ms}
+        match message:
+            case QueuedMessage(job_list=job_list):
+                fields.update(state=self._get_state(queue, job_list), priority=job_list.priority)
+            case ScheduledMessage(priority=priority, due_at_ms=due_at_ms):
+                fields.update(state=JobState.SCHEDULED, priority=priority, eta_ms=int(due_at_ms))
+            case ReservedMessage():
+                fields.update(self._describe_reservation(message), attempts=summary.retries + 1)
+            case FailedMessage():
+                fields.update(
+                    state=JobState.FAILED,
+                    priority=message.priority,
+                    attempts=summary.retries + message.started,
+                    worker=message.worker or None,
+                    failure=_describe_failure(message),
+                )
+        return Job(
+            id=summary.task_id or DERIVED_ID_PREFIX + get_fingerprint(message.raw)[:12],
+            task=summary.task,
+            queue=queue,
+            tenant=summary.get_tenant(self._get_tenant_header(queue)),
+            arguments=summary.arguments,
+            sent_at_ms=summary.sent_at_ms,
+            expires_ms=summary.expires_ms,
+            stored=message,
+            **fields,
+        )
+
+    def _describe_reservation(self, message: ReservedMessage) -> dict[str, object]:
+        """Return the fields of a running job. A stock worker records neither its name nor the time."""
+        fields: dict[str, object] = {"state": JobState.RUNNING, "priority": None}
+        if tag := message.tag:
+            fields.update(worker=tag.worker_id, started_at_ms=tag.fetched_at_us // 1000)
+            if worker := self._workers_by_id.get(tag.worker_id):
+                priorities = (each.priority for each in worker.reservations if each.tag == tag)
+                fields.update(worker=worker.info.name, priority=next(priorities, None))
+        return fields
+
+    @cached_property
+    def _workers_by_id(self) -> dict[str, queries.WorkerRecord]:
+        """The registered workers."""
+        return {worker.id: worker for worker in self.workers}
+
+
+def _describe_failure(message: FailedMessage) -> JobFailure:
+    """Return the failure of a dead letter."""
+    error = message.error or ERRORS_BY_CAUSE.get(message.cause, StrategiesError.__name__)
+    failed_at_ms, _ = message.order
+    return JobFailure(
+        error, message.reason, message.traceback or None, failed_at_ms, message.started
+    )
+
+
+def _get_fragments(selector: JobSelector) -> list[list[bytes]]:
+    """Return groups of texts. The message of a selected job contains a text of each group."""
+    groups = [[_get_fragment(name)] for name in (selector.task, selector.tenant) if name]
+    if selector.ids and not any(each.startswith(DERIVED_ID_PREFIX) for each in selector.ids):
+        # Kombu stores UUID objects without hyphens, so a fragment must not span one.
+        groups.append([_get_fragment(each.replace("-", " ")) for each in selector.ids])
+    return [group for group in groups if all(group)]
+
+
+def _get_fragment(name: str) -> bytes:
+    """Return the longest part of a name or pattern that no JSON encoder escapes."""
+    return max(re.findall(rb"[A-Za-z0-9_.-]+", name.encode(errors="ignore")), key=len, default=b"")

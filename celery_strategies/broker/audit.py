@@ -1,0 +1,100 @@
+"""The audit log: the changes that operators have made, from any interface."""
+
+from __future__ import annotations
+
+import getpass
+import heapq
+import json
+import socket
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from celery_strategies.broker.store import Store
+
+#: Applications may revoke thousands of jobs. A stream of their own keeps those entries from pushing out the others.
+STREAMS = ("changes", "revokes")
+#: The number of entries that each stream keeps. As in ``lua/add_audit_entry.lua``.
+MAX_ENTRIES = 10_000
+#: Every worker receives a remote control command. Equal entries within this time are recorded once.
+DUPLICATE_WINDOW_MS = 3000
+PAGE_SIZE = 100
+
+Interface = Literal["python", "command", "dashboard", "remote control"]
+
+
+class Actor(NamedTuple):
+    """Who makes a change, for the audit log.
+
+    Attributes:
+        user: A name. None if it is unknown, as for Celery's remote control.
+        interface: By which means.
+    """
+
+    user: str | None
+    interface: Interface
+
+    @classmethod
+    def for_current_user(cls, interface: Interface = "python") -> Actor:
+        """Return the user of this process, as ``name@host``."""
+        try:
+            name = getpass.getuser()
+        except (KeyError, OSError):  # In a container, the user id may have no name.
+            name = "unknown"
+        return cls(f"{name}@{socket.gethostname()}", interface)
+
+
+@dataclass(frozen=True)
+class AuditEntry:
+    """One change.
+
+    Attributes:
+        time_ms: Unix time, by the Redis clock.
+        user: As in [`Actor`][celery_strategies.admin.Actor].
+        interface: As in [`Actor`][celery_strategies.admin.Actor].
+        action: Such as `pause` or `delete jobs`.
+        details: The target and the values, such as `queue`, `tenant`, `task` and `until_ms`. An operation on jobs has
+            its selector, and then either `changed`, or `unfinished` if it is still running or its process was killed.
+            `interrupted` marks one that an error or Ctrl-C has ended.
+    """
+
+    time_ms: int
+    user: str | None
+    interface: Interface
+    action: str
+    details: dict[str, object]
+
+
+def add_entry(store: Store, actor: Actor, action: str, details: Mapping[str, object]) -> str | None:
+    """Append an entry without the details that are None. Return its id, or None if it was a duplicate."""
+    known = {name: value for name, value in details.items() if value is not None}
+    entry = json.dumps({**actor._asdict(), "action": action, "details": known}, default=str)
+    window_ms = DUPLICATE_WINDOW_MS if actor.interface == "remote control" else 0
+    stream = "revokes" if action.startswith("revoke") else "changes"
+    entry_id = store.run_script("add_audit_entry", stream, entry, window_ms)
+    return entry_id and entry_id.decode()
+
+
+def iter_audit_log(store: Store) -> Iterator[AuditEntry]:
+    """Iterate over the audit log, which keeps the latest 10,000 changes and the latest 10,000 revokes.
+
+    Args:
+        store: A connection from [`connect`][celery_strategies.admin.connect].
+
+    Yields:
+        The entries, newest first.
+    """
+    streams = [_iter_stream(store, stream) for stream in STREAMS]
+    yield from heapq.merge(*streams, key=lambda entry: entry.time_ms, reverse=True)
+
+
+def _iter_stream(store: Store, stream: str) -> Iterator[AuditEntry]:
+    """Yield a stream's entries, newest first, without those that a later one names in ``replaces``."""
+    key, start, replaced = store.keys.audit_log(stream), b"+", set()
+    while entries := store.connection.execute("XREVRANGE", key, start, "-", "COUNT", PAGE_SIZE):
+        for entry_id, (_, encoded) in entries:
+            entry = AuditEntry(int(entry_id.partition(b"-")[0]), **json.loads(encoded))
+            replaced.add(entry.details.pop("replaces", None))
+            if entry_id.decode() not in replaced:
+                yield entry
+        start = b"(" + entries[-1][0]

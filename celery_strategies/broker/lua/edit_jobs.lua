@@ -1,0 +1,77 @@
+-- Remove jobs from a queue, and enqueue their replacements. A job that is no longer where the caller saw it is skipped.
+-- ARGV: prefix, queue, then for each job (see Edit in editing.py): source ('kombu', 'due', 'scanned', 'jobs',
+--   'scheduled' or 'failed'), priority, subqueue, the list's or set's member or the stream's entry id, replacement
+--   (empty to delete), destination queue (empty to run the job now), destination priority
+-- Returns: the number of jobs removed
+-- Safe to repeat: the second call finds none of the jobs.
+local classifier = require('classifier')
+local commands = require('commands')
+local dead_letters = require('dead_letters')
+local ids = require('ids')
+local keys = require('keys')
+local limits = require('limits')
+local queues = require('queues')
+local subqueues = require('subqueues')
+
+local call = commands.call
+
+local queue = ARGV[2]
+local ARGUMENTS_PER_JOB = 7
+-- Removing from a list takes time in proportion to the distance from its end. As in editing.py.
+local MAX_DISTANCE = 1000
+
+-- Remove a message that is near the front of a list, and return whether there was one.
+local function remove_from_list(key, message)
+  local position = commands.call_list('LPOS', key, message, 'RANK', -1, 'MAXLEN', MAX_DISTANCE)
+  return position and call('LREM', key, -1, message) == 1
+end
+
+-- Remove a job from where it is stored, and return whether it was there. The caller must delete an emptied subqueue.
+local function remove(source, priority, subqueue, member)
+  if source == 'failed' then
+    local letter = dead_letters.remove(queue, member)
+    if letter then
+      dead_letters.reset_crashes(letter.message)
+    end
+    return letter ~= nil
+  elseif source == 'scheduled' then
+    return call('ZREM', keys.scheduled(queue), member) == 1
+  elseif source == 'kombu' then
+    return remove_from_list(keys.kombu_list(queue, priority), member)
+  end
+  local is_removed = remove_from_list(keys[source](queue, priority, subqueue), member)
+  subqueues.adjust_size(queue, is_removed and -1 or 0)
+  return is_removed
+end
+
+-- Make a job that waited for its ETA available. The delayed first job of an ordered sequence stays first.
+local function run_now(priority, subqueue, message)
+  local tenant, throttled_by = ids.parse_subqueue(subqueue)
+  if throttled_by and ids.parse_limit(throttled_by) == 'retry' then
+    subqueues.push(queue, priority, tenant, message, { front = true, due = true })
+  else
+    -- A queue without consumers may have stock workers, which see only Kombu's lists.
+    classifier.enqueue_due(queue, priority, message, call('EXISTS', keys.consumers(queue)) == 0)
+  end
+end
+
+local removed = 0
+for i = 3, #ARGV, ARGUMENTS_PER_JOB do
+  local source, priority, subqueue, member, replacement, destination, destination_priority =
+    unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
+  if remove(source, priority, subqueue, member) then
+    removed = removed + 1
+    if replacement ~= '' and destination == '' then
+      run_now(priority, subqueue, replacement)
+    elseif replacement ~= '' then
+      subqueues.push_to_kombu(destination, destination_priority, replacement)
+      queues.enable_subqueues(destination) -- Commands list the queues that have options.
+    end
+    local is_subqueue = source == 'due' or source == 'scanned' or source == 'jobs'
+    if is_subqueue and subqueues.get_length(queue, priority, subqueue) == 0 then
+      subqueues.delete(queue, priority, subqueue)
+    end
+  end
+end
+limits.finish()
+return removed

@@ -1,0 +1,42 @@
+-- Count how the jobs of each queue end. stats.py describes the fields, and computes rates from the checkpoints.
+local call = require('commands').call
+local clock = require('clock')
+local keys = require('keys')
+
+local stats = {}
+
+-- As in stats.py.
+local CHECKPOINT_INTERVAL_MS, WINDOW_MS = 30000, 300000
+local TOTALS_TTL_MS = 7 * clock.DAY_MS
+
+-- Count an encoded Outcome (see stats.py). Does nothing for an empty string.
+function stats.record(queue, outcome)
+  local runtime_us, field, task = outcome:match('^(%d+) (%a+:%d*:(.*))$')
+  if field then
+    local key = keys.stats(queue)
+    if call('HINCRBY', key, field, '1') == 1 then
+      call('PEXPIRE', key, TOTALS_TTL_MS)
+    end
+    call('HINCRBY', key, 'runtime::' .. task, runtime_us)
+  end
+end
+
+-- Count a failure whose run time is unknown.
+function stats.record_failure(queue, task)
+  stats.record(queue, '0 failed::' .. task)
+end
+
+-- Copy a queue's counters, unless that was done in the current interval.
+function stats.checkpoint(queue)
+  local totals, copy = keys.stats(queue), keys.stats(queue, math.floor(clock.now_ms / CHECKPOINT_INTERVAL_MS))
+  if call('EXISTS', copy) == 0 then
+    if call('HLEN', totals) > 0 then
+      call('PEXPIRE', totals, TOTALS_TTL_MS)
+      call('COPY', totals, copy)
+    end
+    call('HSET', copy, 'at', clock.now_ms)
+    call('PEXPIRE', copy, WINDOW_MS + CHECKPOINT_INTERVAL_MS)
+  end
+end
+
+return stats

@@ -1,0 +1,82 @@
+-- Do the periodic work for some queues: take a checkpoint of the counters, drop failed jobs that exceed the retention,
+-- and note since when each queue's next job has been the same.
+-- ARGV: prefix, then for each queue: name, priorities (digits)
+-- Returns: for each queue that is done, in order, for how many milliseconds its next job has not changed. The first
+--   queue whose failed jobs could not be trimmed completely, and those after it, are missing.
+-- Safe to repeat: the call only records the current state.
+local budget = require('budget')
+local clock = require('clock')
+local commands = require('commands')
+local dead_letters = require('dead_letters')
+local fair_share = require('fair_share')
+local ids = require('ids')
+local keys = require('keys')
+local limits = require('limits')
+local stats = require('stats')
+local subqueues = require('subqueues')
+
+local call = commands.call
+
+-- The end of a message has its unique delivery tag. As in browse.py.
+local FINGERPRINT_BYTES = 1000
+
+-- Return the next message of the tenant whose turn it is in a priority, or nil.
+local function peek_subqueues(queue, priority)
+  local tenant = fair_share.peek(queue, priority)
+  for _, list in ipairs(tenant and { subqueues.get_lists(queue, priority, tenant) } or {}) do
+    local message = call('LINDEX', list, -1)
+    if message then
+      return message
+    end
+  end
+end
+
+-- Return the message that a free slot would probably fetch next, or nil if the queue is empty, paused or at its limit.
+local function peek(queue, priorities)
+  local lists = {}
+  for priority in priorities:gmatch('%d') do
+    table.insert(lists, keys.kombu_list(queue, priority))
+    table.insert(lists, keys.subqueues(queue, priority))
+  end
+  if call('EXISTS', unpack(lists)) == 0 or not limits.get_state(ids.queue_limit(queue)).has_capacity then
+    return nil
+  end
+  for priority in priorities:gmatch('%d') do
+    local message = peek_subqueues(queue, priority)
+      or commands.call_list('LINDEX', keys.kombu_list(queue, priority), -1)
+    if message then
+      return message
+    end
+  end
+end
+
+-- Record a queue's next job, and return for how many milliseconds it has been the next.
+local function observe_next_job(queue, priorities)
+  local state, message = keys.state(queue), peek(queue, priorities)
+  if not message then
+    call('HDEL', state, 'next_job', 'next_job_since')
+    return 0
+  end
+  budget.spend(message)
+  local fingerprint = redis.sha1hex(message:sub(-FINGERPRINT_BYTES))
+  local previous, since = unpack(call('HMGET', state, 'next_job', 'next_job_since'))
+  if previous == fingerprint and (tonumber(since) or math.huge) <= clock.now_ms then
+    return clock.now_ms - since
+  end
+  call('HSET', state, 'next_job', fingerprint, 'next_job_since', clock.now_ms)
+  return 0
+end
+
+for _, pauses in ipairs({ keys.paused_tasks, keys.overrides }) do
+  call('ZREMRANGEBYSCORE', pauses, '-inf', clock.now_ms)
+end
+local stalled_ms = {}
+for i = 2, #ARGV, 2 do
+  local queue = ARGV[i]
+  if not budget.has_remaining() or not dead_letters.trim(queue) then
+    break
+  end
+  stats.checkpoint(queue)
+  table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
+end
+return stalled_ms

@@ -1,0 +1,8 @@
+-- Change how many failed jobs each queue keeps. Call trim_failed.lua next for each queue.
+-- ARGV: prefix, jobs, bytes, age (seconds)
+-- Returns: nil
+-- Safe to repeat: the call only overwrites state.
+local call = require('commands').call
+local keys = require('keys')
+
+call('HSET', keys.retention, 'max_jobs', ARGV[2], 'max_bytes', ARGV[3], 'max_age', ARGV[4])

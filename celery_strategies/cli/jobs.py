@@ -1,0 +1,322 @@
+"""The ``jobs`` commands: one selector, and the verbs of :class:`~celery_strategies.admin.Jobs`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import fields
+from functools import partial, wraps
+from typing import Any, NamedTuple, Protocol
+
+import click
+
+from celery_strategies.admin import (
+    Job,
+    Jobs,
+    JobSelector,
+    JobState,
+    OperationResult,
+    collect_snapshot,
+    connect,
+    explain_job,
+)
+from celery_strategies.admin.formatting import (
+    UNKNOWN,
+    format_count,
+    format_duration,
+    format_time,
+)
+from celery_strategies.admin.jobs import ProgressCallback
+from celery_strategies.cli.options import (
+    CLIContext,
+    Duration,
+    force_option,
+    format_example,
+    get_actor,
+    json_option,
+    max_rows_option,
+)
+from celery_strategies.cli.output import (
+    print_json,
+    print_line,
+    print_table,
+    show_progress,
+    show_progress_bar,
+)
+from celery_strategies.errors import StrategiesError, truncate_line
+
+AGE_HELP = "30s, 10m, 2h, 1d, etc. since the job has failed, else started, else was published."
+SELECTOR_OPTIONS = (
+    click.argument("ids", metavar="[TASK_ID]...", nargs=-1),
+    click.option("-Q", "--queue", metavar="NAME", help="Only jobs of this queue."),
+    click.option(
+        "--state",
+        "states",
+        type=click.Choice([state.value for state in JobState]),
+        multiple=True,
+        help="Only jobs in this state. Can be repeated.",
+    ),
+    click.option("--task", metavar="NAME", help="Only jobs of this task. * matches any text."),
+    click.option("--tenant", metavar="NAME", help="Only jobs of this tenant or group."),
+    click.option(
+        "--error", metavar="CLASS", help="Only jobs that have failed with this exception."
+    ),
+    click.option("--reason", metavar="TEXT", help="Only failed jobs whose reason has this text."),
+    click.option(
+        "--worker", metavar="NAME", help="Only jobs that run or have failed on this worker."
+    ),
+    click.option("--older-than", type=Duration(), help=f"At least {AGE_HELP}"),
+    click.option("--newer-than", type=Duration(), help="Less than this, likewise."),
+)
+
+
+class Operation(Protocol):
+    """A method of ``Jobs`` that changes jobs, bound to its selector."""
+
+    def __call__(
+        self, *, dry_run: bool = ..., on_progress: ProgressCallback | None = ...
+    ) -> OperationResult:
+        """Run the operation."""
+
+
+class RunOptions(NamedTuple):
+    """The options of every command that changes jobs."""
+
+    dry_run: bool
+    force: bool
+    as_json: bool
+
+
+def selector_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the selector's arguments to a command, which receives them as ``selector``."""
+
+    @wraps(command)
+    def call_with_selector(*args: object, **options: Any) -> None:
+        conditions = {each.name: options.pop(each.name) for each in fields(JobSelector)}
+        try:
+            selector = JobSelector(
+                **{name: value for name, value in conditions.items() if value != ()}
+            )
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+        command(*args, selector=selector, **options)
+
+    decorated: Callable[..., None] = call_with_selector
+    for option in reversed(SELECTOR_OPTIONS):
+        decorated = option(decorated)
+    return decorated
+
+
+def operation_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the selector, and the fields of :class:`RunOptions`, to a command."""
+    dry_run_option = click.option("--dry-run", is_flag=True, help="Only count the jobs.")
+    return selector_options(dry_run_option(force_option(json_option(click.pass_obj(command)))))
+
+
+@contextmanager
+def _open_jobs(context: CLIContext) -> Iterator[Jobs]:
+    """Connect to the broker."""
+    with connect(context.app) as store:
+        yield Jobs(context.app, store, get_actor())
+
+
+@click.group()
+def jobs() -> None:
+    """List, show, retry, run, move and delete jobs.
+
+    All commands take the same options to select jobs. A job must meet all of them.
+    """
+
+
+@jobs.command("list", epilog=format_example("jobs list --state failed --task proj.sync"))
+@selector_options
+@max_rows_option
+@json_option
+@click.pass_obj
+def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json: bool) -> None:
+    """List jobs: running, then queued and scheduled, then failed."""
+    with _open_jobs(context) as api, show_progress("Searching the queues"):
+        page = api.list(selector, limit=max_rows or None)
+    if as_json:
+        rows = [_serialize_job(job) for job in page.jobs]
+        print_json({"jobs": rows, "has_more": page.has_more, "unknown_age": page.unknown_age})
+        return
+    if page.jobs:
+        headers = ("id", "task", "queue", "tenant", "state", "age", "")
+        print_table(headers, [_format_row(job, page.now_ms) for job in page.jobs])
+    else:
+        click.echo("No job matches.")
+    if page.has_more:
+        click.echo("More jobs match: -n 0 prints all.")
+    if page.unknown_age:
+        click.echo(f"Left out {format_count(page.unknown_age)} of unknown age.")
+
+
+def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
+    """Return a job's cells for the list."""
+    age = UNKNOWN if job.since_ms is None else format_duration((now_ms - job.since_ms) / 1000)
+    note = None
+    if job.failure:
+        note = truncate_line(f"{job.failure.error}: {job.failure.reason}")
+    elif job.state is JobState.RUNNING:
+        note = f"on {job.worker or 'a stock worker'}"
+    elif job.is_revoked or job.has_expired(now_ms):
+        note = f"{'revoked' if job.is_revoked else 'expired'}: will not run"
+    elif job.eta_ms and job.eta_ms > now_ms:
+        note = f"due in {format_duration((job.eta_ms - now_ms) / 1000)}"
+    return job.id, job.task or UNKNOWN, job.queue, job.tenant, job.state.value, age, note
+
+
+def _serialize_job(job: Job) -> dict[str, object]:
+    """Return the public fields of a job."""
+    return {name: value for name, value in vars(job).items() if name != "stored"}
+
+
+@jobs.command(epilog=format_example("jobs show TASK_ID"))
+@click.argument("task_id")
+@json_option
+@click.pass_obj
+def show(context: CLIContext, task_id: str, as_json: bool) -> None:
+    """Show the job TASK_ID, with its traceback or with why it is not running."""
+    with _open_jobs(context) as api, show_progress("Searching the queues"):
+        job = api.show(task_id)
+        explanation = explain_job(api.store, collect_snapshot(context.app, api.store), job)
+    if as_json:
+        print_json({**_serialize_job(job), **vars(explanation)})
+        return
+    print_line(f"{job.task or 'A message'} in {job.queue} {explanation.description}")
+    for reason in explanation.reasons:
+        print_line(f"  {reason.step.value}: {reason.message}")
+    details = {
+        "id": job.id,
+        "arguments": job.arguments,
+        "tenant": job.tenant,
+        "priority": job.priority,
+        "attempts": job.attempts,
+        "worker": job.worker,
+        "published": job.sent_at_ms and format_time(job.sent_at_ms),
+        "eta": job.eta_ms and format_time(job.eta_ms),
+        "expires": job.expires_ms and format_time(job.expires_ms),
+        "started": job.started_at_ms and format_time(job.started_at_ms),
+        "failed": job.failure and format_time(job.failure.failed_at_ms),
+    }
+    click.echo()
+    for name, value in details.items():
+        if value is not None:
+            print_line(f"{name:<10} {value}")
+    if job.failure and job.failure.traceback:
+        for line in ["", *job.failure.traceback.splitlines()]:
+            print_line(line)
+
+
+@jobs.command(epilog=format_example("jobs errors --queue reports"))
+@selector_options
+@max_rows_option
+@json_option
+@click.pass_obj
+def errors(context: CLIContext, selector: JobSelector, max_rows: int, as_json: bool) -> None:
+    """Count the failed jobs by exception and task."""
+    with _open_jobs(context) as api, show_progress("Reading the failed jobs"):
+        groups = api.group_failures(selector)
+    if as_json:
+        print_json([{**vars(group), "latest": _serialize_job(group.latest)} for group in groups])
+    elif not groups:
+        click.echo("No failed job matches.")
+    else:
+        rows = [
+            (
+                group.count,
+                group.error,
+                group.task or UNKNOWN,
+                format_time(failure.failed_at_ms),
+                truncate_line(failure.reason),
+            )
+            for group in groups
+            if (failure := group.latest.failure)
+        ]
+        print_table(("jobs", "error", "task", "latest", ""), rows, max_rows)
+
+
+@jobs.command(epilog=format_example("jobs retry --error TimeoutError"))
+@operation_options
+def retry(context: CLIContext, selector: JobSelector, **options: bool) -> None:
+    """Give failed jobs one more attempt, at the back of their queues."""
+    with _open_jobs(context) as api:
+        _run(partial(api.retry, selector), selector, "Retry {}?", "retried", RunOptions(**options))
+
+
+@jobs.command("run-now", epilog=format_example("jobs run-now TASK_ID"))
+@operation_options
+def run_now(context: CLIContext, selector: JobSelector, **options: bool) -> None:
+    """Run scheduled jobs without waiting for their ETA."""
+    with _open_jobs(context) as api:
+        _run(
+            partial(api.run_now, selector),
+            selector,
+            "Run {} now?",
+            "made due",
+            RunOptions(**options),
+        )
+
+
+@jobs.command(epilog=format_example("jobs move --task proj.export --to reports"))
+@click.option("--to", required=True, metavar="QUEUE", help="The queue that receives the jobs.")
+@click.option("--create", is_flag=True, help="Accept a queue that does not exist yet.")
+@operation_options
+def move(
+    context: CLIContext, selector: JobSelector, to: str, create: bool, **options: bool
+) -> None:
+    """Move queued and scheduled jobs to the back of another queue."""
+    with _open_jobs(context) as api:
+        operation = partial(api.move, selector, to, create=create)
+        _run(operation, selector, f"Move {{}} to {to}?", f"moved to {to}", RunOptions(**options))
+
+
+@jobs.command(epilog=format_example("jobs delete --task proj.reindex --state waiting"))
+@operation_options
+def delete(context: CLIContext, selector: JobSelector, **options: bool) -> None:
+    """Delete jobs, including failed ones. Running jobs stay."""
+    with _open_jobs(context) as api:
+        question = "Delete {}? This cannot be undone."
+        _run(partial(api.delete, selector), selector, question, "deleted", RunOptions(**options))
+
+
+def _run(
+    operation: Operation, selector: JobSelector, question: str, verb: str, options: RunOptions
+) -> None:
+    """Count the jobs, ask for confirmation, run an operation, and print the result.
+
+    Raises:
+        StrategiesError: The selector has ids, and the operation has changed fewer jobs than that.
+    """
+    result = None
+    if options.dry_run or not options.force:
+        with show_progress("Counting the jobs"):
+            result = operation(dry_run=True)
+    if result is None or (result.changed and not options.dry_run):
+        if result is not None:
+            click.confirm(
+                question.replace("{}", format_count(result.changed), 1), abort=True, err=True
+            )
+        with show_progress_bar(result.changed if result else None) as on_progress:
+            result = operation(on_progress=on_progress)
+    if options.as_json:
+        print_json({**vars(result), "dry_run": options.dry_run})
+    else:
+        print_line(f"{format_count(result.changed)} {'would be ' if options.dry_run else ''}{verb}")
+        for reason, count in result.skipped.items():
+            print_line(f"{format_count(count)} skipped: {reason}")
+    if selector.ids and result.changed < len(selector.ids):
+        missing = len(selector.ids) - result.changed
+        raise StrategiesError(
+            f"{missing:,} of the given jobs could not be {verb}: see `celery strategies jobs show`"
+        )
+
+
+@click.command("dead-letters", hidden=True)
+@click.argument("queue", required=False)
+@json_option
+@click.pass_context
+def dead_letters(context: click.Context, queue: str | None, as_json: bool) -> None:
+    """The former name of `jobs list --state failed`."""
+    context.invoke(list_jobs, queue=queue, states=("failed",), ids=(), as_json=as_json)
