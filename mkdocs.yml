@@ -73,8 +73,9 @@ nav:
           - Find out why a task isn't running: how-to/stuck.md
           - Find out why a task ran twice: how-to/duplicates.md
           - Recover tasks from killed workers: how-to/killed-workers.md
-          - Handle dead letters: how-to/dead-letters.md
-          - Pause or purge a queue: how-to/pause.md
+          - See and retry failed jobs: how-to/failed-jobs.md
+          - Find, run, move or delete jobs: how-to/jobs.md
+          - Pause a queue, tenant or task: how-to/pause.md
       - Integrations:
           - Run async def tasks: how-to/async.md
           - Publish tasks from FastAPI: how-to/fastapi.md

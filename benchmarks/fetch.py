@@ -23,7 +23,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from kombu import Connection
 
+from celery_strategies.broker.browse import MessageReader
 from celery_strategies.broker.connect import open_store
+from celery_strategies.broker.editing import Edit, QueueEditor
 from celery_strategies.broker.models import (
     DeliveryTag,
     LimitId,
@@ -243,7 +245,10 @@ def measure_large_messages(server: RedisServer, store: Store) -> dict[str, int]:
         while store.promote_scheduled([queue.name]) is not None:
             pass
     while failure := store.claim_failure([queue.name], 60_000):
-        store.retry_dead_letter(queue.name, failure.entry_id)
+        store.confirm_failure(failure)
+    editor = QueueEditor(store, queue.name, lambda _: None)
+    for letters in MessageReader(store).iter_failed(queue.name):
+        editor.apply(Edit(letter, letter.raw, queue.name) for letter in letters)
     while store.rollback(queue.name):
         pass
     store.purge(queue.name)

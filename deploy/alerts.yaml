@@ -26,7 +26,33 @@ groups:
         annotations:
           summary: "A job of {{ $labels.queue }} has been running for {{ $value | humanizeDuration }}."
 
+      - alert: CeleryHighLatency
+        expr: celery_strategies_latency_seconds > 15 * 60 # the longest acceptable wait
+        for: 2m
+        annotations:
+          summary: "A job of {{ $labels.queue }} has been waiting for {{ $value | humanizeDuration }}."
+
+      - alert: CeleryQueueStarving
+        expr: celery_strategies_starving == 1
+        for: 5m
+        annotations:
+          summary: "{{ $labels.queue }} gets no slot, because queues of a better rank use all of them."
+
+      - alert: CeleryHighFailureRate
+        expr: >
+          sum by (task) (rate(celery_strategies_attempts_total{outcome="failed"}[10m]))
+          / sum by (task) (rate(celery_strategies_attempts_total{outcome!="retried"}[10m])) > 0.1
+        for: 10m
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the jobs of {{ $labels.task }} fail."
+
+      - alert: CeleryFailedJobsDropped
+        expr: increase(celery_strategies_failed_dropped_total[1h]) > 100 # more than old age explains
+        annotations:
+          summary: "{{ $labels.queue }} has more failed jobs than the retention keeps."
+
       - alert: CeleryDeadLetters
-        expr: celery_strategies_jobs{state="failed"} > 0
+        expr: celery_strategies_failed_not_run > 0
+        for: 1m
         annotations:
           summary: "No worker can run {{ $value }} jobs of {{ $labels.queue }}."

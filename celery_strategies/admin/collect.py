@@ -265,6 +265,7 @@ class _Collector:
                 task: _build_activity(stats, recent.get(task, Stats()), window_seconds)
                 for task, stats in totals.items()
             },
+            failed_not_run=max(0, record.dead_letters - record.evictable),
             failed_dropped=record.evicted,
         )
         return add_latencies(self.reader, queue, record, self.now_ms)

@@ -125,9 +125,6 @@ def _check_server(store: Store) -> Iterator[Finding]:
     if info.eviction_policy.startswith("allkeys"):
         message = f"maxmemory-policy is {info.eviction_policy}: a full Redis evicts queues"
         yield Finding("memory", message, "set it to noeviction", is_error=info.has_memory_limit)
-    if not info.append_only:
-        message = "appendonly is off: a crash of Redis loses all jobs since its last snapshot"
-        yield Finding("disk", message, "set appendonly yes", is_error=False)
     if info.persistence_failed:
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
 
@@ -220,6 +217,8 @@ def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
         if queue.counts.failed:
             message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
+            if queue.failed_not_run:
+                message += f", of which no worker could run {queue.failed_not_run:,}"
             if queue.failed_dropped:
                 message += f", and the retention has dropped {queue.failed_dropped:,} more"
             hint = f"celery strategies jobs errors --queue {queue.name}"

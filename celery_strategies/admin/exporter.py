@@ -56,6 +56,7 @@ METRICS = {
         ("queue", "task", "outcome"),
         CounterMetricFamily,
     ),
+    "failed_not_run": Metric("Failed jobs that no worker could run.", ("queue",)),
     "failed_dropped_total": Metric(
         "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
     ),
@@ -139,6 +140,7 @@ class MetricsCollector(Collector):
         if queue.latency is not None and queue.latency != Latency(0, is_lower_bound=True):
             yield "latency_seconds", (queue.name,), queue.latency.seconds
         yield "starving", (queue.name,), bool(snapshot.get_starving_behind(queue))
+        yield "failed_not_run", (queue.name,), queue.failed_not_run
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
         for task, activity in queue.activity_by_task.items():
             for outcome in get_args(OutcomeKind):

@@ -250,6 +250,8 @@ class Queue:
     limit: Limit
     activity: Activity
     activity_by_task: dict[str, Activity]
+    #: The failed jobs that never started, and those whose failure no worker has recorded yet.
+    failed_not_run: int
     #: How many failed jobs the retention has dropped.
     failed_dropped: int
     #: None if unknown.

@@ -14,10 +14,6 @@ from celery_strategies.broker.store import Store
 
 #: Applications may revoke thousands of jobs. A stream of their own keeps those entries from pushing out the others.
 STREAMS = ("changes", "revokes")
-#: The number of entries that each stream keeps. As in ``lua/add_audit_entry.lua``.
-MAX_ENTRIES = 10_000
-#: Every worker receives a remote control command. Equal entries within this time are recorded once.
-DUPLICATE_WINDOW_MS = 3000
 PAGE_SIZE = 100
 
 Interface = Literal["python", "command", "dashboard", "remote control"]
@@ -65,13 +61,21 @@ class AuditEntry:
     details: dict[str, object]
 
 
-def add_entry(store: Store, actor: Actor, action: str, details: Mapping[str, object]) -> str | None:
-    """Append an entry without the details that are None. Return its id, or None if it was a duplicate."""
+def add_entry(
+    store: Store,
+    actor: Actor,
+    action: str,
+    details: Mapping[str, object],
+    worker_id: str | None = None,
+) -> str | None:
+    """Append an entry without the details that are None, and return its id.
+
+    Every worker receives a remote control command. With *worker_id*, only the first records it. The others get None.
+    """
     known = {name: value for name, value in details.items() if value is not None}
     entry = json.dumps({**actor._asdict(), "action": action, "details": known}, default=str)
-    window_ms = DUPLICATE_WINDOW_MS if actor.interface == "remote control" else 0
     stream = "revokes" if action.startswith("revoke") else "changes"
-    entry_id = store.run_script("add_audit_entry", stream, entry, window_ms)
+    entry_id = store.run_script("add_audit_entry", stream, entry, worker_id)
     return entry_id and entry_id.decode()
 
 

@@ -97,7 +97,7 @@ class MessageReader:
     def __init__(self, store: Store) -> None:
         self.store = store
         self._execute = store.connection.execute
-        self._batch_size = 8
+        self._batch_size = min(8, MAX_BATCH_SIZE)
 
     def _adapt(self, messages: Sequence[bytes]) -> None:
         """Choose the size of the next batch."""

@@ -95,7 +95,7 @@ class QueueEditor:
         if all(job_list.length <= MAX_DISTANCE for job_list in lists):
             self.apply(list(edits))
         elif (first := list(islice(edits, EDIT_BATCH_SIZE + 1))) and not _are_all_near(first):
-            self._scan(lists[-1], sum(job_list.length for job_list in lists), plan)
+            self.scan(lists[-1], sum(job_list.length for job_list in lists), plan)
         else:
             self.apply(first)
 
@@ -111,8 +111,8 @@ class QueueEditor:
             else:
                 remaining = remaining - moved if moved else 0
 
-    def _scan(self, any_list: JobList, length: int, plan: Planner) -> None:
-        """Pass through a long list from its front, and apply the edits on the way. See ``lua/lib/scans.lua``."""
+    def scan(self, any_list: JobList, length: int, plan: Planner) -> None:
+        """Pass through Kombu's list or a subqueue from its front, applying the edits. See ``lua/lib/scans.lua``."""
         job_list = any_list
         if any_list.is_subqueue:
             place = self._queue, any_list.priority, any_list.subqueue

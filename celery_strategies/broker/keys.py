@@ -128,6 +128,10 @@ class Keys:
         """Return the key of a queue's dead letter stream."""
         return self._queue_key(queue, "dead")
 
+    def evictable(self, queue: str) -> str:
+        """Return the key of the sorted set of the dead letters that the retention may drop."""
+        return self._queue_key(queue, "evictable")
+
     def stats(self, queue: str, checkpoint: int | None = None) -> str:
         """Return the key of the hash that counts how a queue's jobs have ended, or of a numbered copy."""
         return self._queue_key(queue, "stats" if checkpoint is None else f"stats:{checkpoint}")

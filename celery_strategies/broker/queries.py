@@ -99,7 +99,8 @@ class QueueRecord(NamedTuple):
     #: The ETA of the earliest of those.
     first_due_ms: float | None
     dead_letters: int
-    #: How many failed jobs the retention has dropped.
+    #: How many of the dead letters the retention may drop, and how many it has dropped.
+    evictable: int
     evicted: int
     #: The fingerprint of the job that workers have last seen to be next, and since when. See ``maintain_queues.lua``.
     next_job: tuple[str, int] | None
@@ -212,12 +213,13 @@ def get_bound_queues(store: Store) -> set[str]:
 
 def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) -> QueueRecord:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
-    scheduled, due, dead_letters = execute_batched(
+    scheduled, due, dead_letters, evictable = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
             ("ZCOUNT", store.keys.scheduled(queue), "-inf", now_ms),
             ("XLEN", store.keys.dead(queue)),
+            ("ZCARD", store.keys.evictable(queue)),
         ],
     )
     first_due = (
@@ -246,6 +248,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
         due=due,
         first_due_ms=float(first_due[1]) if first_due else None,
         dead_letters=dead_letters,
+        evictable=evictable,
         evicted=int(state.get("evicted", 0)),
         next_job=(state["next_job"], int(state["next_job_since"]))
         if state.keys() >= {"next_job", "next_job_since"}

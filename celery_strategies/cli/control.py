@@ -201,7 +201,7 @@ def rollback(context: CLIContext, queue: str) -> None:
     print_line(f"{format_count(moved)} moved. Stock workers can now see all jobs of {queue}")
 
 
-@click.command(epilog=format_example("retention --jobs 50000 --age 7d"))
+@click.command(epilog=format_example("retention --jobs 50000 --age 60d"))
 @click.option(
     "--jobs", "max_jobs", type=click.IntRange(0, 10**15), help="Number of jobs. 0 keeps none."
 )

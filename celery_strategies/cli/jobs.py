@@ -245,7 +245,7 @@ def retry(context: CLIContext, selector: JobSelector, **options: bool) -> None:
         _run(partial(api.retry, selector), selector, "Retry {}?", "retried", RunOptions(**options))
 
 
-@jobs.command("run-now", epilog=format_example("jobs run-now TASK_ID"))
+@jobs.command("run-now", epilog=format_example("jobs run-now --task proj.remind"))
 @operation_options
 def run_now(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Run scheduled jobs without waiting for their ETA."""

@@ -21,7 +21,7 @@ from celery_strategies.broker.connect import validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.broker.stats import encode_outcome
+from celery_strategies.broker.stats import OutcomeKind, encode_outcome
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import MessageSlot, get_owner
 from celery_strategies.consumer.queues import is_broadcast, resolve_queues, validate_queue_names
@@ -47,6 +47,7 @@ class ConsumerSlot(MessageSlot):
         super().__init__(context, 0, stores)
         #: By queue name.
         self.consumers: dict[str, Consumer] = {}
+        self._was_rejected = False
 
     def receive(self, message: Message) -> None:
         """Run the consumer's callbacks. An exception requeues the message, and propagates.
@@ -60,10 +61,11 @@ class ConsumerSlot(MessageSlot):
                 return
             super().ack()
         self.table.phases[self.index] = Phase.RUNNING
-        started_at = time.monotonic()
+        started_at, self._was_rejected = time.monotonic(), False
         try:
             consumer._receive_callback(message)
-            self.state.outcome = encode_outcome("succeeded", "", time.monotonic() - started_at)
+            kind: OutcomeKind = "failed" if self._was_rejected else "succeeded"
+            self.state.outcome = encode_outcome(kind, "", time.monotonic() - started_at)
         except ConnectionLost:
             raise
         except Exception:
@@ -71,6 +73,11 @@ class ConsumerSlot(MessageSlot):
                 self.requeue(RequeueReason.FAILED)
             self.table.phases[self.index] = Phase.FINISHED
             raise
+
+    def reject(self, requeue: bool) -> None:
+        """Requeue or drop the message. A dropped one counts as failed, but is not kept."""
+        self._was_rejected = True
+        super().reject(requeue)
 
     def ack(self) -> None:
         """Ack the message in Redis at once, since the callback may keep running.

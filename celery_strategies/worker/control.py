@@ -43,6 +43,15 @@ ETA_TIMER_PRIORITY = 6
 REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
+#: Commands that concern jobs or tasks rather than the worker that receives them.
+FLEET_COMMANDS = (
+    "limit",
+    "rate_limit",
+    "time_limit",
+    "revoke",
+    "revoke_by_stamped_headers",
+    "terminate",
+)
 
 
 @control_command(signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N] [rate=N/s] [burst=N]")
@@ -128,8 +137,11 @@ class ControlHandlers:
             name: value if isinstance(value, int | float | None) else truncate_line(str(value))
             for name, value in (arguments if is_known else {}).items()
         }
+        if command not in FLEET_COMMANDS:
+            details["worker"] = self.context.info.name
+        actor = Actor(None, "remote control")
         try:
-            audit.add_entry(self.context.store, Actor(None, "remote control"), command, details)
+            audit.add_entry(self.context.store, actor, command, details, self.context.worker_id)
         except REDIS_ERRORS as error:
             logger.warning("Cannot record the command %s in the audit log: %s", command, error)
 

@@ -51,7 +51,7 @@ def test_a_fair_share_mismatch_and_dead_letters_are_reported(doctor, send, fake_
     store.dead_letter(fake_worker().fetch().tag, "unknown task")
     assert doctor(exit_code=0) == {
         "fair share": "the workers of jobs do not use fair share, but this app enables it",
-        "dead letters": "jobs has 1 failed job",
+        "failed jobs": "jobs has 1 failed job, of which no worker could run 1",
     }
 
 

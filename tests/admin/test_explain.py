@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from celery_strategies.admin import collect_snapshot, explain_job, find_job
+from celery_strategies.admin import Jobs, collect_snapshot, explain_job
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.errors import StrategiesError
@@ -47,7 +47,7 @@ def test_a_job_is_found_in_every_state(command, publish, store, fake_worker, red
     output = [command(f"explain {job}") for job in jobs]
     assert output[0].startswith("work in jobs has been running on web1 for 0.")
     assert output[1] == "work in jobs is scheduled to run in 10 min\n"
-    assert output[2] == "work in jobs has failed and is a dead letter: unknown task\n"
+    assert output[2] == "work in jobs has failed with InvalidTaskError: unknown task\n"
     assert output[3].splitlines() == [
         "work in jobs is waiting (priority 0)",
         "  slots: the job is next, and runs in the first free slot",
@@ -205,7 +205,7 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
             store.classify("web1", QueueSpec(queue))
         snapshot = collect_snapshot(app, store)
         explained = {
-            job: explain_job(store, snapshot, find_job(store, snapshot, job)) for job in jobs
+            job: explain_job(store, snapshot, Jobs(app, store).show(job)).reasons for job in jobs
         }
         predicted = {
             job
@@ -248,4 +248,4 @@ def test_a_missing_job_is_a_one_line_error(command):
 def test_a_search_gives_up_after_its_timeout(app, store, publish):
     job = publish("a")
     with pytest.raises(StrategiesError, match="the search timed out"):
-        find_job(store, collect_snapshot(app, store), job, timeout=0)
+        Jobs(app, store).show(job, timeout=0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celery_strategies.admin import JobState, collect_snapshot, find_live_workers, peek_jobs
+from celery_strategies.admin import Jobs, JobState, find_live_workers
 from celery_strategies.broker import batching, queries
 from celery_strategies.broker.models import LimitId, QueueOptions
 
@@ -15,12 +15,12 @@ def test_scans_continue_past_the_first_batch(redis, store):
     assert {name.decode() for name, _ in batching.scan_items(store, "ZSCAN", "members")} == names
 
 
-def test_peeking_returns_running_jobs_and_then_the_next_ones(redis, app, send, store, fake_worker):
+def test_a_list_has_running_jobs_and_then_the_next_ones(redis, app, send, store, fake_worker):
     for name in "abcd":
         send(name, task_id=name)
     fake_worker().fetch()
-    jobs = peek_jobs(store, collect_snapshot(app, store), "jobs", None, 2)
-    assert [job.task_id for job in jobs] == ["a", "b", "c"]
+    jobs = Jobs(app, store).list(limit=3).jobs
+    assert [job.id for job in jobs] == ["a", "b", "c"]
     assert [job.state is JobState.RUNNING for job in jobs] == [True, False, False]
     assert redis.client.llen("jobs") == 3
 

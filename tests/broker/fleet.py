@@ -12,7 +12,9 @@ from typing import Any
 
 from kombu import Connection
 
+from celery_strategies.broker.browse import MessageReader
 from celery_strategies.broker.connect import open_store
+from celery_strategies.broker.editing import Edit, QueueEditor
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -186,6 +188,19 @@ class Fleet:
         """Ack jobs that :meth:`fetch` has started."""
         for name in names.split():
             self.slots.pop(name).ack()
+
+    def retry_dead_letters(self, queue: str = "jobs") -> int:
+        """Move all dead letters to the back of their queue, and return their number."""
+        letters = [
+            letter for batch in MessageReader(self.store).iter_failed(queue) for letter in batch
+        ]
+        return self.apply(queue, [Edit(each, each.raw, queue, each.priority) for each in letters])
+
+    def apply(self, queue: str, edits: Iterable[Edit]) -> int:
+        """Apply edits, and return the number of jobs changed."""
+        counts: list[int] = []
+        QueueEditor(self.store, queue, counts.append).apply(edits)
+        return sum(counts)
 
     def all_keys(self) -> set[str]:
         """Return the names of all keys."""

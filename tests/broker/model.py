@@ -166,9 +166,12 @@ class Model:
     def promote_scheduled(self) -> None:
         for job in sorted(self.select(State.SCHEDULED), key=lambda job: job.due_at):
             if job.due_at <= self.now:
-                self.publish(job)
-                if not self.is_ordered(job):
-                    self.move(job, "due")
+                self.promote(job)
+
+    def promote(self, job: Job) -> None:
+        self.publish(job)
+        if not self.is_ordered(job):
+            self.move(job, "due")
 
     def migrate(self, queue: str) -> None:
         """Give up the order of the jobs that a queue has now."""

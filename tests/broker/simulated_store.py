@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Sequence
 from functools import cache
 from typing import NamedTuple
 
-from celery_strategies.broker.connection import Argument, RedisConnection, Reply
+from celery_strategies.broker.connection import Argument, ConnectionLost, RedisConnection, Reply
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.scripts import Script, load_script
 from celery_strategies.broker.store import Store
@@ -71,12 +72,17 @@ class SimulatedStore(Store):
         self.now_us = 0
         #: Whether to run the next script twice, as a client does after a lost reply.
         self.loses_next_reply = False
+        #: After this many scripts, all others fail, as for a process that is killed.
+        self.calls_until_kill = math.inf
 
     def time(self) -> float:
         """Replace ``time.time()``, with a resolution of one millisecond."""
         return self.now_us // 1000 / 1000
 
     def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
+        if self.calls_until_kill <= 0:
+            raise ConnectionLost("killed")
+        self.calls_until_kill -= 1
         if self.loses_next_reply:
             self.loses_next_reply = False
             self.run_script(name, *arguments, keys=keys)

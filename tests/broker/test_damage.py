@@ -61,9 +61,8 @@ def test_a_dead_letter_that_is_retried_beside_a_foreign_key_wakes_the_workers(fl
     assert fleet.fetch() == "a1"
     fleet.store.dead_letter(fleet.slots["a1"].pop_tag(), "a reason")
     fleet.client.set("jobs", "foreign")
-    [(entry_id, _)] = fleet.client.xrange("strategies:{jobs}:dead")
     wakeups = fleet.client.get("strategies:{jobs}:wakeup")
-    fleet.store.retry_dead_letter("jobs", entry_id)
+    assert fleet.retry_dead_letters() == 1
     assert fleet.client.get("strategies:{jobs}:wakeup") != wakeups
     assert fleet.drain() == "a1"
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from celery_strategies.admin import Jobs, JobSelector
 from celery_strategies.admin.repair import repair_indexes
-from celery_strategies.broker.maintenance import purge_tenant
 from celery_strategies.broker.models import LimitId, RequeueReason, TaskLimit, WorkerInfo
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet
@@ -122,11 +122,11 @@ def test_repair_finds_the_subqueues_of_a_plain_queue_whose_options_were_lost(fle
     assert fleet.drain() == "a1 a2"
 
 
-def test_purging_an_unblocked_tenant_unblocks_the_next(fleet: Fleet):
+def test_purging_an_unblocked_tenant_unblocks_the_next(app, fleet: Fleet):
     fleet.store.set_queue_options("jobs", FAIR)
     holder = occupy_crm(fleet)
     fleet.publish("a*1 b*1")
     assert fleet.slot().start(CRM) is None
     holder.ack()
-    assert purge_tenant(fleet.store, "jobs", "a", "fair_key") == 1
+    assert Jobs(app, fleet.store).delete(JobSelector(tenant="a")).changed == 1
     assert fleet.drain() == "b1"

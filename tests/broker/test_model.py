@@ -6,23 +6,29 @@ range of seeds, and ``MODEL_SEEDS=17`` repeats one.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from itertools import groupby
 from random import Random
 from typing import TypeVar
 
 import pytest
 
+from celery_strategies.broker import browse, queries
 from celery_strategies.broker import store as store_module
-from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.browse import MessageReader, QueuedMessage
+from celery_strategies.broker.connection import ConnectionLost, ResponseError
+from celery_strategies.broker.editing import Edit, Planner, QueueEditor
 from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
+    QueueSpec,
     RequeueReason,
-    SubqueueId,
     TaskLimit,
 )
 from celery_strategies.settings import ALL_TENANTS, STRATEGIES, LimitRule
@@ -49,9 +55,10 @@ TASKS = [(), (), (ONE, TWO), (TWO, ONE), (RATE, ONE)]
 TASKS += [(limit,) for limit in (ONE, TWO, RATE, BURST, TIMED, PER_WORKER)]
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
-PERMANENT_KEYS = r"queues|\{\w+\}:(state|wakeup|dead)"
+PERMANENT_KEYS = r"queues|overrides|\{\w+\}:(state|wakeup|dead|evictable)"
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
+    r"|evictable_bytes"
 )
 
 pytestmark = [pytest.mark.medium, pytest.mark.timeout(120 + 10 * len(SEEDS))]
@@ -62,6 +69,9 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     store = SimulatedStore(fleet.store.connection)
     monkeypatch.setattr("celery_strategies.broker.client.load_script", load_script_with_clock)
     monkeypatch.setattr(store_module, "time", store)
+    monkeypatch.setattr(
+        browse, "MAX_BATCH_SIZE", 2
+    )  # So that a scan of a few jobs takes several calls.
     monkeypatch.setattr(store_module.logger, "disabled", True)
     return store
 
@@ -114,6 +124,8 @@ class RandomRun(Simulation):
             self.classify: 1,
             self.purge: 0.5,
             self.purge_tenant: 2,
+            self.delete_or_move: 3,
+            self.run_now: 1,
             self.rollback: 0.5,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
@@ -251,16 +263,78 @@ class RandomRun(Simulation):
 
     def retry_dead_letter(self) -> None:
         queue = self.draw_queue()
-        letters = self.store.connection.execute("XRANGE", self.store.keys.dead(queue), "-", "+")
-        for entry_id, fields in letters[:1]:
-            job = self.model.jobs[get_name(fields[-1])]
+        for letter in next(MessageReader(self.store).iter_failed(queue), [])[:1]:
+            job, counts = self.model.jobs[get_name(letter.raw)], list[int]()
             self.log("retry dead letter", job)
-            assert self.store.retry_dead_letter(queue, entry_id.decode())
-            assert not self.store.retry_dead_letter(queue, entry_id.decode())
+            for _ in range(2):
+                edit = Edit(letter, letter.raw, queue, letter.priority)
+                QueueEditor(self.store, queue, counts.append).apply([edit])
+            assert counts == [1, 0]
             # The scripts may put a Celery retry at the front of its sequence.
             job.crashes, job.is_migrated = 0, job.is_retry
             self.unreported.pop(job.name, None)
             self.model.publish(job)
+
+    def edit_queued(self, queue: str, plan: Planner) -> None:
+        """Apply edits to all lists of a queue, either directly or with scans."""
+        editor = QueueEditor(self.store, queue, lambda _: None)
+        self.store.connection.execute("DEL", f"{self.store.keys.root}{{{queue}}}:editor")
+        if self.model.options[queue].tenant_header:
+            self.store.classify("sidecar", QueueSpec(queue, PRIORITIES), batch_size=1000)
+        subqueues = queries.get_subqueues(self.store, queue)
+        groups = [
+            list(group)
+            for _, group in groupby(subqueues, lambda each: (each.priority, each.subqueue))
+        ]
+        groups += [[each] for each in queries.get_kombu_lists(self.store, queue, PRIORITIES)]
+        for lists in groups:
+            if self.chance(0.5):
+                editor.edit_lists(lists, plan)
+            else:
+                editor.scan(lists[0], MAX_JOBS, plan)
+
+    def delete_or_move(self) -> None:
+        """Delete or move some queued jobs. The operator's process may be killed after any call."""
+        queue, destination = self.draw_queue(), self.draw_queue()
+        chosen = {job.name for job in self.model.select(State.QUEUED, queue) if self.chance(0.3)}
+        order: dict[str, None] = {}
+
+        def plan(messages: Sequence[QueuedMessage]) -> list[Edit]:
+            selected = [each for each in messages if get_name(each.raw) in chosen]
+            order.update((get_name(each.raw), None) for each in selected)
+            if destination == queue:
+                return [Edit(each) for each in selected]
+            return [Edit(each, each.raw, destination, each.job_list.priority) for each in selected]
+
+        before = dict(self.store.take_snapshot().messages)
+        self.store.calls_until_kill = self.random.choice([math.inf, *range(1, 8)])
+        with suppress(ConnectionLost):
+            self.edit_queued(queue, plan)
+            assert chosen == set(order), "the operation has missed jobs"
+        self.store.calls_until_kill = math.inf
+        after = dict(self.store.take_snapshot().messages)
+        self.log("delete or move", queue, destination, *order)
+        for job in map(self.model.jobs.__getitem__, order):
+            if job.name not in after and destination == queue:
+                del self.model.jobs[job.name]
+            elif (
+                after[job.name]
+                == self.store.keys.kombu_list(destination, job.priority)
+                != before[job.name]
+                and destination != queue
+            ):
+                job.queue, job.is_migrated = destination, job.is_migrated or job.is_retry
+                self.model.publish(job)
+
+    def run_now(self) -> None:
+        """Make a scheduled job due."""
+        queue = self.draw_queue()
+        for message in next(MessageReader(self.store).iter_scheduled(queue), [])[-1:]:
+            job = self.model.jobs[get_name(message.raw)]
+            self.log("run now", job)
+            QueueEditor(self.store, queue, lambda _: None).apply([Edit(message, message.raw)])
+            job.eta = 0
+            self.model.promote(job)
 
     def lose_running_counts(self) -> None:
         self.log("lose running counts")
@@ -289,12 +363,15 @@ class RandomRun(Simulation):
                 for slot in list(worker.deliveries):
                     self.ack(worker, slot)
             self.wait(1000)
-            self.store.classify("sidecar", queue)
             jobs = [
                 job for job in self.model.select(State.QUEUED, queue.name) if job.tenant == tenant
             ]
-            subqueues = [SubqueueId(tenant, job.throttled_by) for job in jobs]
-            self.record_purge(jobs, self.store.purge_subqueues(queue.name, subqueues))
+            names = {job.name for job in jobs}
+            self.edit_queued(
+                queue.name,
+                lambda batch: [Edit(each) for each in batch if get_name(each.raw) in names],
+            )
+            self.record_purge(jobs, len(names - dict(self.store.take_snapshot().messages).keys()))
             self.fill_slots()
 
     def record_purge(self, jobs: list[Job], deleted: int) -> None:

@@ -190,10 +190,10 @@ def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_tri
         assert slot.fetch() == "a1"
         slot.requeue(RequeueReason.CRASHED, 2)
     assert fleet.fetch() == "."
-    [(letter, fields)] = fleet.client.xrange("strategies:{jobs}:dead")
+    [(_, fields)] = fleet.client.xrange("strategies:{jobs}:dead")
     assert (fields["reason"], fields["priority"]) == ("2 processes died while they ran it", "0")
-    assert fleet.store.retry_dead_letter("jobs", letter)
-    assert not fleet.store.retry_dead_letter("jobs", letter)
+    assert fleet.retry_dead_letters() == 1
+    assert not fleet.client.xlen("strategies:{jobs}:dead")
     slot = fleet.slot()
     assert slot.fetch() == "a1"
     slot.requeue(RequeueReason.CRASHED, 2)

@@ -16,8 +16,10 @@ EventKind: TypeAlias = Literal[
     "start", "alive", "end", "postrun", "errback", "ready", "revoke", "log",
     # Recorded by the runner. "stock" is a delivery to the stock worker, and "died" the effect of a SIGKILL.
     "publish", "stock", "pause", "fault", "stall", "launch", "stop", "died", "exit",
-    # Read from Redis at the end.
-    "result", "dead_letter", "leftover",
+    # Recorded by the runner when an operation has changed a job. The text is the verb.
+    "operation",
+    # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
+    "result", "failed", "dead_letter", "leftover",
 ]  # fmt: skip
 #: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, and ``poison`` kills its process.
 Behavior: TypeAlias = Literal["succeed", "fail", "revoke", "overrun", "terminate", "poison"]
@@ -28,7 +30,7 @@ class Job(NamedTuple):
 
     id: str
     #: Only deployed workers know the task ``new``, and none knows ``missing``.
-    task: Literal["plain", "limited", "new", "missing"] = "plain"
+    task: Literal["plain", "limited", "new", "missing", "pausable"] = "plain"
     acks: Acks = "late_reject"
     queue: str = JOBS
     #: The tenant or the group.
@@ -41,6 +43,8 @@ class Job(NamedTuple):
     expires: float | None = None
     #: For the body of a chord, the ids of the jobs in its header.
     members: tuple[str, ...] = ()
+    #: What an operator tries to do with the job. That makes its position in its queue unknown.
+    operation: Literal["delete", "move", "run now", "retry", "pause"] | None = None
 
 
 class Event(NamedTuple):

@@ -95,6 +95,7 @@ def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
 
 for mode in options["acks"]:
     register_task("plain", mode)
+    register_task("pausable", mode)
     register_task("limited", mode, options["limit"] and Limit(*options["limit"]))
     if spec.release in ("new", "stock"):
         register_task("new", mode)

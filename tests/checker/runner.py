@@ -9,14 +9,19 @@ from typing import Any
 
 from celery import states
 
-from celery_strategies.admin import Snapshot, collect_snapshot, connect, iter_dead_letters
+from celery_strategies.admin import Jobs, JobSelector, Snapshot, collect_snapshot, connect
+from celery_strategies.broker.browse import FailedMessage
 from tests.checker.cluster import Cluster
-from tests.checker.configuration import QUEUES, Configuration
+from tests.checker.configuration import Configuration
+from tests.checker.events import EventKind
 from tests.checker.faults import Injector
+from tests.checker.operator import Operator
 from tests.checker.workload import TIMEOUT, Workload
 
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
-PERMANENT_KEYS = r"_kombu\.binding.*|strategies:(queues|\{\w+\}:(state|wakeup|dead))"
+PERMANENT_KEYS = (
+    r"_kombu\.binding.*|strategies:(queues|audit_log:\w+|\{\w+\}:(state|wakeup|dead|evictable))"
+)
 
 
 def run_seed(config: Configuration, folder: Path) -> None:
@@ -41,16 +46,21 @@ def run_seed(config: Configuration, folder: Path) -> None:
 
 
 def _run_faults(workload: Workload) -> None:
-    config, injector = workload.config, Injector(workload)
+    config, injector, operator = workload.config, Injector(workload), Operator(workload)
     if "redis_flush" in config.faults:
         injector.flush_redis()
     workload.run_backlog()
     if config.pauses:
         workload.pause()
+        operator.pause_task()
     for kind in config.faults:
         if kind != "redis_flush":
+            if config.pauses:
+                operator.act()
             injector.inject(kind)
             workload.run(injector.rng.choice([0.1, 0.5, 1.5]))
+    # A job that this does not find in time is reported as lost.
+    workload.wait(operator.catch_up, 2 * config.lease + 6)
 
 
 def _measure_recovery(workload: Workload) -> None:
@@ -69,7 +79,9 @@ def _drain(workload: Workload) -> bool:
         workload.sleep(0.5)
         workload.require(cluster.is_ready, "all workers are ready")
         results = _read_results(workload).values()
-        if all(text.split()[0] in states.READY_STATES for text in results) and _is_idle(cluster):
+        if all(
+            text.split()[0] in {*states.READY_STATES, "DELETED"} for text in results
+        ) and _is_idle(cluster):
             return True
     return False
 
@@ -108,7 +120,8 @@ def _read_results(workload: Workload) -> dict[str, str]:
     values = client.mget(f"celery-task-meta-{job_id}" for job_id in workload.jobs)
     results = {}
     for job_id, value in zip(workload.jobs, values, strict=True):
-        meta: Any = json.loads(value) if value else {"status": states.PENDING, "result": None}
+        missing = "DELETED" if job_id in workload.deleted else states.PENDING
+        meta: Any = json.loads(value) if value else {"status": missing, "result": None}
         results[job_id] = f"{meta['status']} {(meta['result'] or {}).get('exc_type', '')}".strip()
     return results
 
@@ -118,14 +131,13 @@ def _record_final_state(workload: Workload) -> None:
     for job_id, result in _read_results(workload).items():
         journal.record("result", job=job_id, text=result)
     with connect(cluster.app) as store:
-        for queue in QUEUES:
-            for letter in iter_dead_letters(store, queue):
-                journal.record(
-                    "dead_letter",
-                    letter.failed_at_ms / 1000,
-                    job=letter.task_id,
-                    text=letter.reason,
-                )
+        for job in Jobs(cluster.app, store).list(JobSelector(states=["failed"]), limit=None).jobs:
+            letter = job.stored
+            assert isinstance(letter, FailedMessage)
+            kind: EventKind = "failed" if letter.error else "dead_letter"
+            journal.record(
+                kind, letter.order[0] / 1000, job=job.id, text=letter.error or letter.reason
+            )
     client: Any = cluster.broker.client
     prefix = cluster.app.conf.broker_transport_options.get("global_keyprefix", "")
     for key in client.keys("*"):

@@ -106,7 +106,7 @@ def test_a_result_needs_a_cause(result):
 
 def test_a_failure_calls_its_errback():
     history = Builder().publish("a", result="FAILURE PlannedError", behavior="fail").run("a", 0, 1)
-    assert history.check() == {"G1 errback"}
+    assert history.add(1, "failed", "a", text="PlannedError").check() == {"G1 errback"}
     assert not history.add(1, "errback", "a").check()
 
 
@@ -304,3 +304,24 @@ def test_a_report_shows_only_the_affected_job_and_the_faults():
     title, *lines = describe_violations(history, find_violations(history))
     assert title == "  G1 lost before its start: a is still PENDING"
     assert [line.split()[1] for line in lines] == ["publish", "fault", "result"]
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_job_that_has_failed_is_kept(is_kept):
+    history = Builder().publish("a", result="FAILURE PlannedError", behavior="fail")
+    history.run("a", 0.1, 0.2).add(0.2, "errback", "a")
+    if is_kept:
+        history.add(0.2, "failed", "a", text="PlannedError")
+    expect(history, "G1 not kept", unless=is_kept)
+
+
+def test_a_job_that_has_succeeded_is_not_kept():
+    history = Builder().publish("a").run("a", 0.1, 0.2).add(0.2, "failed", "a", text="PlannedError")
+    expect(history, "G1 kept", unless=False)
+
+
+@pytest.mark.parametrize("has_run", [True, False])
+def test_a_deleted_job_does_not_run(has_run):
+    history = Builder().publish("a", result="SUCCESS" if has_run else "DELETED", operation="delete")
+    history.add(0.1, "operation", "a", text="delete")
+    expect(history.run("a", 0.2, 0.3) if has_run else history, "operation", unless=not has_run)

@@ -31,6 +31,7 @@ class Workload:
         self.rng = random.Random(self.config.seed)
         self.jobs: dict[str, Job] = {}
         self.ended: set[str] = set()
+        self.deleted: set[str] = set()
         #: The cluster's clock when a job last started or ended.
         self.active_at = cluster.get_clock()
         self.is_broker_writable = True
@@ -173,9 +174,9 @@ class Workload:
             self.publish(self.draw_job(behavior="terminate", duration=OVERRUN))
         return job
 
-    def publish(self, job: Job) -> Job:
-        """Publish a job and return it."""
-        self._send(self._build_signature(job), job)
+    def publish(self, job: Job, **options: object) -> Job:
+        """Publish a job, with options that the checks do not know about, and return it."""
+        self._send(self._build_signature(job).set(**options), job)
         return job
 
     def publish_chord(self, member: Job) -> None:

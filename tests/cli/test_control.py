@@ -100,7 +100,8 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
     [
         ("pause jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
         ("tenants jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
-        ("dead-letters jobs x --retry", "Error: jobs has no dead letter x\n"),
+        ("jobs list -Q jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
+        ("pause --task wrk", "Error: unknown task wrk; did you mean work?\n"),
         (
             "pause jobs acme",
             "Error: jobs has no tenants: set strategies_fair_share and restart its workers\n",
@@ -139,24 +140,7 @@ def test_a_possibly_mistyped_tenant_gets_a_note(command, send, store, fake_worke
     output = command("pause jobs acne")
     assert output.splitlines() == [
         "Note: acne has no queued or running jobs in jobs; did you mean acme?",
-        "acne is paused indefinitely",
-    ]
-
-
-def test_dead_letters_can_be_retried_and_discarded(command, send, store, fake_worker, redis):
-    send("a b c")
-    web1 = fake_worker()
-    for slot in range(3):
-        store.dead_letter(web1.fetch(slot).tag, "unknown task")
-    listed = json.loads(command("dead-letters --json"))
-    assert [(job["task"], job["reason"]) for job in listed] == [("work", "unknown task")] * 3
-
-    assert command(f"dead-letters jobs {listed[1]['task_id']} --retry") == "1 job requeued\n"
-    assert get_queued_names(redis) == ["b"]
-    assert "Delete 2 jobs?" in command("dead-letters jobs --discard", exit_code=1)
-    assert command(f"dead-letters jobs {listed[0]['entry_id']} --discard -f") == "1 job deleted\n"
-    assert [job["task_id"] for job in json.loads(command("dead-letters jobs --json"))] == [
-        listed[2]["task_id"]
+        "tenant acne in jobs is paused indefinitely",
     ]
 
 

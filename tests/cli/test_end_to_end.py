@@ -27,7 +27,7 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, run_cli, send, star
     send("a b c d", "jobs", "work", 600, tenant="whale")
     log.wait(2)
     output = run_cli("status")
-    assert re.search(r"^jobs +2 +0 +0 +0 +2 +0 +1$", output, re.MULTILINE), output
+    assert re.search(r"^jobs +2 +0 +0 +0 +2 +0 +1 ", output, re.MULTILINE), output
     assert re.search(
         rf"^{worker.name} .* 2 of 2 busy  prefork  priority  jobs$", output, re.MULTILINE
     )
@@ -62,7 +62,7 @@ def test_jobs_that_crashed_their_process_can_be_retried(run_cli, send, start_wor
     send("a", task="die")
     wait_until(lambda: "1 processes died" in run_cli("dead-letters jobs"), "a dead letter")
     assert "A job of queue jobs became a dead letter: 1 processes died" in worker.log()
-    assert run_cli("dead-letters jobs --retry") == "1 job requeued\n"
+    assert run_cli("jobs retry --force") == "1 job retried\n"
     assert log.wait(2) == ["a", "a"]
 
 

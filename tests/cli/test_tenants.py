@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 from celery_strategies.broker.models import QueueOptions, TaskLimit
 from celery_strategies.settings import LimitRule
@@ -30,10 +31,11 @@ def test_tenants_are_sorted_by_backlog_and_show_their_overrides(command, send, s
         "throttled",
         "paused",
         "running",
+        "latency",
         "weight",
         "limit",
     ]
-    assert [row.split()[:7] for row in rows] == [
+    assert [re.sub(r" (-|[\d.]+ s) ", " ", row).split()[:7] for row in rows] == [
         ["zed", "0", "0", "4", "0", "3", "7"],
         ["acme", "2", "1", "0", "0", "2", "4"],
     ]

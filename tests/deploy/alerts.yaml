@@ -28,7 +28,7 @@ tests:
       - { series: 'celery_strategies_slots', values: 4x60 }
       - { series: 'celery_strategies_slots_wanted{queue="mail"}', values: 9x60 }
       - { series: 'celery_strategies_longest_run_seconds{queue="mail"}', values: 18000x60 }
-      - { series: 'celery_strategies_jobs{queue="mail", state="failed"}', values: 2x60 }
+      - { series: 'celery_strategies_failed_not_run{queue="mail"}', values: 2x60 }
     alert_rule_test:
       - { eval_time: 20m, alertname: CeleryTooFewSlots }
       - eval_time: 31m
@@ -40,11 +40,46 @@ tests:
         exp_alerts:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: A job of mail has been running for 5h 0m 0s. }
-      - eval_time: 1m
+      - eval_time: 2m
         alertname: CeleryDeadLetters
         exp_alerts:
-          - exp_labels: { queue: mail, state: failed }
+          - exp_labels: { queue: mail }
             exp_annotations: { summary: No worker can run 2 jobs of mail. }
+
+  - name: Latency, starvation and failures
+    interval: 1m
+    input_series:
+      - { series: 'celery_strategies_latency_seconds{queue="mail"}', values: 1260x60 }
+      - { series: 'celery_strategies_latency_seconds{queue="fast"}', values: 5x60 }
+      - { series: 'celery_strategies_starving{queue="mail"}', values: 1x60 }
+      - { series: 'celery_strategies_starving{queue="fast"}', values: 0x60 }
+      - { series: 'celery_strategies_failed_dropped_total{queue="mail"}', values: 0+10x60 }
+      - { series: 'celery_strategies_attempts_total{task="sync", outcome="failed"}', values: 0+10x60 }
+      - { series: 'celery_strategies_attempts_total{task="sync", outcome="succeeded"}', values: 0+30x60 }
+      - { series: 'celery_strategies_attempts_total{task="sync", outcome="retried"}', values: 0+900x60 }
+      - { series: 'celery_strategies_attempts_total{task="mail", outcome="failed"}', values: 0+1x60 }
+      - { series: 'celery_strategies_attempts_total{task="mail", outcome="succeeded"}', values: 0+30x60 }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: CeleryHighLatency
+        exp_alerts:
+          - exp_labels: { queue: mail }
+            exp_annotations: { summary: A job of mail has been waiting for 21m 0s. }
+      - eval_time: 6m
+        alertname: CeleryQueueStarving
+        exp_alerts:
+          - exp_labels: { queue: mail }
+            exp_annotations: { summary: "mail gets no slot, because queues of a better rank use all of them." }
+      - eval_time: 20m
+        alertname: CeleryHighFailureRate
+        exp_alerts:
+          - exp_labels: { task: sync }
+            exp_annotations: { summary: 25% of the jobs of sync fail. }
+      - eval_time: 20m
+        alertname: CeleryFailedJobsDropped
+        exp_alerts:
+          - exp_labels: { queue: mail }
+            exp_annotations: { summary: mail has more failed jobs than the retention keeps. }
 
   - name: Redis is down
     interval: 1m

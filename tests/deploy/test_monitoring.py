@@ -91,8 +91,9 @@ def test_a_due_job_scales_workers_up_from_zero(start, query):
 def test_every_grafana_panel_has_data(prometheus, query, start_worker, send, log):
     dashboard = json.loads((DEPLOY / "dashboard.json").read_text())
     start_worker(strategies_fair_share=True, strategies_limits={"tenants": {"*": {"to": 1}}})
+    send("done", tenant="whale")
     send("a b c", "jobs", "work", 60, tenant="whale")
-    log.wait(1)
+    log.wait(2)
     for panel in dashboard["panels"]:
         for target in panel["targets"]:
             text = target["expr"].replace("$queue", ".*")
@@ -103,7 +104,7 @@ def test_every_grafana_panel_has_data(prometheus, query, start_worker, send, log
 
 def test_the_documented_commands_terminate_a_stuck_job(start, start_worker, app, send, log):
     page = (ROOT / "docs/how-to/monitoring.md").read_text()
-    find, end = re.findall(r"`(celery -A proj (?:inspect|control) .*?)`", page)
+    find, end = re.findall(r"`(celery -A proj (?:strategies jobs|control) .*?)`", page)
     start_worker()
     job = app.send_task("work", ("hangs", 600), queue="jobs")
     send("next")

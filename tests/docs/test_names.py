@@ -12,6 +12,7 @@ import pytest
 from celery.bin.celery import celery
 
 from celery_strategies.cli import strategies
+from celery_strategies.cli.jobs import jobs
 from celery_strategies.settings.validators import VALIDATORS
 from tests.docs.page import BLOCK, PAGES, extract_code
 from tests.support.worker import ROOT
@@ -75,6 +76,7 @@ def test_mentioned_commands_and_options_exist(page: Path) -> None:
         for command in (celery, strategies)
         for name in command.list_commands(click.Context(command))
     ]
+    commands += jobs.commands.values()
     known = {"--help"}.union(*(get_options(command) for command in commands if command))
     for line in extract_code(page):
         words = (

@@ -42,7 +42,8 @@ def test_inline_and_reference_commands_run(app, start_worker, send, log, command
     assert len(lines) > 10
     last = {line for line in lines if line.startswith("rollback")}
     for line in sorted(lines - last):
-        assert command(f"{line} --force" if line.startswith("purge") else line)
+        asks = line.startswith(("purge", "retention --"))
+        assert command(f"{line} --force" if asks else line)
     worker.end(signal.SIGQUIT)
     for line in last:
         assert command(line)

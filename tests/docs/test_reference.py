@@ -15,7 +15,7 @@ import pytest
 from celery.bin.worker import worker
 
 import celery_strategies
-from celery_strategies.admin.exporter import METRICS
+from celery_strategies.admin.exporter import METRICS, RUNTIME, RUNTIME_NAME
 from celery_strategies.cli import COMMANDS, strategies
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.install import OPTION_GROUP
@@ -85,7 +85,7 @@ def test_setting_examples_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_every_metric_is_documented() -> None:
     assert read_table("metrics.md") == [
         [f"`celery_strategies_{name}`", ", ".join(map("`{}`".format, labels)), description]
-        for name, (description, labels) in METRICS.items()
+        for name, (description, labels, _) in {**METRICS, RUNTIME_NAME: RUNTIME}.items()
     ]
 
 
@@ -105,7 +105,7 @@ def test_every_worker_option_is_documented() -> None:
 def test_site_documents_every_command_and_public_name(site: Path) -> None:
     page = html.unescape((site / "reference/commands/index.html").read_text())
     sections = split_sections(page, r'<h3 id="([\w-]+)"')
-    assert set(sections) == set(COMMANDS)
+    assert set(sections) == set(COMMANDS) - {"dead-letters"}  # A hidden alias.
     for name, text in sections.items():
         command = strategies.get_command(click.Context(strategies), name)
         assert (command.epilog or "").partition("Example: ")[2] in page

@@ -15,7 +15,7 @@ GUIDES_BY_QUERY = {
     "multi-tenant": "fair-share",
     "noisy neighbour": "fair-share",
     "rate limit": "rate-limit",
-    "dead letter": "dead-letters",
+    "dead letter": "failed-jobs",
     "visibility timeout": "duplicates",
     "duplicates": "duplicates",
     "priority queue": "priority",

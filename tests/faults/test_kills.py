@@ -9,7 +9,7 @@ import signal
 import pytest
 from celery.exceptions import WorkerLostError
 
-from celery_strategies.admin import Control, iter_dead_letters
+from celery_strategies.admin import Jobs, JobSelector
 from celery_strategies.broker.connect import open_store
 from tests.faults.conftest import get_sidecar_pids, get_worker_keys, wait_until_done
 from tests.support.waiting import wait_until
@@ -73,8 +73,7 @@ def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_ret
     assert get_dead_letter_reasons(redis) == ["2 processes died while they ran it"]
     assert log.wait(3) == ["poison", "poison", "good"]
     store = open_store(app.connection())
-    control = Control(app, store)
-    assert control.retry_dead_letters(control.select_dead_letters("jobs")) == 1
+    assert Jobs(app, store).retry(JobSelector(queue="jobs")).changed == 1
     assert log.wait(4)[3:] == ["poison"]
     wait_until_done(redis)
     assert not get_dead_letter_reasons(redis)
@@ -90,9 +89,9 @@ def test_malformed_messages_become_dead_letters_without_killing_a_slot(
     worker = start_worker()
     assert log.wait(1) == ["a"]
     assert "Process Slot" not in worker.log()
-    letters = list(iter_dead_letters(open_store(app.connection()), "jobs"))
-    assert len(letters) == 5
-    assert all("not a Kombu message" in letter.reason for letter in letters)
+    selector = JobSelector(reason="not a Kombu message")
+    assert len(Jobs(app, open_store(app.connection())).list(selector).jobs) == 5
+    assert len(get_dead_letter_reasons(redis)) == 5
 
 
 # The main process

@@ -1,15 +1,21 @@
 -- Append to the audit log. This is a script so that it also works while Redis is out of memory.
--- ARGV: prefix, stream ('changes' or 'revokes'), entry (JSON), duplicate window (ms; 0 for none)
--- Returns: the id of the entry, or nil if an equal entry was added within the window
--- Safe to repeat: only within the duplicate window. Otherwise the log shows the change twice.
+-- ARGV: prefix, stream ('changes' or 'revokes'), entry (JSON), id of the worker that received the command (optional)
+-- Returns: the id of the entry, or nil if another worker has already recorded the command
+-- Safe to repeat: at worst the log shows the change twice.
 local call = require('commands').call
 local keys = require('keys')
 
-local stream, entry, window_ms = ARGV[2], ARGV[3], ARGV[4]
--- As in audit.py.
-local MAX_ENTRIES = 10000
+local stream, entry, worker_id = ARGV[2], ARGV[3], ARGV[4]
+local MAX_ENTRIES, RECEIPT_TTL_MS = 10000, 60000
 
-if window_ms ~= '0' and not call('SET', keys.audited(redis.sha1hex(entry)), 1, 'NX', 'PX', window_ms) then
-  return nil
+-- Return whether this worker has now received the command more often than any other.
+local function is_first_receipt()
+  local key = keys.audited(redis.sha1hex(entry))
+  local count = call('ZINCRBY', key, 1, worker_id)
+  call('PEXPIRE', key, RECEIPT_TTL_MS)
+  return call('ZCOUNT', key, count, '+inf') == 1
 end
-return call('XADD', keys.audit_log(stream), 'MAXLEN', MAX_ENTRIES, '*', 'entry', entry)
+
+if worker_id == '' or is_first_receipt() then
+  return call('XADD', keys.audit_log(stream), 'MAXLEN', MAX_ENTRIES, '*', 'entry', entry)
+end

@@ -22,13 +22,15 @@ from tests.checker.spans import Span, advance, measure
 KILL_DELAY = 1.5
 #: Faults during which Redis refuses to accept a retry.
 REFUSING_FAULTS = ("redis_full", "redis_failover")
+#: The exceptions with which a job that has run can fail.
+KEPT_ERRORS = ("PlannedError", "TimeLimitExceeded", "WorkerLostError")
 
 
 def check_no_loss(history: History) -> Iterator[Violation]:
     """Every job, including the body of a chord, ends with a final result."""
     for job in history.jobs.values():
         state, runs = history.results[job.id].split()[0], history.runs_by_job[job.id]
-        if state in ("SUCCESS", "FAILURE", "REVOKED"):
+        if state in ("SUCCESS", "FAILURE", "REVOKED", "DELETED"):
             continue
         if history.is_stock(job) and (history.find_faults("redis") or job.members):
             continue
@@ -81,6 +83,8 @@ def _is_result_justified(history: History, job: Job) -> bool:
             return is_complete
         case ["REVOKED", *_]:
             return job.expires is not None or job.behavior in ("revoke", "terminate")
+        case ["FAILURE", _] if job.operation == "retry" and history.select("operation", job.id):
+            return True  # The retry has removed the evidence.
         case ["FAILURE", _] if history.select("dead_letter", job.id) or _may_fail_chord(
             history, job
         ):
@@ -185,6 +189,38 @@ def _count_leases(history: History, loss: Loss) -> int:
     return int((loss.span.end - loss.span.start) / history.workers[loss.worker].lease)
 
 
+def check_failed_jobs(history: History) -> Iterator[Violation]:
+    """A job that has run and failed is kept, at most once for each run, and no other job is kept with an exception."""
+    for job in (job for job in history.jobs.values() if not history.is_stock(job)):
+        kept, runs = history.select("failed", job.id), history.runs_by_job[job.id]
+        _, _, error = history.results[job.id].partition("FAILURE ")
+        if (
+            error in KEPT_ERRORS
+            and _is_result_justified(history, job)
+            and not (kept or history.select("dead_letter", job.id))
+        ):
+            yield Violation("G1 not kept", f"{job.id} failed with {error}, but is gone", (job.id,))
+        expected = {"fail": "PlannedError", "overrun": "TimeLimitExceeded"}.get(job.behavior)
+        raised = [each.text for each in kept if each.text != "WorkerLostError"]
+        if len(raised) > len(runs) or any(name not in (expected, "Reject") for name in raised):
+            yield Violation("G1 kept", f"{job.id} is kept as {', '.join(raised)}", (job.id,))
+
+
+def check_operations(history: History) -> Iterator[Violation]:
+    """An operation changes a job once. A deleted job does not run, and a retried one runs again."""
+    for job in (
+        job for job in history.jobs.values() if job.operation and not history.is_stock(job)
+    ):
+        operations, runs = history.select("operation", job.id), history.runs_by_job[job.id]
+        later = [run for run in runs if operations and run.start > operations[0].time]
+        if len(operations) > 1 and not any(run.losses for run in runs):
+            yield Violation("operation", f"{job.id} was changed twice", (job.id,))
+        elif job.operation == "delete" and any(not run.lost_lease for run in later):
+            yield Violation("operation", f"{job.id} ran although it was deleted", (job.id,))
+        elif job.operation == "retry" and operations and len(runs) < 2 and not history.losses:
+            yield Violation("operation", f"{job.id} did not run after its retry", (job.id,))
+
+
 def check_no_double_run(history: History) -> Iterator[Violation]:
     """Each additional run of a message needs a run that was lost in a way that requeues it."""
     for job in history.jobs.values():
@@ -194,6 +230,7 @@ def check_no_double_run(history: History) -> Iterator[Violation]:
             allowed = 1 + sum(
                 _is_requeued(run) for run in runs if run is not runs[-1] or run.lost_lease
             )
+            allowed += job.operation == "retry" and len(history.select("operation", job.id))
             if len(runs) > allowed and not history.may_be_duplicate(runs[0]):
                 yield Violation(
                     "G2 double run", f"{job.id} ran {len(runs)} times", (job.id, runs[0].worker)

@@ -24,6 +24,8 @@ TURNAROUND = 0.1
 RATE_TOLERANCE = 0.1
 #: By how many jobs one tenant may be ahead of another, besides those that the slots had already fetched.
 MAX_LEAD = 3
+#: The operations that give a job a new position.
+REORDERING = ("move", "run now", "retry")
 
 
 class Wait(NamedTuple):
@@ -96,6 +98,7 @@ def check_order(history: History) -> Iterator[Violation]:
                     (second.job.countdown or second.job.members)
                     and history.runs_by_job[second.job.id][0].start > first.start
                 )
+                and not (first.job.operation in REORDERING or second.job.operation in REORDERING)
                 and not (history.may_be_duplicate(first) or history.may_be_duplicate(second))
             ):
                 yield Violation("G4 order", "{} overtook {}".format(*ids), ids)
@@ -163,6 +166,7 @@ def check_pauses(history: History) -> Iterator[Violation]:
     """A job that is published during a pause does not start before the pause ends."""
     for pause, run in itertools.product(history.select("pause"), history.runs):
         is_paused = run.job.queue == JOBS and pause.text in ("", run.job.tenant)
+        is_paused |= pause.text == "task" and run.job.task == "pausable"
         if is_paused and all(
             map(get_span(pause).contains, (history.published[run.job.id].start, run.start))
         ):
@@ -198,7 +202,7 @@ def find_disruptions(history: History) -> list[Span]:
 def find_waits(history: History) -> Iterator[Wait]:
     """Yield the waits that have a known beginning."""
     for job in history.jobs.values():
-        if job.members or job.task == "new" or history.is_stock(job):
+        if job.members or job.operation or job.task == "new" or history.is_stock(job):
             continue
         due_at = history.published[job.id].end + job.countdown
         for run in history.runs_by_job[job.id]:
@@ -242,7 +246,7 @@ def check_precedence(history: History) -> Iterator[Violation]:
                     (other.job.tenant, other.job.priority, other.job.task)
                     == (job.tenant, job.priority, "plain")
                     and history.published[other.job.id] > history.published[job.id]
-                    and not (other.job.countdown or other.attempt)
+                    and not (other.job.countdown or other.attempt or other.job.operation)
                 )
             )
         ]

@@ -1,0 +1,185 @@
+"""Latency, throughput, failure rate, run time and starvation, and what is shown when they are unknown."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from celery_strategies.admin import Control, check_jobs, collect_snapshot
+from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.broker.stats import CHECKPOINT_INTERVAL_MS, encode_outcome, get_stats
+from celery_strategies.settings import LimitRule
+from tests.broker.conftest import set_clock  # noqa: F401
+
+MINUTE = 60
+
+
+@pytest.fixture
+def get_queue(app, store):
+    return lambda name="jobs": collect_snapshot(app, store).get_queue(name)
+
+
+@pytest.fixture
+def publish_old(app):
+    """Publish a job whose producer says that it was sent some minutes ago."""
+
+    def publish_old(minutes, tenant=None, **options):
+        headers = {"fair_key": tenant}
+        app.send_task("work", headers=headers, sent_at=time.time() - minutes * MINUTE, **options)
+
+    return publish_old
+
+
+def get_minutes(latency):
+    return latency.seconds // MINUTE
+
+
+def get_samples(app):
+    return {
+        (sample.name.removeprefix("celery_strategies_"), *sample.labels.values()): sample.value
+        for family in MetricsCollector(app, 10).collect()
+        for sample in family.samples
+    }
+
+
+def stall(redis, queue, minutes):
+    """Pretend that workers have seen the same next job for some more minutes."""
+    redis.client.hincrby(
+        f"strategies:{{{queue}}}:state", "next_job_since", -minutes * MINUTE * 1000
+    )
+
+
+def test_latency_is_the_age_of_the_oldest_job_of_any_priority(get_queue, publish_old):
+    assert get_queue().latency == (0, False)
+    publish_old(3)
+    publish_old(30, priority=9)
+    assert get_minutes(get_queue().latency) == 30
+
+
+def test_latency_leaves_out_the_jobs_that_could_not_run(
+    app, store, get_queue, publish_old, fake_worker
+):
+    options = QueueOptions(tenant_header="fair_key", tenant_limits={"capped": LimitRule(1)})
+    store.set_queue_options("jobs", options)
+    publish_old(50, "capped")
+    fake_worker().fetch()
+    for minutes, tenant in ((50, "capped"), (40, "paused"), (10, "acme")):
+        publish_old(minutes, tenant)
+    publish_old(60, "later", countdown=600)
+    store.classify("test", QueueSpec("jobs"))
+    Control(app, store).pause("jobs", "paused")
+    queue = get_queue()
+    assert (get_minutes(queue.latency), get_minutes(queue.tenants["acme"].latency)) == (10, 10)
+
+
+def test_the_latency_of_a_scheduled_job_counts_from_its_eta(
+    store, get_queue, publish_old, fake_worker
+):
+    publish_old(60)
+    store.schedule(fake_worker().fetch().tag, time.time() - 5 * MINUTE)
+    assert get_minutes(get_queue().latency) == 5
+
+
+def test_without_timestamps_latency_is_unknown_and_then_a_lower_bound(
+    app, store, redis, send, command
+):
+    send("a")
+    assert json.loads(command("status --json"))["queues"]["jobs"]["latency"] is None
+    assert ("latency_seconds", "jobs") not in get_samples(app)
+    store.maintain_queues([QueueSpec("jobs")])
+    stall(redis, "jobs", 21)
+    assert " >= 21 min " in command("status")
+    assert get_samples(app)["latency_seconds", "jobs"] // MINUTE == 21
+
+
+@pytest.mark.parametrize(
+    "settings", [{"imports": ["celery_strategies"]}, {"strategies_strategy": "max_len"}], ids=str
+)
+def test_a_producer_that_uses_the_package_records_the_time(app, send, get_queue, settings):
+    app.conf.update(settings)
+    send("a")
+    assert get_minutes(get_queue().latency) == 0
+
+
+def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker, command):
+    send("a b c d e")
+    web1, tag, outcome = fake_worker(), None, b""
+    for kind, runtime in (
+        ("succeeded", 0.02),
+        ("succeeded", 0.04),
+        ("succeeded", 0.2),
+        ("failed", 2),
+        ("retried", 0.24),
+    ):
+        for _ in range(2):  # As after a lost reply.
+            reservation = store.fetch("web1", 0, [QueueSpec("jobs")], ack=tag, outcome=outcome)
+        tag, outcome = reservation.tag, encode_outcome(kind, "proj:work", runtime)
+    web1.store.ack(tag, outcome=outcome)
+    task = json.loads(command("tasks --json"))["proj:work"]
+    assert task["totals"] == {"succeeded": 3, "failed": 1, "retried": 1}
+    assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 2.5)
+    assert task["throughput"] > 0
+    assert " 25.0 %  " in command("status")
+    samples = get_samples(app)
+    assert samples["attempts_total", "jobs", "proj:work", "succeeded"] == 3
+    assert samples["runtime_seconds_bucket", "proj:work", "0.25"] == 4
+    assert samples["runtime_seconds_sum", "proj:work"] == 2.5
+
+
+def test_recent_figures_forget_old_jobs(store, send, fake_worker, set_clock):  # noqa: F811
+    send("old new")
+    web1, now_ms = fake_worker(), int(time.time() * 1000)
+    for minutes in (0, 4):
+        set_clock(minutes)
+        store.maintain_queues([QueueSpec("jobs")])
+        store.ack(web1.fetch().tag, outcome=encode_outcome("succeeded", "work", 1))
+    totals, recent, seconds = get_stats(store, "jobs", now_ms + 7 * MINUTE * 1000)
+    assert (totals["work"].succeeded, recent["work"].succeeded) == (2, 1)
+    assert abs(seconds - 3 * MINUTE) < CHECKPOINT_INTERVAL_MS / 1000
+
+
+def test_the_throughput_of_a_queue_without_our_workers_is_unknown(command, fake_worker):
+    assert command("status").splitlines()[1].split()[-2:] == ["-", "-"]
+    fake_worker()
+    assert command("status").splitlines()[1].split()[-2:] == ["0/s", "-"]
+
+
+@pytest.mark.parametrize(
+    ("strategy", "slots", "minutes", "is_starving"),
+    [
+        ("priority", 1, 21, True),
+        ("priority", 1, 0, False),
+        ("priority", 2, 21, False),
+        ("round_robin", 1, 21, False),
+    ],
+)
+def test_a_queue_starves_behind_one_of_a_better_rank(
+    app, store, redis, send, fake_worker, command, strategy, slots, minutes, is_starving
+):
+    send("a", "alerts")
+    send("b")
+    fake_worker("web1", "alerts jobs", slots, strategy=strategy).fetch()
+    store.maintain_queues([QueueSpec("jobs")])
+    stall(redis, "jobs", minutes)
+    assert get_samples(app)["starving", "jobs"] == is_starving
+    assert ("starving behind alerts" in command("status")) == is_starving
+    assert ("Start a worker with -Q jobs" in command("doctor", int(is_starving))) == is_starving
+
+
+@pytest.mark.parametrize("change", ["fetch", "pause"])
+def test_a_queue_that_moves_or_is_paused_does_not_starve(
+    app, store, redis, send, fake_worker, change
+):
+    send("a", "alerts")
+    send("b c")
+    fake_worker("web1", "alerts jobs", 1).fetch()
+    store.maintain_queues([QueueSpec("jobs")])
+    stall(redis, "jobs", 21)
+    if change == "fetch":
+        redis.client.rpop("jobs")
+    else:
+        Control(app, store).pause("jobs")
+    assert list(check_jobs(collect_snapshot(app, store))) == []

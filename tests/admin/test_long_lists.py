@@ -1,0 +1,153 @@
+"""Jobs are removed from the middle of long lists in order, also beside fetches and after an interruption."""
+
+from __future__ import annotations
+
+import itertools
+import json
+
+import pytest
+
+from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, iter_audit_log
+from celery_strategies.broker.browse import MAX_BATCH_BYTES, MessageReader
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.editing import MAX_DISTANCE
+from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.broker.queries import get_kombu_lists
+
+COUNT = 3 * MAX_DISTANCE
+UNWANTED = JobSelector(queue="jobs", task="unwanted")
+WANTED = [number for number in range(COUNT) if number % 3]
+
+
+def build_message(number, padding=0):
+    headers = {"id": str(number), "task": "wanted" if number % 3 else "unwanted", "fair_key": "a"}
+    return json.dumps(
+        {"body": "x" * padding, "headers": headers, "properties": {"delivery_info": {}}}
+    )
+
+
+def get_number(raw):
+    return int(json.loads(raw)["headers"]["id"])
+
+
+@pytest.fixture(params=["plain", "unclassified", "classified", "due"])
+def backlog(request, redis, store):
+    """``COUNT`` jobs in one list of each kind. Every third one is unwanted."""
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    if request.param != "plain":
+        store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    if request.param in ("classified", "due"):
+        while store.classify("test", QueueSpec("jobs")):
+            pass
+    if request.param == "due":
+        redis.client.rename("strategies:{jobs}:jobs:0:a", "strategies:{jobs}:due:0:a")
+    return request.param
+
+
+@pytest.fixture
+def fetch(fake_worker):
+    """Fetch up to a number of jobs, and return their numbers."""
+    worker = fake_worker()
+
+    def fetch(count=COUNT):
+        numbers = []
+        while len(numbers) < count and (reservation := worker.fetch()):
+            numbers.append(get_number(reservation.message))
+            worker.store.ack(reservation.tag)
+        return numbers
+
+    return fetch
+
+
+def list_numbers(jobs, queue="jobs"):
+    return [int(job.id) for job in jobs.list(JobSelector(queue=queue), limit=None).jobs]
+
+
+def test_both_queues_keep_their_order_in_a_move(app, store, backlog, redis):
+    jobs = Jobs(app, store)
+    assert jobs.move(UNWANTED, "other", create=True).changed == COUNT // 3
+    assert list_numbers(jobs) == WANTED
+    assert list_numbers(jobs, "other") == list(range(0, COUNT, 3))
+    assert store.get_backlog(QueueSpec("jobs")) == len(WANTED)
+    assert not redis.client.keys("*scanned*")
+    assert backlog != "plain" or redis.client.llen("jobs") == len(WANTED)
+
+
+def test_one_job_is_found_deep_in_a_list(app, store, backlog):
+    jobs = Jobs(app, store)
+    assert jobs.delete(JobSelector(ids=["2000"])).changed == 1
+    assert list_numbers(jobs) == [number for number in range(COUNT) if number != 2000]
+
+
+def test_workers_fetch_in_order_during_a_delete(app, store, backlog, fetch):
+    fetched = []
+    result = Jobs(app, store).delete(UNWANTED, on_progress=lambda _: fetched.extend(fetch(30)))
+    fetched += fetch()
+    assert fetched == sorted(fetched)
+    assert [number for number in fetched if number % 3] == WANTED
+    assert result.changed == COUNT - len(fetched) > COUNT // 4
+
+
+def test_a_killed_move_loses_and_doubles_nothing_and_can_be_repeated(
+    app, store, backlog, fetch, monkeypatch
+):
+    jobs = Jobs(app, store)
+
+    def refuse(*_, **__):
+        raise ConnectionLost
+
+    def kill_half_way(changed):
+        if changed > COUNT // 6:
+            monkeypatch.setattr(store, "run_script", refuse)
+
+    with pytest.raises(ConnectionLost):
+        jobs.move(UNWANTED, "other", create=True, on_progress=kill_half_way)
+    monkeypatch.undo()
+    left, moved = list_numbers(jobs), list_numbers(jobs, "other")
+    assert left == sorted(left)
+    assert sorted(left + moved) == list(range(COUNT))
+    assert collect_snapshot(app, store).get_queue("jobs").counts.waiting == len(left)
+    assert next(iter_audit_log(store)).details["unfinished"]
+    store.connection.execute("DEL", "strategies:{jobs}:editor")  # Instead of waiting for the lease.
+    assert jobs.move(UNWANTED, "other").changed == COUNT // 3 - len(moved)
+    assert fetch() == WANTED
+
+
+def test_ctrl_c_returns_the_scanned_jobs_to_where_stock_workers_see_them(app, store, redis):
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+
+    def interrupt(changed):
+        if changed > COUNT // 6:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Jobs(app, store).delete(UNWANTED, on_progress=interrupt)
+    left = [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))]
+    details = next(iter_audit_log(store)).details
+    assert (left, details["changed"], details["interrupted"]) == (
+        sorted(left),
+        COUNT - len(left),
+        True,
+    )
+
+
+@pytest.mark.parametrize("fetched_per_batch", [0, 1, 7, 400])
+def test_a_reader_skips_and_repeats_nothing_while_jobs_come_and_go(store, redis, fetched_per_batch):
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    [job_list], new_numbers = get_kombu_lists(store, "jobs", [0]), itertools.count(COUNT)
+    seen, fetched = [], set()
+    for batch in MessageReader(store).iter_list(job_list):
+        seen += [get_number(message.raw) for message in batch]
+        redis.client.lpush("jobs", build_message(next(new_numbers)))
+        fetched.update(map(get_number, redis.client.rpop("jobs", fetched_per_batch) or ()))
+    assert seen == sorted(set(seen))
+    assert fetched.union(seen) >= set(range(COUNT))
+
+
+def test_a_reader_takes_fewer_large_messages_at_once(store, redis):
+    redis.client.lpush(
+        "jobs", *(build_message(number, MAX_BATCH_BYTES // 5) for number in range(50))
+    )
+    [job_list] = get_kombu_lists(store, "jobs", [0])
+    sizes = [len(batch) for batch in MessageReader(store).iter_list(job_list)]
+    assert (sum(sizes), max(sizes[1:])) == (50, 3)

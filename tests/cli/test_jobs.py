@@ -1,0 +1,140 @@
+"""The ``jobs`` commands, the audit log, and answers that must not mislead."""
+
+from __future__ import annotations
+
+import getpass
+import json
+import time
+from unittest.mock import patch
+
+import pytest
+
+from celery_strategies.admin import Control
+from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError
+from celery_strategies.settings import LimitRule
+
+
+@pytest.fixture
+def failed(send, store, fake_worker):
+    """The failed jobs a and b."""
+    for name in "ab":
+        send(name, task_id=name)
+        error = RaisedError("KeyError", f"no {name}", "Traceback\n  line \x1b[2J")
+        store.keep_failed(fake_worker().fetch().tag, error)
+
+
+@pytest.fixture
+def get_audit_log(command):
+    """Return the action and the details of each entry, oldest first."""
+    return lambda: [
+        (entry["action"], entry["details"])
+        for entry in reversed(json.loads(command("audit-log --json"))["entries"])
+    ]
+
+
+def test_failed_jobs_are_listed_grouped_and_shown(command, failed):
+    header, *rows, hint = command("jobs list --state failed -n 1").splitlines()
+    assert header.split() == ["id", "task", "queue", "tenant", "state", "age"]
+    assert [(row[0], row.endswith("KeyError: no b")) for row in rows] == [("b", True)]
+    assert hint == "More jobs match: -n 0 prints all."
+    assert command("jobs errors").splitlines()[1].split()[:3] == ["2", "KeyError", "work"]
+    shown = command("jobs show a")
+    assert shown.startswith("work in jobs has failed with KeyError: no a\n")
+    assert shown.endswith("Traceback\n  line ?[2J\n")
+    job = json.loads(command("jobs show a --json"))
+    assert (job["worker"], job["attempts"], job["failure"]["has_run"]) == ("web1", 1, True)
+    assert len(json.loads(command("jobs list --json -n 0"))["jobs"]) == 2
+
+
+def test_a_change_needs_confirmation(command, failed, get_audit_log):
+    assert command("jobs retry --dry-run") == "2 jobs would be retried\n"
+    assert "Delete 2 jobs? This cannot be undone." in command("jobs delete", exit_code=1)
+    assert command("jobs delete --task other") == "0 jobs deleted\n"
+    assert get_audit_log() == []
+    with patch("click.confirm"):
+        assert command("jobs retry a") == "1 job retried\n"
+    result = json.loads(command("jobs delete -f --json"))
+    assert result == {"changed": 2, "skipped": {}, "dry_run": False}
+
+
+def test_a_given_job_that_is_not_changed_is_an_error(command, failed):
+    output = command("jobs retry a missing -f", exit_code=1)
+    assert output.startswith("1 job retried\nError: 1 of the given jobs could not be retried")
+
+
+def test_an_unset_variable_does_not_select_all_jobs(command, failed):
+    assert "task must not be empty" in command("jobs delete -f --task ''", exit_code=2)
+    assert "could not be deleted" in command("jobs delete -f ''", exit_code=1)
+    assert "failed" in command("jobs list")
+
+
+def test_a_lower_retention_needs_confirmation(command, failed):
+    assert "exceed the lower limits?" in command("retention --jobs 1", exit_code=1)
+    assert command("retention --jobs 1 --age 7d -f").splitlines() == [
+        "Each queue keeps up to 1 failed job and 50 MB, for 7 days",
+        "jobs: 1 job dropped so far",
+    ]
+    assert "1 failed job dropped" in command("status")
+
+
+def test_every_change_is_in_the_audit_log(app, store, command, failed, get_audit_log):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    for line in (
+        "pause jobs",
+        "resume jobs",
+        "weight jobs acme 3",
+        "limit jobs --rate 10/m",
+        "jobs retry a -f",
+    ):
+        command(line)
+    Control(app, store).resume_task("work")
+    app.control.purge()
+    log = get_audit_log()
+    assert log[0][0] == "pause"
+    assert log[1:] == [
+        ("resume", {"queue": "jobs"}),
+        ("set weight", {"queue": "jobs", "tenant": "acme", "weight": 3}),
+        ("set limit", {"queue": "jobs", "rate": "10/m", "burst": 1}),
+        ("retry jobs", {"ids": ["a"], "changed": 1}),
+        ("resume", {"task": "work"}),
+        ("purge", {"queue": "jobs", "changed": 1}),
+    ]
+    oldest = command("audit-log").splitlines()[-1]
+    assert f" {getpass.getuser()}@" in oldest
+    assert oldest.split()[4:] == ["command", "pause", "queue=jobs,", "paused", "indefinitely"]
+
+
+def test_a_paused_tenant_comes_first_even_without_jobs(command, send, store):
+    options = QueueOptions(tenant_header="fair_key", tenant_default_limit=LimitRule(3))
+    store.set_queue_options("jobs", options)
+    for number in range(30):
+        send("a", tenant=f"t{number}")
+    store.classify("test", QueueSpec("jobs"))
+    command("pause jobs idle")
+    assert "paused tenants: idle" in command("status")
+    for row in (command("tenants").splitlines()[2], command("limits").splitlines()[1]):
+        assert row.startswith("idle ")
+        assert row.endswith("paused indefinitely")
+    command("resume jobs idle")
+    assert "idle" not in command("tenants -n 0")
+
+
+@pytest.mark.parametrize("line", ["pause jobs work", "pause work", "purge jobs work -f"])
+def test_a_task_is_not_taken_for_a_tenant_or_a_queue(command, store, line):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    assert "For a task, use `pause --task work`" in command(line, exit_code=1)
+
+
+def test_resuming_what_is_not_paused_says_so(command):
+    assert command("resume jobs") == "queue jobs was not paused\n"
+
+
+def test_a_job_that_will_be_discarded_is_not_reported_as_due(command, send, store, fake_worker):
+    send("a", task_id="revoked", countdown=7080)
+    send("b", task_id="expiring", countdown=7080, expires=600)
+    for _ in range(2):
+        store.schedule(fake_worker().fetch().tag, time.time() + 7080)
+    store.add_revoked(["revoked"], 60, 10)
+    assert "is revoked, and will not run" in command("explain revoked")
+    assert "expires before it is due, and will not run" in command("explain expiring")
+    assert command("jobs list revoked").endswith("revoked: will not run\n")

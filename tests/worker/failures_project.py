@@ -1,0 +1,64 @@
+"""Tasks that fail in every way. Some succeed once the file ``fixed`` exists."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from pathlib import Path
+
+from celery.exceptions import Ignore, Reject
+
+from tests.support.project import app, write
+
+
+@app.task(name="exhaust", bind=True, max_retries=2)
+def exhaust(self):
+    raise self.retry(exc=KeyError("again"), countdown=0)
+
+
+@app.task(name="late_error", acks_late=True)
+def late_error():
+    class UnpicklableError(Exception):
+        pass
+
+    raise UnpicklableError("x" * 100_000)
+
+
+@app.task(name="reject", acks_late=True)
+def reject():
+    raise Reject("not mine", requeue=False)
+
+
+@app.task(name="ignore")
+def ignore():
+    raise Ignore
+
+
+@app.task(name="overrun", time_limit=0.3)
+def overrun():
+    time.sleep(60)
+
+
+@app.task(name="crash")
+def crash():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(name="secret", keep_failed=False)
+def secret(password, seconds=0):
+    write("secret")
+    time.sleep(seconds)
+    raise ValueError
+
+
+@app.task(name="flaky", ignore_result=False)
+def flaky(number):
+    if not Path("fixed").exists():
+        raise ConnectionRefusedError
+    return number
+
+
+@app.task(name="note", ignore_result=False)
+def note(value):
+    write(str(value))
