@@ -21,10 +21,15 @@ from celery_strategies.admin.search import Message, Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker import audit, queries
 from celery_strategies.broker.audit import Actor
-from celery_strategies.broker.browse import ReservedMessage, get_fingerprint, parse_envelope
+from celery_strategies.broker.browse import (
+    QueuedMessage,
+    ReservedMessage,
+    get_fingerprint,
+    parse_envelope,
+)
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.editing import MAX_DISTANCE, Edit, QueueEditor, StoredMessage
-from celery_strategies.broker.models import QueueOptions, QueueSpec, get_broadcast_queue
+from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, get_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import is_broadcast
 from celery_strategies.errors import StrategiesError
@@ -95,6 +100,7 @@ class Jobs:
             jobs=jobs[:limit],
             has_more=limit is not None and len(jobs) > limit,
             timed_out=timed_out,
+            is_unstable=search.may_have_missed_jobs(),
             examined=search.examined,
             unknown_age=len(search.unknown_age),
             now_ms=search.now_ms,
@@ -110,7 +116,7 @@ class Jobs:
 
         Raises:
             JobNotFoundError: No message has this id.
-            StrategiesError: The search timed out.
+            StrategiesError: The search timed out, or may have missed the job.
         """
         search = Search(self.app, self.store, JobSelector(queue=queue, ids=[job_id]), timeout)
         try:
@@ -122,6 +128,10 @@ class Jobs:
             ) from None
         if job is not None:
             return job
+        if search.may_have_missed_jobs():
+            raise StrategiesError(
+                f"job {job_id} not found, but its queue may be being rearranged. Try again"
+            )
         raise JobNotFoundError(
             f"job {job_id} not found: it has finished, was never published, or went to another broker"
         )
@@ -273,6 +283,18 @@ def _is_broadcast_copy(job: Job) -> bool:
     return job.queue.startswith(get_broadcast_queue("").name)
 
 
+def _get_blocked_sequence(
+    queue: str, options: QueueOptions, message: StoredMessage
+) -> LimitId | None:
+    """Return the limit of the queue or the group that a throttled job blocks, if it blocks any."""
+    if not isinstance(message, QueuedMessage) or not message.job_list.throttled_by:
+        return None
+    if options.single_active:
+        return LimitId.for_queue(queue)
+    tenant = message.job_list.tenant
+    return LimitId.for_tenant(queue, tenant) if options.ordered and tenant else None
+
+
 class _Operation:
     """Apply a verb to the selected jobs in some states, and record that in the audit log."""
 
@@ -286,6 +308,7 @@ class _Operation:
         self._jobs, self._action = jobs, f"{name} jobs"
         self._details = {**_describe_selector(selector), **details}
         self._changed = 0
+        self._unchanged_ids = set(selector.ids or ())
         #: Fingerprints by reason, because a job may be seen twice.
         self._skipped = defaultdict[str, set[str]](set)
 
@@ -317,9 +340,8 @@ class _Operation:
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""
         skipped = {**self._skipped, "age unknown": self.search.unknown_age}
-        return OperationResult(
-            self._changed, {name: len(jobs) for name, jobs in skipped.items() if jobs}
-        )
+        counts = {reason: len(jobs) for reason, jobs in skipped.items() if jobs}
+        return OperationResult(self._changed, counts, sorted(self._unchanged_ids))
 
     def _edit_all(self) -> None:
         """Change the selected jobs of all queues."""
@@ -332,17 +354,32 @@ class _Operation:
             if last_id := last_failures.get(queue):
                 for batch in search.reader.iter_failed(queue, last_id):
                     editor.apply(self._plan(search.select(queue, batch)))
-            self._edit_queued(editor, queue)
+            try:
+                self._edit_queued(editor, queue)
+            except BaseException:
+                search.store.close()  # The interrupted call may have left a reply unread.
+                raise
+            finally:
+                with suppress(*REDIS_ERRORS):
+                    editor.hold(None)
 
     def _edit_queued(self, editor: QueueEditor, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
         search = self.search
 
-        def plan(messages: Sequence[Message]) -> list[Edit]:
-            return self._plan(search.select(queue, messages))
+        options, has_consumers = (
+            search.options.get(queue, QueueOptions()),
+            search.has_consumers(queue),
+        )
 
-        has_consumers = search.has_consumers(queue)
-        has_tenants = search.options.get(queue, QueueOptions()).tenant_header is not None
+        def plan(messages: Sequence[Message]) -> list[Edit]:
+            edits = self._plan(search.select(queue, messages))
+            # Removing the job that blocks an ordered sequence would let workers take the jobs behind it.
+            if edits and (sequence := _get_blocked_sequence(queue, options, edits[0].message)):
+                editor.hold(sequence)
+            return edits
+
+        has_tenants = options.tenant_header is not None
         is_classified = has_tenants and self._classify_if_needed(editor, queue, has_consumers)
         for lists in search.iter_subqueues(queue):
             editor.edit_lists(lists, plan)
@@ -356,10 +393,11 @@ class _Operation:
                 editor.edit_lists(aside, plan)
 
     def _classify_if_needed(self, editor: QueueEditor, queue: str, has_consumers: bool) -> bool:
-        """Classify a queue's new jobs if they cannot be changed where they are, and return whether that was so."""
+        """Classify a queue's new jobs if they cannot be changed where they are. Return False if they can."""
         search = self.search
-        if not search.states & QUEUED_STATES:
-            return False
+        # Classifying changes the state of some jobs, and so must not bring any into the selection.
+        if not any(search.iter_kombu_lists(queue)):
+            return True
         priorities = get_own_priorities(search.app, search.store, queue)
         lengths = [each.length for each in queries.get_kombu_lists(search.store, queue, priorities)]
         if not has_consumers and max(lengths, default=0) <= MAX_DISTANCE:
@@ -377,6 +415,7 @@ class _Operation:
             )
             if isinstance(decision, Edit):
                 edits.append(decision)
+                self._unchanged_ids.discard(job.id)
             elif decision is not None:
                 self._skipped[decision].add(get_fingerprint(message.raw))
         return edits

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -29,7 +30,7 @@ class MessageSummary(NamedTuple):
         """Return the tenant or group in a header, as ``read_headers`` in ``lua/lib/messages.lua`` does."""
         value = self.headers.get(header) if header else None
         if isinstance(value, int | float) and not isinstance(value, bool):
-            return format(value, ".0f")
+            return format(value, ".0f") if abs(value) <= sys.float_info.max else "inf"
         if isinstance(value, str) and "\0" not in value and "\n" not in value:
             return value or None
         return None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
 
@@ -202,6 +202,8 @@ class JobPage:
             scheduled ones (earliest first). Then the failed jobs, newest first.
         has_more: Whether more jobs match.
         timed_out: Whether the search has ended early, so that more jobs may match.
+        is_unstable: Whether a backlog was being classified, or scanned by another operation, so that jobs may be
+            missing from the page.
         examined: The number of jobs that the search has looked at.
         unknown_age: The number of jobs that were left out only because their age is unknown.
         now_ms: When the search began, by the Redis clock.
@@ -210,6 +212,7 @@ class JobPage:
     jobs: list[Job]
     has_more: bool
     timed_out: bool
+    is_unstable: bool
     examined: int
     unknown_age: int
     now_ms: int
@@ -239,7 +242,9 @@ class OperationResult:
     Attributes:
         changed: The number of jobs that were retried, made due, moved or deleted.
         skipped: The number of selected jobs that were left alone, by the reason, such as `running` or `revoked`.
+        unchanged_ids: Those of the selector's ids that were skipped or not found.
     """
 
     changed: int
     skipped: Mapping[str, int]
+    unchanged_ids: Sequence[str] = ()

@@ -84,6 +84,7 @@ class Search:
             self.require_queue(selector.queue)
         self.queues = sorted(self.known_queues) if selector.queue is None else [selector.queue]
         self.paused = get_paused_limits(queries.get_overrides(store), self.now_ms)
+        self._was_rearranging = self._is_rearranging()
         self.examined = 0
         #: The fingerprints of the jobs that were left out only because their age is unknown.
         self.unknown_age: set[str] = set()
@@ -99,6 +100,14 @@ class Search:
         """Raise StrategiesError for an unknown queue."""
         if name not in self.options and name not in self.known_queues:
             raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.known_queues)}")
+
+    def _is_rearranging(self) -> bool:
+        """Return whether queued jobs are selected, and a classifier or another operator is moving them about."""
+        return bool(self.states & QUEUED_STATES) and queries.is_rearranging(self.store, self.queues)
+
+    def may_have_missed_jobs(self) -> bool:
+        """Return whether jobs may have passed from a list that was not read yet to one that was."""
+        return self._was_rearranging or self._is_rearranging()
 
     def has_consumers(self, queue: str) -> bool:
         """Return whether a live worker with ``-P strategies`` consumes a queue."""
@@ -154,7 +163,8 @@ class Search:
         if not self.states & QUEUED_STATES:
             return
         index = queries.get_subqueue_index(self.store, queue)
-        index = mark_blocked(index, index, self.options.get(queue, QueueOptions()))
+        options = self.options.get(queue, QueueOptions())
+        index = mark_blocked(index, index, options)
         candidates = [
             each
             for each in index
@@ -169,6 +179,7 @@ class Search:
         }
         candidates.sort(
             key=lambda each: (
+                each.tenant or "" if options.ordered else "",  # A group spans all priorities.
                 each.priority,
                 turns.get((each.priority, each.tenant), math.inf),
                 each.tenant or "",
@@ -228,7 +239,9 @@ class Search:
             case ScheduledMessage(priority=priority, due_at_ms=due_at_ms):
                 fields.update(state=JobState.SCHEDULED, priority=priority, eta_ms=int(due_at_ms))
             case ReservedMessage():
-                fields.update(self._describe_reservation(message), attempts=summary.retries + 1)
+                # A stock worker also reserves jobs that it has not started.
+                attempts = summary.retries + (message.tag is not None)
+                fields.update(self._describe_reservation(message), attempts=attempts)
             case FailedMessage():
                 fields.update(
                     state=JobState.FAILED,

@@ -22,7 +22,7 @@ from celery_strategies.broker.browse import (
     ScheduledMessage,
 )
 from celery_strategies.broker.connection import REDIS_ERRORS, Argument
-from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models import LimitId, QueueSpec
 from celery_strategies.broker.queries import JobList
 from celery_strategies.broker.store import Store
 
@@ -32,6 +32,8 @@ MAX_DISTANCE = 1000
 EDIT_BATCH_SIZE = 50
 #: Seconds to wait while another caller holds a lease.
 LEASE_RETRY_DELAY = 0.05
+#: For how long a hold outlasts its last renewal.
+HOLD_SECONDS = 30
 
 StoredMessage: TypeAlias = QueuedMessage | ScheduledMessage | FailedMessage
 
@@ -78,10 +80,27 @@ class QueueEditor:
         self._on_applied = on_applied
         self._reader = MessageReader(store)
         self._token = uuid.uuid4().hex
+        self._held: LimitId | None = None
+        self._renew_at = 0.0
+
+    def hold(self, limit: LimitId | None) -> None:
+        """Keep the jobs of a queue or a tenant from starting while this editor works, in place of any held so far."""
+        if limit != self._held:
+            if self._held is not None:
+                self._store.run_script("hold", self._held.encode(), 0)
+            self._held, self._renew_at = limit, 0.0
+            self._renew_hold()
+
+    def _renew_hold(self) -> None:
+        """Extend the hold, if there is one, before it ends."""
+        if self._held is not None and time.monotonic() >= self._renew_at:
+            self._renew_at = time.monotonic() + HOLD_SECONDS / 10
+            self._store.run_script("hold", self._held.encode(), 1000 * HOLD_SECONDS)
 
     def apply(self, edits: Iterable[Edit]) -> None:
         """Apply edits in order. A message in a list must be within ``MAX_DISTANCE`` of its front."""
         for batch in _split(edits):
+            self._renew_hold()
             arguments = chain.from_iterable(edit.encode() for edit in batch)
             self._on_applied(self._store.run_script("edit_jobs", self._queue, *arguments))
 
@@ -147,6 +166,7 @@ class QueueEditor:
         """Repeat ``advance_scan`` or ``rewind_scan`` until it is done. Return False if it refuses the list."""
         place = job_list.kind, job_list.priority, job_list.subqueue.encode()
         while True:
+            self._renew_hold()
             reply = self._store.run_script(name, self._queue, self._token, *place, argument)
             if reply == b"busy":
                 time.sleep(LEASE_RETRY_DELAY)

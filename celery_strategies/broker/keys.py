@@ -132,6 +132,10 @@ class Keys:
         """Return the key of the sorted set of the dead letters that the retention may drop."""
         return self._queue_key(queue, "evictable")
 
+    def leases(self, queue: str) -> tuple[str, str]:
+        """Return the keys that exist while a queue's backlog is being classified, or scanned by an operator."""
+        return self._queue_key(queue, "classifier"), self._queue_key(queue, "editor")
+
     def stats(self, queue: str, checkpoint: int | None = None) -> str:
         """Return the key of the hash that counts how a queue's jobs have ended, or of a numbered copy."""
         return self._queue_key(queue, "stats" if checkpoint is None else f"stats:{checkpoint}")

@@ -178,6 +178,11 @@ def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
     return get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
 
 
+def is_rearranging(store: Store, queues: Sequence[str]) -> bool:
+    """Return whether many jobs of these queues are passing from one list to another."""
+    return any(execute_batched(store, [("EXISTS", *store.keys.leases(queue)) for queue in queues]))
+
+
 def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
     """Return those task ids that workers have recorded as revoked."""
     if not task_ids:

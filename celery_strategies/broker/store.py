@@ -183,10 +183,13 @@ class Store(QueueOperations):
         cause: FailureCause = FailureCause.INVALID,
         *,
         started: bool = False,
+        traceback: str = "",
     ) -> bool:
         """End a reservation, keep its message as a dead letter, and log the reason."""
-        text = reason.encode(errors="backslashreplace")
-        reply = self.run_script("dead_letter", tag.encode(), text, cause.value, int(started))
+        text, trace = (each.encode(errors="backslashreplace") for each in (reason, traceback))
+        reply = self.run_script(
+            "dead_letter", tag.encode(), text, cause.value, int(started), None, trace
+        )
         _log_dead_letter(reply)
         return bool(reply)
 

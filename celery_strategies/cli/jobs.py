@@ -139,7 +139,8 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
         page = api.list(selector, limit=max_rows or None)
     if as_json:
         rows = [_serialize_job(job) for job in page.jobs]
-        print_json({"jobs": rows, "has_more": page.has_more, "unknown_age": page.unknown_age})
+        notes = {name: vars(page)[name] for name in ("has_more", "is_unstable", "unknown_age")}
+        print_json({"jobs": rows, **notes})
         return
     if page.jobs:
         headers = ("id", "task", "queue", "tenant", "state", "age", "")
@@ -148,6 +149,8 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
         click.echo("No job matches.")
     if page.has_more:
         click.echo("More jobs match: -n 0 prints all.")
+    if page.is_unstable:
+        click.echo("Jobs may be missing, because a queue is being rearranged. Try again shortly.")
     if page.unknown_age:
         click.echo(f"Left out {format_count(page.unknown_age)} of unknown age.")
 
@@ -242,7 +245,7 @@ def errors(context: CLIContext, selector: JobSelector, max_rows: int, as_json: b
 def retry(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Give failed jobs one more attempt, at the back of their queues."""
     with _open_jobs(context) as api:
-        _run(partial(api.retry, selector), selector, "Retry {}?", "retried", RunOptions(**options))
+        _run(partial(api.retry, selector), "Retry {}?", "retried", RunOptions(**options))
 
 
 @jobs.command("run-now", epilog=format_example("jobs run-now --task proj.remind"))
@@ -252,7 +255,6 @@ def run_now(context: CLIContext, selector: JobSelector, **options: bool) -> None
     with _open_jobs(context) as api:
         _run(
             partial(api.run_now, selector),
-            selector,
             "Run {} now?",
             "made due",
             RunOptions(**options),
@@ -269,7 +271,7 @@ def move(
     """Move queued and scheduled jobs to the back of another queue."""
     with _open_jobs(context) as api:
         operation = partial(api.move, selector, to, create=create)
-        _run(operation, selector, f"Move {{}} to {to}?", f"moved to {to}", RunOptions(**options))
+        _run(operation, f"Move {{}} to {to}?", f"moved to {to}", RunOptions(**options))
 
 
 @jobs.command(epilog=format_example("jobs delete --task proj.reindex --state waiting"))
@@ -278,16 +280,14 @@ def delete(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Delete jobs, including failed ones. Running jobs stay."""
     with _open_jobs(context) as api:
         question = "Delete {}? This cannot be undone."
-        _run(partial(api.delete, selector), selector, question, "deleted", RunOptions(**options))
+        _run(partial(api.delete, selector), question, "deleted", RunOptions(**options))
 
 
-def _run(
-    operation: Operation, selector: JobSelector, question: str, verb: str, options: RunOptions
-) -> None:
+def _run(operation: Operation, question: str, verb: str, options: RunOptions) -> None:
     """Count the jobs, ask for confirmation, run an operation, and print the result.
 
     Raises:
-        StrategiesError: The selector has ids, and the operation has changed fewer jobs than that.
+        StrategiesError: A job that was given by its id was not changed.
     """
     result = None
     if options.dry_run or not options.force:
@@ -306,11 +306,9 @@ def _run(
         print_line(f"{format_count(result.changed)} {'would be ' if options.dry_run else ''}{verb}")
         for reason, count in result.skipped.items():
             print_line(f"{format_count(count)} skipped: {reason}")
-    if selector.ids and result.changed < len(selector.ids):
-        missing = len(selector.ids) - result.changed
-        raise StrategiesError(
-            f"{missing:,} of the given jobs could not be {verb}: see `celery strategies jobs show`"
-        )
+    if result.unchanged_ids:
+        ids = truncate_line(" ".join(result.unchanged_ids))
+        raise StrategiesError(f"not {verb}: {ids}. See `celery strategies jobs show`")
 
 
 @click.command("dead-letters", hidden=True)

@@ -184,11 +184,11 @@ class MessageSlot(Slot):
         """Offer the current job to all workers again after about *delay* seconds, without losing its order."""
         self.schedule(time.time() + delay * random.uniform(0.5, 1.5), Placement.KEEP_POSITION)
 
-    def dead_letter(self, reason: str, cause: FailureCause) -> None:
+    def dead_letter(self, reason: str, cause: FailureCause, traceback: str = "") -> None:
         """Keep the current message as a dead letter."""
         self._release(
             lambda store: store.dead_letter(
-                self.reservation.tag, reason, cause, started=self.job_started
+                self.reservation.tag, reason, cause, started=self.job_started, traceback=traceback
             )
         )
 

@@ -40,9 +40,12 @@ def unwrap_exception(info: ExceptionInfo) -> BaseException:
     return error.exc if isinstance(error, ExceptionWithTraceback) else error
 
 
-def describe_failure(info: ExceptionInfo) -> RaisedError:
-    """Return the name, message and traceback with which a failed job is kept. Long texts lose their middle."""
-    error = unwrap_exception(info)
+def describe_failure(info: ExceptionInfo, original: BaseException | None = None) -> RaisedError:
+    """Return the name, message and traceback with which a failed job is kept. Long texts lose their middle.
+
+    *original* is the exception that the task has raised, if known.
+    """
+    error = unwrap_exception(info) if original is None else original
     name, message = type(error).__name__, safe_repr(error)
     with suppress(Exception):  # From the exception's own __str__.
         message = str(error)

@@ -8,14 +8,14 @@ from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import Any
 
-from celery import Celery
+from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.pools.coroutines import defer_retry
-from celery_strategies.pools.running import running_slots
+from celery_strategies.pools.running import note_raised_exception, running_slots
 from celery_strategies.utils import override_item
 
 logger = get_logger(__name__)
@@ -49,6 +49,10 @@ def override_app(app: Celery) -> Iterator[None]:
         for name, value in settings.items():
             stack.enter_context(override_item(changes, _get_first_key(app, name), value))
         stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
+        # Another worker in this process may connect and disconnect the same function.
+        receiver = partial(note_raised_exception)
+        signals.task_failure.connect(receiver, weak=False)
+        stack.callback(signals.task_failure.disconnect, receiver)
         yield
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from types import MethodType
@@ -26,7 +26,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause, LimitId, TaskLimit
+from celery_strategies.broker.models import FailureCause
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.messages import get_owner
@@ -43,7 +43,7 @@ from celery_strategies.pools.requests import is_hybrid
 from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.publishing.sender import SENT_AT_HEADER
-from celery_strategies.settings import LimitRule, Settings
+from celery_strategies.settings import Settings
 
 logger = get_logger(__name__)
 
@@ -141,8 +141,6 @@ class TaskRunner(Consumer):
         """Wrap a task's handler so that Celery sees only jobs that are due, not paused, and within their limits."""
         configured = self.context.settings.limits.tasks
         is_limited = has_limits(task, configured)
-        encoded_name = task.name.encode(errors="replace")
-        pause = TaskLimit(str(LimitId.for_task_pause(task.name).name), LimitRule())
 
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
@@ -154,15 +152,12 @@ class TaskRunner(Consumer):
                 return
             if slot.schedule_if_not_due(fields):
                 return
-            pauses = [pause] if encoded_name in slot.reservation.paused_tasks else []
+            limits = slot.get_pause(task.name)
+            if is_limited:
+                limits += get_job_limits(task, configured, *get_arguments(message))
             # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
-            if is_limited or pauses or slot.reservation.throttled_by:
-                body = message.payload
-                args, kwargs = (
-                    (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
-                )
-                if not slot.acquire_limits(pauses + get_job_limits(task, configured, args, kwargs)):
-                    return
+            if (limits or slot.reservation.throttled_by) and not slot.acquire_limits(limits):
+                return
             handler(message, protocol1_body, *rest)
             if fields.get("eta"):
                 # Celery registers the request as scheduled after the timer call, by which time the job has run.
@@ -290,6 +285,14 @@ def has_custom_strategy(task: Task) -> bool:
 def get_task_fields(message: Message) -> TaskFields:
     """Return the fields of a message that names its task in a header."""
     return {**message.headers, **message.payload} if is_hybrid(message) else message.headers
+
+
+def get_arguments(message: Message) -> tuple[Sequence[object], Mapping[str, object]]:
+    """Return a job's positional and keyword arguments, in any task protocol."""
+    body = message.payload
+    if isinstance(body, dict):
+        return body.get("args", ()), body.get("kwargs", {})
+    return body[0], body[1]
 
 
 def is_discarded(fields: TaskFields) -> bool:

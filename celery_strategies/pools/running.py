@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 from celery_strategies.upstream import task_stack
@@ -11,6 +12,12 @@ if TYPE_CHECKING:
 
 #: The slots of this process that are running a job, by task id as a string.
 running_slots: dict[str, TaskSlot] = {}
+
+
+def note_raised_exception(task_id: object, **_: object) -> None:
+    """Tell a job's slot which exception is being handled. This is a receiver of ``task_failure``."""
+    if slot := running_slots.get(str(task_id)):
+        slot.raised = sys.exc_info()[1]
 
 
 def fencing_token() -> int | None:

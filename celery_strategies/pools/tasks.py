@@ -23,6 +23,7 @@ from celery_strategies.broker.models import (
     SEQUENCE_HEADER,
     Failure,
     FailureCause,
+    LimitId,
     Placement,
     RequeueReason,
     TaskLimit,
@@ -43,6 +44,7 @@ from celery_strategies.pools.failures import (
     unwrap_exception,
 )
 from celery_strategies.pools.running import running_slots
+from celery_strategies.settings import LimitRule
 
 if TYPE_CHECKING:
     from celery_strategies.pools.runner import TaskRunner
@@ -81,6 +83,8 @@ class TaskSlot(MessageSlot):
     time_limits: TimeLimits
     #: Whether the current job has published a retry.
     has_retried = False
+    #: The exception of the current job. Celery reports another if this one cannot be pickled.
+    raised: BaseException | None = None
     #: When the current job has started, in ``time.monotonic()`` seconds.
     _started_at = 0.0
     #: Unix time in seconds.
@@ -115,7 +119,7 @@ class TaskSlot(MessageSlot):
         and is unacked at a MemoryError. Only ConnectionLost propagates, and exceptions such as SystemExit.
         """
         message.accept = self.runner.accept_content
-        self.has_retried = False
+        self.has_retried, self.raised = False, None
         try:
             self.runner.handle_message(message)
         except ConnectionLost:
@@ -157,6 +161,8 @@ class TaskSlot(MessageSlot):
         with a future ETA is only scheduled.
         """
         if self.schedule_if_not_due(fields):
+            return True
+        if (pause := self.get_pause(str(fields["task"]))) and not self.acquire_limits(pause):
             return True
         if fields["task"] in self.context.config.task_names:
             # Only this process lacks the task, as a spawned child may. The job would wait for this very worker.
@@ -200,6 +206,13 @@ class TaskSlot(MessageSlot):
     def _holds_broadcast_copy(self) -> bool:
         """Return whether the current job is this worker's copy of a broadcast job."""
         return self.reservation.queue == get_broadcast_queue(self.context.worker_id).name
+
+    def get_pause(self, task_name: str) -> list[TaskLimit]:
+        """Return the limit that holds back a task's jobs if the task may be paused, else no limit."""
+        paused = self.reservation.paused_tasks
+        if paused and task_name.encode(errors="replace") in paused:
+            return [TaskLimit(str(LimitId.for_task_pause(task_name).name), LimitRule())]
+        return []
 
     def acquire_limits(self, limits: list[TaskLimit]) -> bool:
         """Acquire the current job's task limits. Return False if the job was throttled in Redis instead.
@@ -295,8 +308,10 @@ class TaskSlot(MessageSlot):
         request.on_success(result)
         # Task.retry() raises such a Reject, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
-        if isinstance(reason, Exception) and not self.released:
-            self.dead_letter(f"rejected: {truncate_line(repr(reason))}", REJECT_CAUSE)
+        is_wanted = REJECT_CAUSE is not FailureCause.REPORTED or should_keep_failed(request.task)
+        if isinstance(reason, Exception) and not self.released and is_wanted:
+            traceback = describe_failure(value).traceback
+            self.dead_letter(f"rejected: {truncate_line(repr(reason))}", REJECT_CAUSE, traceback)
         elif is_retry or error is None or isinstance(error, Ignore):
             self._record_outcome("retried" if is_retry else "succeeded")
         else:
@@ -323,7 +338,7 @@ class TaskSlot(MessageSlot):
         elif self.pending_ack and not self.released:
             self._record_outcome("failed")
             if should_keep_failed(self.request.task):
-                self.keep_failed(describe_failure(info))
+                self.keep_failed(describe_failure(info, self.raised))
 
     def _preserve_retry_order(self) -> None:
         """If the job is ordered, put any retry that it has published first, while the job still blocks the rest.

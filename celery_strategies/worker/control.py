@@ -46,8 +46,6 @@ ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that concern jobs or tasks rather than the worker that receives them.
 FLEET_COMMANDS = (
     "limit",
-    "rate_limit",
-    "time_limit",
     "revoke",
     "revoke_by_stamped_headers",
     "terminate",

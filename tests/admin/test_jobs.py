@@ -138,6 +138,8 @@ def test_unusual_ids_and_names_are_found(app, find, publish, redis):
     task_id = uuid4()
     app.send_task("work", task_id=task_id)
     publish("é/1", "tâche[1]")
+    app.conf.strategies_fair_share = True
+    app.send_task("work", headers={"fair_key": 10**400})
     redis.client.lpush("jobs", "not json")
     assert find(ids=[task_id]) == str(task_id)
     assert find(ids=["é/1"], task="tâche[1]") == "é/1"
@@ -234,6 +236,30 @@ def test_a_delayed_retry_that_is_run_now_stays_first_in_its_group(
     assert drain(web1) == ""
     assert jobs.run_now(JobSelector()).changed == 1
     assert drain(web1) == "retry second"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        replace(FAIR, ordered=True, tenant_default_limit=LimitRule(1)),
+        QueueOptions(single_active=True),
+    ],
+    ids=["group", "single active consumer"],
+)
+def test_no_job_of_a_blocked_sequence_starts_while_it_is_moved(
+    jobs, store, publish, fake_worker, find, options
+):
+    store.set_queue_options("jobs", options)
+    names = " ".join(map(str, range(120)))
+    publish(names, tenant="acme")
+    web1, started = fake_worker(), []
+    store.schedule(web1.fetch().tag, time.time() + 600, Placement.KEEP_POSITION)
+    jobs.move(
+        JobSelector(), "other", create=True, on_progress=lambda _: started.append(drain(web1))
+    )
+    assert (set(started), find(queue="other")) == ({""}, names)
+    publish("new", tenant="acme")
+    assert drain(web1) == "new"
 
 
 def test_a_job_of_protocol_1_cannot_be_run_now(app, jobs, store, publish, fake_worker):

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, iter_audit_log
+from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot, iter_audit_log
 from celery_strategies.broker.browse import MAX_BATCH_BYTES, MessageReader
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.editing import MAX_DISTANCE
@@ -151,3 +151,22 @@ def test_a_reader_takes_fewer_large_messages_at_once(store, redis):
     [job_list] = get_kombu_lists(store, "jobs", [0])
     sizes = [len(batch) for batch in MessageReader(store).iter_list(job_list)]
     assert (sum(sizes), max(sizes[1:])) == (50, 3)
+
+
+def test_an_operation_changes_no_more_jobs_than_its_dry_run_has_counted(app, store, redis):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    store.classify("test", QueueSpec("jobs"), batch_size=3)
+    Control(app, store).pause("jobs", "a")
+    results = [
+        Jobs(app, store).delete(JobSelector(states=["paused"]), dry_run=each)
+        for each in (True, False)
+    ]
+    assert [result.changed for result in results] == [3, 3]
+
+
+def test_a_list_says_that_it_may_miss_jobs_while_another_operator_scans(app, store, redis):
+    redis.client.lpush("jobs", *map(build_message, range(COUNT)))
+    jobs, flags = Jobs(app, store), []
+    jobs.delete(UNWANTED, on_progress=lambda _: flags.append(jobs.list().is_unstable))
+    assert (flags[-1], jobs.list().is_unstable) == (True, False)

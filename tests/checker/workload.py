@@ -174,7 +174,7 @@ class Workload:
             self.publish(self.draw_job(behavior="terminate", duration=OVERRUN))
         return job
 
-    def publish(self, job: Job, **options: object) -> Job:
+    def publish(self, job: Job, **options: Any) -> Job:
         """Publish a job, with options that the checks do not know about, and return it."""
         self._send(self._build_signature(job).set(**options), job)
         return job

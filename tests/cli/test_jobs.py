@@ -54,17 +54,17 @@ def test_a_change_needs_confirmation(command, failed, get_audit_log):
     with patch("click.confirm"):
         assert command("jobs retry a") == "1 job retried\n"
     result = json.loads(command("jobs delete -f --json"))
-    assert result == {"changed": 2, "skipped": {}, "dry_run": False}
+    assert result == {"changed": 2, "skipped": {}, "unchanged_ids": [], "dry_run": False}
 
 
 def test_a_given_job_that_is_not_changed_is_an_error(command, failed):
     output = command("jobs retry a missing -f", exit_code=1)
-    assert output.startswith("1 job retried\nError: 1 of the given jobs could not be retried")
+    assert output.startswith("1 job retried\nError: not retried: missing.")
 
 
 def test_an_unset_variable_does_not_select_all_jobs(command, failed):
     assert "task must not be empty" in command("jobs delete -f --task ''", exit_code=2)
-    assert "could not be deleted" in command("jobs delete -f ''", exit_code=1)
+    assert "not deleted" in command("jobs delete -f ''", exit_code=1)
     assert "failed" in command("jobs list")
 
 

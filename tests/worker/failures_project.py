@@ -19,7 +19,7 @@ def exhaust(self):
 
 @app.task(name="late_error", acks_late=True)
 def late_error():
-    class UnpicklableError(Exception):
+    class UnpicklableError(ValueError):
         pass
 
     raise UnpicklableError("x" * 100_000)
@@ -50,6 +50,11 @@ def secret(password, seconds=0):
     write("secret")
     time.sleep(seconds)
     raise ValueError
+
+
+@app.task(name="secret_reject", keep_failed=False)
+def secret_reject():
+    raise Reject(ValueError(), requeue=False)
 
 
 @app.task(name="flaky", ignore_result=False)

@@ -8,6 +8,7 @@ import pytest
 from celery import chord
 
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect, iter_audit_log
+from celery_strategies.admin.snapshot import INDEFINITELY
 from tests.support.waiting import wait_until
 from tests.support.worker import wait_for_remote_control
 
@@ -44,12 +45,14 @@ def test_every_kind_of_failure_is_kept_once(app, jobs, start_worker, pool):
         expected["overrun"] = "TimeLimitExceeded", 1
     if pool == "prefork":
         expected["crash"] = "WorkerLostError", 1
-    for task in (*expected, "ignore", "secret", "work"):
+    for task in (*expected, "ignore", "secret", "secret_reject", "work"):
         args = ("argument",) if task in ("fail", "secret", "work") else ()
         app.send_task(task, args, headers={"fair_key": "acme"})
     worker = start_worker(project=PROJECT, pool=pool)
-    totals = wait_for_attempts(jobs, len(expected) + 5)
-    assert (totals.succeeded, totals.failed, totals.retried) == (2, len(expected) + 1, 2)
+    totals = wait_for_attempts(jobs, len(expected) + 6)
+    assert (totals.succeeded, totals.failed, totals.retried) == (2, len(expected) + 2, 2)
+    # Before Celery 5.7, a slot first records the failure of the rejected job.
+    wait_until(lambda: not jobs.list(JobSelector(task="secret*")).jobs, "the secrets are deleted")
     kept = jobs.list(FAILED).jobs
     assert sorted((job.task, (job.failure.error, job.attempts)) for job in kept) == sorted(
         expected.items()
@@ -121,6 +124,21 @@ def test_a_paused_task_blocks_no_other_and_keeps_its_order(send, start_worker, l
     command("resume --task late")
     started = [entry for entry in log.wait(7)[1:] if len(entry) == 1]
     assert (sorted(started), started.index("a") < started.index("b")) == (["a", "b", "c"], True)
+
+
+def test_a_pause_neither_fails_an_unusual_job_nor_an_unknown_task(redis, jobs, start_worker, log):
+    for task in ("work", "unreleased"):
+        jobs.store.pause_task(task, INDEFINITELY)
+        body = json.dumps({"task": task, "id": task, "args": ["a"]})  # Protocol 1, without kwargs.
+        properties = {"delivery_info": {"exchange": "", "routing_key": "jobs"}}
+        envelope = {"body": body, "content-type": "application/json", "properties": properties}
+        redis.client.lpush("jobs", json.dumps(envelope))
+    start_worker(strategies_unknown_task_grace=0)
+    wait_until(
+        lambda: len(jobs.list(JobSelector(states=["paused"])).jobs) == 2, "both are set aside"
+    )
+    jobs.store.resume_task("work")
+    assert log.wait(1) == ["a"]
 
 
 def test_the_pause_of_a_task_ends_by_itself(send, start_worker, log, command):

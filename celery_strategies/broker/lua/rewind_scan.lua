@@ -1,6 +1,7 @@
 -- Return a batch of scanned jobs to the front of their list. See lib/scans.lua. A subqueue's due jobs beyond a maximum
 -- follow them, because only the subqueue's last list can be scanned.
--- ARGV: prefix, queue, lease token, source ('kombu' or 'jobs'), priority, subqueue, maximum of due jobs (optional)
+-- ARGV: prefix, queue, lease token, source ('kombu' or 'jobs'), priority, subqueue, maximum of due jobs (before a scan;
+--   without it, the last call releases the lease)
 -- Returns: 'done'; 'more' if the call must be repeated; 'busy' if another caller holds the lease
 -- Safe to repeat: each call moves the next batch.
 local budget = require('budget')
@@ -50,5 +51,7 @@ local due = keys.due(queue, priority, subqueue)
 local surplus = tonumber(max_due) and call('LLEN', due) - max_due or 0
 if moved < scanned_length or move_back(due, surplus) < surplus then
   return 'more'
+elseif max_due == '' then
+  call('DEL', keys.editor(queue))
 end
 return 'done'

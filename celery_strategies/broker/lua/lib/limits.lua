@@ -15,6 +15,8 @@ local limits = {}
 
 -- A start that is late by up to this much does not delay the next one. Otherwise a rate could never be fully used.
 local RATE_TOLERANCE_MS = 100
+local STATE_FIELDS =
+  { 'concurrency', 'interval_ms', 'burst', 'override', 'workers', 'next_start', 'paused_until', 'held_until' }
 
 local now = clock.now_ms
 local changed = {}
@@ -42,9 +44,8 @@ end
 function limits.get_state(limit_id, options)
   local _, queue, tenant = ids.parse_limit(limit_id)
   options = queue and (options or queues.get_options(queue)) or {}
-  local fields = { 'concurrency', 'interval_ms', 'burst', 'override', 'workers', 'next_start', 'paused_until' }
-  local concurrency, interval_ms, burst, override, workers, next_start, paused_until =
-    unpack(call('HMGET', keys.limit(limit_id), unpack(fields)))
+  local concurrency, interval_ms, burst, override, workers, next_start, paused_until, held_until =
+    unpack(call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS)))
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not interval_ms then
     local rule = get_configured_rule(options, tenant) or {}
@@ -57,7 +58,8 @@ function limits.get_state(limit_id, options)
   if next_start > now + interval_ms * burst then
     next_start = now -- No rate gets this far ahead: the clock was set back, or the rule has changed.
   end
-  local available_at = math.max(next_start - interval_ms * (burst - 1), tonumber(paused_until) or 0)
+  local available_at =
+    math.max(next_start - interval_ms * (burst - 1), tonumber(paused_until) or 0, tonumber(held_until) or 0)
   local saturated = concurrency and (tonumber(call('HGET', keys.running, limit_id)) or 0) >= concurrency
   return {
     has_capacity = not saturated and available_at <= now,
