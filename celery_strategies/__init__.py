@@ -14,36 +14,44 @@ from celery_strategies.errors import (
     ImproperlyConfigured,
     LimitError,
     StrategiesError,
+    UniqueKeyError,
 )
 from celery_strategies.install import install
 from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.tenant import NO_TENANT, Publication
+from celery_strategies.publishing.unique import debounce, unique
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
+    from celery_strategies.pools.backoff import Backoff
     from celery_strategies.pools.coroutines import lifespan
     from celery_strategies.pools.running import fencing_token
 
 __all__ = (
     "NO_TENANT",
+    "Backoff",
     "FairShareError",
     "ImproperlyConfigured",
     "LimitError",
     "Publication",
     "StrategiesError",
     "StrategyConsumerMixin",
+    "UniqueKeyError",
     "__version__",
+    "debounce",
     "fencing_token",
     "lifespan",
     "limit",
     "limits_concurrency",
     "publish",
+    "unique",
 )
 
 #: Worker-side names and their modules, imported on first use to keep producers lightweight.
 _LAZY_IMPORTS = {
+    "Backoff": "celery_strategies.pools.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "lifespan": "celery_strategies.pools.coroutines",
     "fencing_token": "celery_strategies.pools.running",

@@ -16,6 +16,7 @@ __all__ = (
     "ImproperlyConfigured",
     "LimitError",
     "StrategiesError",
+    "UniqueKeyError",
     "invalid_setting",
     "suggest_name",
     "truncate_line",
@@ -38,7 +39,11 @@ class FairShareError(StrategiesError, ValueError):
 
 
 class LimitError(StrategiesError, ValueError):
-    """The ``key`` callable of a limit failed for a job, which becomes a dead letter."""
+    """The ``key`` or ``cost`` callable of a limit failed for a job, which becomes a dead letter."""
+
+
+class UniqueKeyError(StrategiesError, ValueError):
+    """A call of a unique or debounced task was not published, because of its key or its options."""
 
 
 class ImproperlyConfigured(celery.exceptions.ImproperlyConfigured, click.ClickException):

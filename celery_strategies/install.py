@@ -9,6 +9,8 @@ All process-wide changes are made here:
 * the wrapper around Celery's task sender;
 * the extension of Kombu's ``queue_purge``, which Celery's ways to purge a queue all call.
 
+Only declaring a unique or debounced task makes another: see ``publishing/unique.py``.
+
 Every ``celery`` command loads this package through its entry point, so none of these changes may
 affect an app without ``strategies_*`` settings.
 """

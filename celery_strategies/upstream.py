@@ -16,6 +16,7 @@ from celery._state import _task_stack  # type: ignore[attr-defined]
 from celery.app.amqp import AMQP
 from kombu.utils.json import dumps
 
+from celery_strategies.errors import unsupported_broker
 from celery_strategies.utils import override_item
 
 #: Celery's ``send_task_message(producer, name, message, **options)``.
@@ -66,15 +67,15 @@ def override_priority_steps(
         original_steps = getattr(channel, "priority_steps", None)
         if original_steps is None:
             return publish(*args)
-        put = channel._put
+        get_list = channel._q_for_pri
 
-        def put_with_steps(queue: str, message: object, **options: object) -> None:
-            """Add the message to one queue. An exchange may route it to several."""
+        def get_list_with_steps(queue: str, priority: int) -> str:
+            """Return the list for the message in one queue. An exchange may route it to several."""
             channel.priority_steps = get_steps(queue) or original_steps
-            put(queue, message, **options)
+            return get_list(queue, priority)
 
         try:
-            with override_item(vars(channel), "_put", put_with_steps):
+            with override_item(vars(channel), "_q_for_pri", get_list_with_steps):
                 return publish(*args)
         finally:
             channel.priority_steps = original_steps
@@ -83,24 +84,68 @@ def override_priority_steps(
         yield
 
 
+def get_destination(channel: Any, queue: str, envelope: dict[str, Any]) -> tuple[str, int]:
+    """Return the name, without the key prefix, and the priority of the list to which Kombu would push a message."""
+    priority = channel._get_message_priority(envelope, reverse=False)
+    return channel._q_for_pri(queue, priority), channel.priority(priority)
+
+
 @contextmanager
-def capture_messages(channel: Any) -> Iterator[dict[str, list[str]]]:
+def capture_messages(channel: Any, messages: defaultdict[str, list[Any]]) -> Iterator[None]:
     """Collect the messages published inside the block instead of sending them.
 
     Unlike ``Producer.batch()``, this does not require Kombu 5.7.
 
     Args:
         channel: A channel of Kombu's Redis transport.
-
-    Yields:
-        The serialized messages by Redis list name, oldest first.
+        messages: Receives the serialized messages by Redis list name, oldest first.
     """
-    messages: dict[str, list[str]] = defaultdict(list)
 
     def capture(queue: str, message: dict[str, object], **_: object) -> None:
         """Add a serialized message to the collected ones of its priority list."""
-        priority = channel._get_message_priority(message, reverse=False)
-        messages[channel._q_for_pri(queue, priority)].append(dumps(message))
+        messages[get_destination(channel, queue, message)[0]].append(dumps(message))
 
     with override_item(vars(channel), "_put", capture):
-        yield messages
+        yield
+
+
+@contextmanager
+def override_put(
+    producer: Any, put: Callable[[Any, str, dict[str, Any]], None], is_dropped: Callable[[], bool]
+) -> Iterator[None]:
+    """Make a producer pass its messages to a function inside the block, instead of pushing them to Redis lists.
+
+    Args:
+        producer: A ``kombu.Producer``.
+        put: Called in each attempt with the channel, and with each queue that receives the message and its envelope.
+        is_dropped: Once this returns True, further messages, such as the ``task-sent`` event, are not published.
+
+    Raises:
+        ImproperlyConfigured: The transport is not Redis.
+    """
+    publish = producer._publish
+
+    def publish_through(*args: object) -> object:
+        """Make one attempt to publish, with the function on the current channel."""
+        channel = producer.channel
+        if not hasattr(channel, "_q_for_pri"):
+            raise unsupported_broker(producer.connection.transport.driver_type)
+        if is_dropped():
+            return None
+        with override_item(
+            vars(channel), "_put", lambda queue, envelope, **_: put(channel, queue, envelope)
+        ):
+            return publish(*args)
+
+    with override_item(vars(producer), "_publish", publish_through):
+        yield
+
+
+def get_envelope(message: Any) -> dict[str, Any]:
+    """Return the decoded envelope of a message that one of Kombu's virtual transports has received, or an empty one."""
+    return getattr(message, "_raw", {})
+
+
+def get_registered_task(app: Celery, name: str) -> Any:
+    """Return a task of an app, or None, without finalizing the app."""
+    return vars(app)["_tasks"].get(name)

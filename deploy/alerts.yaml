@@ -41,7 +41,7 @@ groups:
       - alert: CeleryHighFailureRate
         expr: >
           sum by (task) (rate(celery_strategies_attempts_total{outcome="failed"}[10m]))
-          / sum by (task) (rate(celery_strategies_attempts_total{outcome!="retried"}[10m])) > 0.1
+          / sum by (task) (rate(celery_strategies_attempts_total{outcome=~"succeeded|failed"}[10m])) > 0.1
         for: 10m
         annotations:
           summary: "{{ $value | humanizePercentage }} of the jobs of {{ $labels.task }} fail."

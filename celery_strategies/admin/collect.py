@@ -110,7 +110,7 @@ def _build_tasks(
             name,
             Activity.add_up(activities[name] or idle),
             pauses[name].paused_until_ms if name in pauses else None,
-            pauses[name].backlog if name in pauses else 0,
+            pauses[name].backlog if name in pauses and pauses[name].paused_until_ms else 0,
         )
         for name in sorted(names)
     }
@@ -266,6 +266,7 @@ class _Collector:
                 for task, stats in totals.items()
             },
             failed_not_run=max(0, record.dead_letters - record.evictable),
+            unique_keys=record.unique_keys,
             failed_dropped=record.evicted,
         )
         return add_latencies(self.reader, queue, record, self.now_ms)
@@ -353,6 +354,10 @@ class _Collector:
             available_at_ms=record.available_at_ms,
             paused_until_ms=record.paused_until_ms if is_paused else None,
             is_overridden=record.is_overridden,
+            backoff_until_ms=record.backoff_until_ms
+            if record.backoff_until_ms > self.now_ms
+            else None,
+            total_cost=record.total_cost,
             backlog=self.backlog_by_limit[limit_id],
             running_jobs=self.jobs_by_limit.get(limit_id, []),
         )

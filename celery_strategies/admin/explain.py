@@ -10,6 +10,7 @@ from celery_strategies.admin.formatting import (
     format_count,
     format_duration,
     format_pause,
+    format_rate,
     format_tenant,
 )
 from celery_strategies.admin.messages import summarize_message
@@ -68,7 +69,7 @@ def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
         snapshot: A recent result of [`collect_snapshot`][celery_strategies.admin.collect_snapshot].
         job: A result of [`Jobs.show`][celery_strategies.admin.Jobs.show].
     """
-    description, message = _describe_job(store, snapshot, job), job.stored
+    description, message = _describe_job(store, snapshot, job) + _describe_key(job), job.stored
     if not isinstance(message, QueuedMessage):
         return Explanation(description, [])
     queue = snapshot.queues.get(job.queue)
@@ -104,6 +105,15 @@ def _describe_job(store: Store, snapshot: Snapshot, job: Job) -> str:
     # A job with an ETA becomes scheduled only once a worker has fetched it.
     due = f", and is due in {format_duration(delay)}" if delay > 0 else ""
     return f"is {job.state.value} (priority {job.priority}){due}"
+
+
+def _describe_key(job: Job) -> str:
+    """Return a sentence about the key that a job holds, or an empty string."""
+    if job.unique is None:
+        return ""
+    if job.unique == "debounce":
+        return f". It is debounced, and has the arguments of the last of {format_count(job.merged_calls + 1, 'call')}"
+    return f". It is unique until its {job.unique}, and has suppressed {format_count(job.merged_calls, 'duplicate')}"
 
 
 def _describe_reservation(store: Store, snapshot: Snapshot, tag: DeliveryTag | None) -> str:
@@ -215,9 +225,13 @@ class _Explainer:
             if limit.concurrency is not None and len(limit.running_jobs) >= limit.concurrency:
                 jobs = self._describe_jobs(limit.running_jobs)
                 yield f"{limit.name} is at its concurrency limit of {limit.concurrency}: {jobs}"
+            elif limit.backoff_until_ms:
+                delay = format_duration((limit.backoff_until_ms - self.snapshot.now_ms) / 1000)
+                yield f"{limit.name} is closed for {delay}, because a job has raised Backoff"
             elif limit.available_at_ms > self.snapshot.now_ms:
                 delay = format_duration((limit.available_at_ms - self.snapshot.now_ms) / 1000)
-                yield f"{limit.name} allows the next start in {delay}"
+                costs = f", as jobs use its {format_rate(limit.interval_ms)} by their costs"
+                yield f"{limit.name} allows the next start in {delay}{'' if limit.total_cost is None else costs}"
         if self.job_list.blocked_by:
             yield "the jobs run in order, and an earlier one waits for a limit or for its retry"
         elif self.job_list.is_blocked and self.snapshot.get_capacity(self.queue, self.job_list):

@@ -52,7 +52,7 @@ METRICS = {
         "1 if the priority strategy has kept a queue waiting for a minute.", ("queue",)
     ),
     "attempts_total": Metric(
-        "Attempts that have ended, by outcome: succeeded, failed or retried.",
+        "Attempts that have ended, by outcome: succeeded, failed, retried or backoff.",
         ("queue", "task", "outcome"),
         CounterMetricFamily,
     ),
@@ -60,10 +60,22 @@ METRICS = {
     "failed_dropped_total": Metric(
         "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
     ),
+    "merged_calls_total": Metric(
+        "Calls of unique or debounced tasks for which an earlier job stands.",
+        ("queue", "task"),
+        CounterMetricFamily,
+    ),
+    "unique_keys": Metric("Jobs that hold a unique or debounce key.", ("queue",)),
     "task_paused": Metric("1 for each paused task.", ("task",)),
     "tenant_backlog": Metric("Waiting, throttled and paused jobs.", ("queue", "tenant")),
     "limit_running_jobs": Metric("Running jobs that count toward a limit.", ("limit",)),
     "limit_backlog": Metric("Queued jobs that a limit applies to.", ("limit",)),
+    "limit_backoff_seconds": Metric(
+        "Time until a limit's back-off ends. Absent without one.", ("limit",)
+    ),
+    "limit_cost_total": Metric(
+        "Units that jobs have used of a rate with costs.", ("limit",), CounterMetricFamily
+    ),
 }
 
 #: The one histogram.
@@ -127,6 +139,14 @@ class MetricsCollector(Collector):
         for limit in limits[: self.max_series]:
             yield "limit_running_jobs", (limit.name,), len(limit.running_jobs)
             yield "limit_backlog", (limit.name,), limit.backlog
+            if limit.backoff_until_ms:
+                yield (
+                    "limit_backoff_seconds",
+                    (limit.name,),
+                    (limit.backoff_until_ms - snapshot.now_ms) / 1000,
+                )
+            if limit.total_cost is not None:
+                yield "limit_cost_total", (limit.name,), limit.total_cost
 
     def _iter_queue_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
         """Yield the samples of one queue and its tenants."""
@@ -142,7 +162,10 @@ class MetricsCollector(Collector):
         yield "starving", (queue.name,), bool(snapshot.get_starving_behind(queue))
         yield "failed_not_run", (queue.name,), queue.failed_not_run
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
+        yield "unique_keys", (queue.name,), queue.unique_keys
         for task, activity in queue.activity_by_task.items():
+            if activity.totals.merged:
+                yield "merged_calls_total", (queue.name, task), activity.totals.merged
             for outcome in get_args(OutcomeKind):
                 yield (
                     "attempts_total",

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from datetime import datetime
 
-from celery_strategies.admin.snapshot import INDEFINITELY, Latency
+from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.stats import RUNTIME_BOUNDS
 
@@ -68,10 +68,13 @@ def format_rate(interval_ms: float) -> str | None:
     """Format the time between two starts as a Celery rate, such as ``10/m``. Return None for 0."""
     if not interval_ms:
         return None
-    for unit, unit_ms in (("s", 1000), ("m", 60_000)):
-        if interval_ms <= unit_ms:
-            return f"{unit_ms / interval_ms:g}/{unit}"
-    return f"{3_600_000 / interval_ms:g}/h"
+    for unit, unit_ms in (("s", 1000), ("m", 60_000), ("h", 3_600_000)):
+        # The first unit with a whole number is probably the one that the user wrote.
+        count = round(unit_ms / interval_ms, 6)
+        if count >= 1 and count.is_integer():
+            return f"{count:.0f}/{unit}"
+    count = round(86_400_000 / interval_ms, 6)
+    return f"{count:.0f}/d" if count >= 1 and count.is_integer() else f"{1000 / interval_ms:g}/s"
 
 
 def format_pause(until_ms: int) -> str:
@@ -79,6 +82,16 @@ def format_pause(until_ms: int) -> str:
     if until_ms >= INDEFINITELY:
         return "paused indefinitely"
     return f"paused until {format_time(until_ms)}"
+
+
+def format_limit_notes(limit: Limit) -> str:
+    """Describe a limit's pause, back-off and costs, if it has any."""
+    notes = [
+        limit.paused_until_ms and format_pause(limit.paused_until_ms),
+        limit.backoff_until_ms and f"backing off until {format_time(limit.backoff_until_ms)}",
+        limit.total_cost is not None and f"weighted: {limit.total_cost:,.0f} units used so far",
+    ]
+    return "; ".join(note for note in notes if isinstance(note, str))
 
 
 def format_time(time_ms: float) -> str:

@@ -177,7 +177,7 @@ class Jobs:
         def retry(job: Job, message: StoredMessage) -> Edit | str:
             if job.is_revoked or job.has_expired(now_ms):
                 return "revoked" if job.is_revoked else "expired"
-            if _is_broadcast_copy(job):
+            if _is_broadcast_queue(job.queue):
                 return "broadcast"
             replacement = rewrite_message(message.raw, sent_at=time.time())
             return Edit(message, replacement, job.queue, job.priority or 0)
@@ -231,7 +231,7 @@ class Jobs:
         A job keeps its tenant and its ETA. It keeps its priority too, or gets the next higher one that the queue has.
 
         Args:
-            selector: The jobs to move. Failed jobs are not considered, and running ones are skipped.
+            selector: The jobs to move. Failed and broadcast jobs are not considered, and running ones are skipped.
             to: The name of the queue.
             create: Accept a queue that neither the app nor the broker knows.
             dry_run: Count the jobs, and change nothing.
@@ -245,20 +245,20 @@ class Jobs:
         search, configured = operation.search, self.app.amqp.queues.get(validate_name(to))
         if not create:
             search.require_queue(to)
-        if to.startswith(get_broadcast_queue("").name) or (configured and is_broadcast(configured)):
+        if _is_broadcast_queue(to) or (configured and is_broadcast(configured)):
             raise StrategiesError(f"cannot move jobs to {to}, which is a broadcast queue")
         if selector.queue == to:
             raise StrategiesError(f"the jobs are already in {to}")
-        search.queues = [queue for queue in search.queues if queue != to]
+        search.queues = [
+            queue for queue in search.queues if queue != to and not _is_broadcast_queue(queue)
+        ]
         steps = get_consumed_priorities(self.app, to)
 
-        def move(job: Job, message: StoredMessage) -> Edit | str:
-            if _is_broadcast_copy(job):
-                return "broadcast"
+        def move(job: Job, message: StoredMessage) -> Edit:
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
             return Edit(message, rewrite_message(message.raw, queue=to), to, priority)
 
-        return operation.run(move, dry_run, on_progress)
+        return operation.run(move, dry_run, on_progress, applies_to_all=True)
 
     def delete(
         self,
@@ -275,12 +275,14 @@ class Jobs:
             on_progress: Called now and then with the number of jobs changed so far.
         """
         operation = _Operation(self, "delete", selector, set(JobState))
-        return operation.run(lambda _, message: Edit(message), dry_run, on_progress)
+        return operation.run(
+            lambda _, message: Edit(message), dry_run, on_progress, applies_to_all=True
+        )
 
 
-def _is_broadcast_copy(job: Job) -> bool:
-    """Return whether a job is one worker's copy of a broadcast message."""
-    return job.queue.startswith(get_broadcast_queue("").name)
+def _is_broadcast_queue(name: str) -> bool:
+    """Return whether a queue holds one worker's copies of broadcast messages."""
+    return name.startswith(get_broadcast_queue("").name)
 
 
 def _get_blocked_sequence(
@@ -313,13 +315,17 @@ class _Operation:
         self._skipped = defaultdict[str, set[str]](set)
 
     def run(
-        self, verb: Verb, dry_run: bool, on_progress: ProgressCallback | None
+        self,
+        verb: Verb,
+        dry_run: bool,
+        on_progress: ProgressCallback | None,
+        *,
+        applies_to_all: bool = False,
     ) -> OperationResult:
-        """Change the jobs, or with *dry_run* only count them."""
+        """Change the jobs, or with *dry_run* only count them. *applies_to_all* says that no queued job is skipped."""
         self._verb, self._on_progress = verb, on_progress
         if dry_run:
-            for job in self.search:
-                self._changed += len(self._plan([job]))
+            self._count_all(applies_to_all)
             return self._get_result()
         store, actor = self._jobs.store, self._jobs.actor
         first_entry = audit.add_entry(
@@ -342,6 +348,15 @@ class _Operation:
         skipped = {**self._skipped, "age unknown": self.search.unknown_age}
         counts = {reason: len(jobs) for reason, jobs in skipped.items() if jobs}
         return OperationResult(self._changed, counts, sorted(self._unchanged_ids))
+
+    def _count_all(self, applies_to_all: bool) -> None:
+        """Count the jobs that the verb would change. Queued jobs are read only if their contents matter."""
+        search = self.search
+        if applies_to_all and search.selector.get_conditions().keys() <= {"queue", "states"}:
+            self._changed += sum(map(search.count_queued, search.queues))
+            search.states -= {JobState.SCHEDULED, *QUEUED_STATES}
+        for job in search:
+            self._changed += len(self._plan([job]))
 
     def _edit_all(self) -> None:
         """Change the selected jobs of all queues."""

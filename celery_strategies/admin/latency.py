@@ -67,5 +67,5 @@ def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int
         if not due:
             return Latency(0) if len(batch) >= job_list.length else None
         summary = due[0]
-    since_ms = max(summary.sent_at_ms or 0, summary.eta_ms or 0)
+    since_ms = max(summary.sent_at_ms or 0, summary.eta_ms or 0, summary.due_at_ms or 0)
     return Latency(max(0, now_ms - since_ms) / 1000) if since_ms else None

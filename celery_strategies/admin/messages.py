@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from celery_strategies.broker.models import Envelope
-from celery_strategies.publishing.sender import SENT_AT_HEADER, SENT_AT_PROPERTY
+from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope
+from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_HEADER, SENT_AT_PROPERTY
 
 
 class MessageSummary(NamedTuple):
@@ -24,6 +24,8 @@ class MessageSummary(NamedTuple):
     eta_ms: int | None
     expires_ms: int | None
     sent_at_ms: int | None
+    #: When the wait of a debounced call ends.
+    due_at_ms: int | None
     headers: dict[str, Any]
 
     def get_tenant(self, header: str | None) -> str | None:
@@ -48,6 +50,9 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
     sent_at_ms, retries = None, headers.get("retries")
     with suppress(KeyError, TypeError, ValueError, OverflowError):
         sent_at_ms = int(1000 * float(properties.get(SENT_AT_PROPERTY) or headers[SENT_AT_HEADER]))
+    due_at_ms = None
+    with suppress(KeyError, TypeError, ValueError, OverflowError):
+        due_at_ms = int(1000 * float(properties[DUE_AT_PROPERTY]))
     return MessageSummary(
         task=str(headers["task"]) if headers.get("task") else None,
         task_id=str(task_id) if task_id else None,
@@ -56,6 +61,7 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
         eta_ms=_parse_time(headers.get("eta")),
         expires_ms=_parse_time(headers.get("expires")),
         sent_at_ms=sent_at_ms,
+        due_at_ms=due_at_ms,
         headers=headers,
     )
 
@@ -77,7 +83,7 @@ def rewrite_message(
     Args:
         raw: The stored message.
         queue: The new queue, to which the job's retries then go as well.
-        sent_at: The new time of publication, in Unix seconds.
+        sent_at: The new time of publication, in Unix seconds. The job's earlier waits are then forgotten.
         clear_eta: Whether to remove the ETA from the headers.
     """
     try:
@@ -87,6 +93,8 @@ def rewrite_message(
             properties["delivery_info"].update(exchange="", routing_key=queue)
         if sent_at is not None:
             properties[SENT_AT_PROPERTY] = round(sent_at, 3)
+            properties.pop(DUE_AT_PROPERTY, None)
+            properties.pop(BACKOFF_SINCE_PROPERTY, None)
         if clear_eta and (envelope["headers"] or {}).get("eta"):
             envelope["headers"]["eta"] = None
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError):

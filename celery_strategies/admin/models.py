@@ -18,6 +18,7 @@ from celery_strategies.broker.browse import (
     ReservedMessage,
     ScheduledMessage,
 )
+from celery_strategies.broker.models import UniqueMode
 
 
 @dataclass(frozen=True)
@@ -59,6 +60,8 @@ class Job:
         started_at_ms: When a running job was fetched.
         failure: Set for a failed job.
         is_revoked: Whether a worker will discard the job because its id is revoked.
+        unique: Set while the job holds a key: until its `start` or its `end`, or as a `debounce`.
+        merged_calls: How many later calls the job stands for.
     """
 
     id: str
@@ -80,6 +83,8 @@ class Job:
     started_at_ms: int | None = None
     failure: JobFailure | None = None
     is_revoked: bool = False
+    unique: UniqueMode | None = None
+    merged_calls: int = 0
 
     @property
     def since_ms(self) -> int | None:

@@ -35,7 +35,7 @@ from celery_strategies.broker.browse import (
     get_fingerprint,
     parse_envelope,
 )
-from celery_strategies.broker.models import FailureCause, QueueOptions
+from celery_strategies.broker.models import FailureCause, QueueOptions, UniqueMarker
 from celery_strategies.broker.queries import JobList
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import build_queue_options
@@ -53,6 +53,10 @@ ERRORS_BY_CAUSE = {
 }
 #: The id of a message that has no task id begins with this.
 DERIVED_ID_PREFIX = "message-"
+#: Text that no JSON encoder escapes.
+PLAIN_TEXT = re.compile(r"[A-Za-z0-9_.:-]+")
+#: Captures the value of a field named ``id`` if that is a string, and else nothing.
+ID_FIELD = re.compile(rb'"id": ?(?:"([^"]*)")?')
 
 Message: TypeAlias = QueuedMessage | ScheduledMessage | ReservedMessage | FailedMessage
 
@@ -88,7 +92,7 @@ class Search:
         self.examined = 0
         #: The fingerprints of the jobs that were left out only because their age is unknown.
         self.unknown_age: set[str] = set()
-        self._fragments = _get_fragments(selector)
+        self._fragments, self._plain_ids = _get_fragments(selector), _get_plain_ids(selector)
         self._tenant_headers: dict[str, str | None] = {}
 
     @cached_property
@@ -203,19 +207,44 @@ class Search:
                 jobs.append(job)
             elif is_selected is None:
                 self.unknown_age.add(get_fingerprint(message.raw))
+        jobs = [
+            self._add_unique_key(job) if job.stored.raw.endswith(b'"}') else job for job in jobs
+        ]
         revoked = queries.find_revoked(self.store, [job.id for job in jobs])
         return [replace(job, is_revoked=True) if job.id in revoked else job for job in jobs]
 
+    def _add_unique_key(self, job: Job) -> Job:
+        """Return a job with the state of its key, if it holds one. A debounced job gets its latest call and ETA."""
+        marker = UniqueMarker.from_envelope(parse_envelope(job.stored.raw))
+        record = queries.get_unique(self.store, marker) if marker else None
+        if marker is None or record is None:
+            return job
+        if record.pending:
+            job = replace(
+                job, arguments=summarize_message(parse_envelope(record.pending)).arguments
+            )
+        return replace(
+            job,
+            unique=marker.mode,
+            merged_calls=record.calls,
+            eta_ms=record.due_at_ms or job.eta_ms,
+        )
+
     def _filter_by_text(self, messages: Iterable[Message]) -> Iterable[Message]:
         """Drop the messages that cannot match, which is far cheaper than decoding them."""
-        for alternatives in self._fragments:
-            if len(alternatives) == 1:
-                messages = [each for each in messages if alternatives[0] in each.raw]
-            else:
-                messages = [
-                    each for each in messages if any(map(each.raw.__contains__, alternatives))
-                ]
+        for fragment in self._fragments:
+            messages = [each for each in messages if fragment in each.raw]
+        if self._plain_ids:
+            messages = [each for each in messages if _may_have_id(each.raw, self._plain_ids)]
         return messages
+
+    def count_queued(self, queue: str) -> int:
+        """Return the number of a queue's queued and scheduled jobs in the selected states, without reading them."""
+        groups = chain(self.iter_subqueues(queue), self.iter_kombu_lists(queue))
+        count = sum(job_list.length for job_list in chain.from_iterable(groups))
+        return count + (
+            queries.count_scheduled(self.store, queue) if JobState.SCHEDULED in self.states else 0
+        )
 
     def _get_state(self, queue: str, job_list: JobList) -> JobState:
         """Return the state of the jobs in a list."""
@@ -287,15 +316,26 @@ def _describe_failure(message: FailedMessage) -> JobFailure:
     )
 
 
-def _get_fragments(selector: JobSelector) -> list[list[bytes]]:
-    """Return groups of texts. The message of a selected job contains a text of each group."""
-    groups = [[_get_fragment(name)] for name in (selector.task, selector.tenant) if name]
-    if selector.ids and not any(each.startswith(DERIVED_ID_PREFIX) for each in selector.ids):
-        # Kombu stores UUID objects without hyphens, so a fragment must not span one.
-        groups.append([_get_fragment(each.replace("-", " ")) for each in selector.ids])
-    return [group for group in groups if all(group)]
+def _get_fragments(selector: JobSelector) -> list[bytes]:
+    """Return texts that the message of every selected job contains."""
+    return [
+        max(PLAIN_TEXT.findall(name), key=len, default="").encode()
+        for name in (selector.task, selector.tenant)
+        if name
+    ]
 
 
-def _get_fragment(name: str) -> bytes:
-    """Return the longest part of a name or pattern that no JSON encoder escapes."""
-    return max(re.findall(rb"[A-Za-z0-9_.-]+", name.encode(errors="ignore")), key=len, default=b"")
+def _get_plain_ids(selector: JobSelector) -> set[bytes]:
+    """Return a selector's ids if each is a task id that is stored as it is written. Else return none."""
+    ids = selector.ids or ()
+    is_plain = all(
+        PLAIN_TEXT.fullmatch(each) and not each.startswith(DERIVED_ID_PREFIX) for each in ids
+    )
+    return {each.encode() for each in ids} if is_plain else set()
+
+
+def _may_have_id(raw: bytes, ids: set[bytes]) -> bool:
+    """Return whether a message may have one of some task ids, without decoding it."""
+    found = ID_FIELD.findall(raw)
+    # The id may also be a typed value or a number, or be only in the properties.
+    return not found or b"" in found or not ids.isdisjoint(found)

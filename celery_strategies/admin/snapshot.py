@@ -170,11 +170,15 @@ class Limit:
     interval_ms: float
     #: How many jobs the rate lets start at once.
     burst: int
-    #: When the rate allows the next start.
+    #: When the rate and a back-off allow the next start.
     available_at_ms: float
     paused_until_ms: int | None
     #: Whether an operator has set the concurrency or the rate.
     is_overridden: bool
+    #: Until when a job's ``Backoff`` has closed the limit.
+    backoff_until_ms: int | None
+    #: The sum of the costs of the started jobs, if each job has its own cost.
+    total_cost: float | None
     #: The queued jobs that the limit applies to. Throttled jobs count only for their task limit.
     backlog: int
     running_jobs: list[RunningJob]
@@ -254,6 +258,8 @@ class Queue:
     failed_not_run: int
     #: How many failed jobs the retention has dropped.
     failed_dropped: int
+    #: How many of the queue's jobs hold a unique or debounce key.
+    unique_keys: int
     #: None if unknown.
     latency: Latency | None = None
     #: For at least how many seconds the next job has been the same, although its limits let it start.

@@ -132,6 +132,14 @@ class Keys:
         """Return the key of the sorted set of the dead letters that the retention may drop."""
         return self._queue_key(queue, "evictable")
 
+    def unique(self, key: str) -> str:
+        """Return the key of the hash that names the job which holds a unique key."""
+        return f"{self.root}unique:{key}"
+
+    def unique_keys(self, queue: str) -> str:
+        """Return the key of the sorted set of the unique keys that a queue's jobs hold."""
+        return self._queue_key(queue, "unique_keys")
+
     def leases(self, queue: str) -> tuple[str, str]:
         """Return the keys that exist while a queue's backlog is being classified, or scanned by an operator."""
         return self._queue_key(queue, "classifier"), self._queue_key(queue, "editor")

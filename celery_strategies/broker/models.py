@@ -164,6 +164,35 @@ class TaskLimit(NamedTuple):
     per_worker: bool = False
     #: The run time after which a job stops counting toward the concurrency; 0 for never.
     duration_ms: float = 0
+    #: How many units of the rate the job uses. None for a limit without costs, where that is 1.
+    cost: float | None = None
+    #: Whether the name includes a key.
+    is_keyed: bool = False
+
+
+#: Until when a job holds its key. A debounced job holds it until it starts, and later calls replace its message.
+UniqueMode: TypeAlias = Literal["start", "end", "debounce"]
+
+
+class UniqueMarker(NamedTuple):
+    """The last field of a unique or debounced job's envelope. See ``lua/lib/unique.lua``."""
+
+    #: A hexadecimal digest.
+    key: str
+    #: Tells this message from all others with the same key, and from its own retries.
+    token: str
+    mode: UniqueMode
+
+    def encode(self) -> str:
+        """Return the marker as it is in the envelope."""
+        return " ".join(self)
+
+    @classmethod
+    def from_envelope(cls, envelope: Envelope) -> UniqueMarker | None:
+        """Return the marker of a message, if it has a valid one."""
+        text = envelope.get("unique")
+        match = isinstance(text, str) and re.fullmatch(r"(\w+) (\w+) (start|end|debounce)", text)
+        return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None
 
 
 def serialize_rule(rule: LimitRule) -> dict[str, float]:
@@ -221,6 +250,8 @@ class QueueOptions:
 #: The header of a retry that holds the ``sequence_id`` of the job that has published it. A retry that arrives in that
 #: sequence goes to its front. In any other, it is a new job.
 SEQUENCE_HEADER = "x-strategies-sequence"
+#: The message property with the Unix time at which a job first raised ``Backoff``.
+BACKOFF_SINCE_PROPERTY = "backoff_since"
 
 
 def with_sequence_header(

@@ -37,7 +37,13 @@ def purge_hidden_jobs(
     keys = Keys(get_kombu_names(connection))
     priorities = keys.get_own_priorities(used_priorities)
     lists = keys.kombu_lists([QueueSpec(queue, priorities)])
-    evidence = [keys.state(queue), keys.scheduled(queue), keys.stats(queue), *lists]
+    evidence = [
+        keys.state(queue),
+        keys.scheduled(queue),
+        keys.stats(queue),
+        keys.unique_keys(queue),
+        *lists,
+    ]
     try:
         # A plain client, because Kombu's adds the key prefix to only some commands.
         if not Redis(connection_pool=channel.pool).exists(*evidence):

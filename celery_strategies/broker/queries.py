@@ -20,6 +20,7 @@ from celery_strategies.broker.models import (
     ReservationRecord,
     Retention,
     SubqueueId,
+    UniqueMarker,
     WorkerInfo,
 )
 from celery_strategies.broker.store import Store
@@ -102,6 +103,7 @@ class QueueRecord(NamedTuple):
     #: How many of the dead letters the retention may drop, and how many it has dropped.
     evictable: int
     evicted: int
+    unique_keys: int
     #: The fingerprint of the job that workers have last seen to be next, and since when. See ``maintain_queues.lua``.
     next_job: tuple[str, int] | None
     #: The id of the worker that holds the single active consumer lock.
@@ -121,6 +123,10 @@ class LimitRecord(NamedTuple):
     #: May be in the past. 0 if the limit has no pause.
     paused_until_ms: int = 0
     is_overridden: bool = False
+    #: May be in the past. 0 if no job has raised ``Backoff``.
+    backoff_until_ms: int = 0
+    #: The sum of the costs of the started jobs. None for a limit without costs.
+    total_cost: float | None = None
 
 
 def get_time_ms(store: Store) -> int:
@@ -178,9 +184,34 @@ def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
     return get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
 
 
+def count_scheduled(store: Store, queue: str) -> int:
+    """Return the number of a queue's scheduled jobs."""
+    return store.connection.execute("ZCARD", store.keys.scheduled(queue))
+
+
 def is_rearranging(store: Store, queues: Sequence[str]) -> bool:
     """Return whether many jobs of these queues are passing from one list to another."""
     return any(execute_batched(store, [("EXISTS", *store.keys.leases(queue)) for queue in queues]))
+
+
+class UniqueRecord(NamedTuple):
+    """The state of a unique key. See ``lua/lib/unique.lua``."""
+
+    calls: int
+    due_at_ms: int | None
+    #: The message of a debounced job's latest call, if the queued one is older.
+    pending: bytes | None
+
+
+def get_unique(store: Store, marker: UniqueMarker) -> UniqueRecord | None:
+    """Return the state of a message's key, or None if the message does not hold it."""
+    fields = ("token", "calls", "due_at", "pending")
+    token, calls, due_at, pending = store.connection.execute(
+        "HMGET", store.keys.unique(marker.key), *fields
+    )
+    if token != marker.token.encode():
+        return None
+    return UniqueRecord(int(calls or 0), int(float(due_at)) if due_at else None, pending)
 
 
 def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
@@ -218,13 +249,14 @@ def get_bound_queues(store: Store) -> set[str]:
 
 def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) -> QueueRecord:
     """Return the state of a queue, apart from its subqueues and limits. *priorities* are those of Kombu's lists."""
-    scheduled, due, dead_letters, evictable = execute_batched(
+    scheduled, due, dead_letters, evictable, unique_keys = execute_batched(
         store,
         [
             ("ZCARD", store.keys.scheduled(queue)),
             ("ZCOUNT", store.keys.scheduled(queue), "-inf", now_ms),
             ("XLEN", store.keys.dead(queue)),
             ("ZCARD", store.keys.evictable(queue)),
+            ("ZCARD", store.keys.unique_keys(queue)),
         ],
     )
     first_due = (
@@ -254,6 +286,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
         first_due_ms=float(first_due[1]) if first_due else None,
         dead_letters=dead_letters,
         evictable=evictable,
+        unique_keys=unique_keys,
         evicted=int(state.get("evicted", 0)),
         next_job=(state["next_job"], int(state["next_job_since"]))
         if state.keys() >= {"next_job", "next_job_since"}
@@ -358,15 +391,25 @@ def get_limits(
         "next_start",
         "paused_until",
         "override",
+        "backoff_until",
+        "total_cost",
     )
     replies = execute_batched(
         store, [("HMGET", store.keys.limit(limit_id), *fields) for limit_id in limit_ids]
     )
     records = {}
     for limit_id, reply in zip(limit_ids, replies, strict=True):
-        concurrency, interval_ms, burst, workers, next_start, paused_until, override = (
-            None if value is None else float(value) for value in reply
-        )
+        (
+            concurrency,
+            interval_ms,
+            burst,
+            workers,
+            next_start,
+            paused_until,
+            override,
+            backoff_until,
+            total_cost,
+        ) = (None if value is None else float(value) for value in reply)
         if options and concurrency is None and interval_ms is None:
             concurrency, interval_ms, burst = _get_configured_rule(limit_id, options) or LimitRule()
         if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
@@ -376,9 +419,16 @@ def get_limits(
             interval_ms=(interval_ms or 0) / (workers or 1),  # Celery's rate_limit is per worker.
             burst=int(burst or 1),
         )
-        available_at_ms = (next_start or 0) - rule.interval_ms * (rule.burst - 1)
+        available_at_ms = max(
+            (next_start or 0) - rule.interval_ms * (rule.burst - 1), backoff_until or -math.inf
+        )
         records[limit_id] = LimitRecord(
-            rule, available_at_ms, int(paused_until or 0), bool(override)
+            rule,
+            available_at_ms,
+            int(paused_until or 0),
+            bool(override),
+            int(backoff_until or 0),
+            total_cost,
         )
     return records
 

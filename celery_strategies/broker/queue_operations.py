@@ -126,7 +126,7 @@ class QueueOperations(ScriptClient):
         """
         total, digits = 0, "".join(map(str, priorities))
         while deleted := self.run_script("purge", queue, digits, batch_size):
-            total += deleted
+            total += max(0, deleted)
         return total
 
     def reindex_subqueues(

@@ -12,6 +12,9 @@ from celery_strategies.broker.keys import DEFAULT_NAMES, KombuNames
 
 LUA_DIRECTORY = Path(__file__).parent / "lua"
 SCRIPT_NAMES = tuple(sorted(path.stem for path in LUA_DIRECTORY.glob("*.lua")))
+#: The scripts that add jobs, and so must not get past ``maxmemory``. See ``lib/prelude.lua``.
+PRODUCER_SCRIPTS = ("publish_unique",)
+_FIRST_WRITE = "redis.call('DEL', ARGV[1] .. 'strategies:nothing')"
 
 
 class Script(NamedTuple):
@@ -28,7 +31,14 @@ def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
     modules = {"kombu_names": _generate_module(kombu_names)}
     _collect_modules(body, modules)
     loaders = [f"loaders.{module} = function()\n{text}end\n" for module, text in modules.items()]
-    source = "".join([read_source("lib/prelude"), *loaders, body])
+    prelude = read_source("lib/prelude")
+    if name in PRODUCER_SCRIPTS:
+        # Redis refuses this write when it is full, as it does a plain publish.
+        prelude = prelude.replace(
+            _FIRST_WRITE,
+            f"redis.call('LPUSHX', ARGV[1] .. 'strategies:nothing', '')\n{_FIRST_WRITE}",
+        )
+    source = "".join([prelude, *loaders, body])
     return Script(source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
 
 

@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
 from celery_strategies.broker.batching import execute_batched, scan_items
 from celery_strategies.broker.store import Store
@@ -27,7 +27,7 @@ RUNTIME_BOUNDS = (
     *(60, 120, 300, 600, 1800, 3600, math.inf),
 )
 
-OutcomeKind: TypeAlias = Literal["succeeded", "failed", "retried"]
+OutcomeKind: TypeAlias = Literal["succeeded", "failed", "retried", "backoff"]
 #: How one attempt has ended, as :func:`encode_outcome` returns it. Empty if the attempt is not counted.
 Outcome: TypeAlias = bytes
 
@@ -46,6 +46,8 @@ class Stats:
         succeeded: Attempts that returned, or raised ``Ignore``.
         failed: Attempts after which the job was not retried, and jobs that no worker could run.
         retried: Attempts that published a retry.
+        backoff: Attempts that raised ``Backoff``, and were put back.
+        merged: Calls of unique or debounced tasks for which an earlier job stands. These are not attempts.
         runtime_total: The sum of the measured run times, in seconds.
         runtime_buckets: The number of measured attempts, by their index in ``RUNTIME_BOUNDS``. The attempts of a
             worker that has died are not measured.
@@ -54,6 +56,8 @@ class Stats:
     succeeded: int = 0
     failed: int = 0
     retried: int = 0
+    backoff: int = 0
+    merged: int = 0
     runtime_total: float = 0
     runtime_buckets: Counter[int] = field(default_factory=Counter)
 
@@ -65,6 +69,8 @@ class Stats:
             total.succeeded += part.succeeded
             total.failed += part.failed
             total.retried += part.retried
+            total.backoff += part.backoff
+            total.merged += part.merged
             total.runtime_total += part.runtime_total
             total.runtime_buckets.update(part.runtime_buckets)
         return total
@@ -72,7 +78,7 @@ class Stats:
     @property
     def attempts(self) -> int:
         """The number of attempts that have ended."""
-        return self.succeeded + self.failed + self.retried
+        return self.succeeded + self.failed + self.retried + self.backoff
 
     @property
     def failure_rate(self) -> float | None:
@@ -143,7 +149,7 @@ def _group_by_task(counters: Mapping[str, int]) -> dict[str, Stats]:
         stats = by_task[task]
         if kind == "runtime":
             stats.runtime_total = count / 1e6
-        elif kind in ("succeeded", "failed", "retried"):
+        elif kind in (*get_args(OutcomeKind), "merged"):
             setattr(stats, kind, getattr(stats, kind) + count)
             if bucket:
                 stats.runtime_buckets[int(bucket)] += count

@@ -95,8 +95,12 @@ class Store(QueueOperations):
             paused_tasks,
         )
 
-    def acquire_limits(self, tag: DeliveryTag, limits: Iterable[TaskLimit]) -> bool:
+    def acquire_limits(
+        self, tag: DeliveryTag, limits: Iterable[TaskLimit], task_id: object = ""
+    ) -> bool:
         """Acquire all of a reserved job's task limits, or none.
+
+        *task_id* identifies what the job has paid in advance toward a limit with costs.
 
         Returns:
             True if the job may start. Otherwise the reservation has ended, and the job is throttled in Redis.
@@ -107,10 +111,42 @@ class Store(QueueOperations):
                 "rule": serialize_rule(limit.rule),
                 "per_worker": limit.per_worker,
                 "duration_ms": limit.duration_ms,
+                **({} if limit.cost is None else {"cost": limit.cost}),
             }
             for limit in limits
         ]
-        return bool(self.run_script("acquire_limits", tag.encode(), json.dumps(requests)))
+        return bool(
+            self.run_script("acquire_limits", tag.encode(), json.dumps(requests), ascii(task_id))
+        )
+
+    def start_unique(self, tag: DeliveryTag) -> bool:
+        """Free the unique key of a job that is about to start. Return False if the reservation has ended instead."""
+        return bool(self.run_script("start_unique", tag.encode(), time.time() * 1000))
+
+    def back_off(
+        self,
+        tag: DeliveryTag,
+        message: bytes,
+        delay: float,
+        target: Sequence[LimitId] | str,
+        outcome: bytes = b"",
+    ) -> bool:
+        """End a reservation, close limits for all workers, and make the job the first that waits for them.
+
+        Args:
+            tag: The reservation.
+            message: Replaces the reserved one.
+            delay: In seconds, at most a day.
+            target: The limits, or the name of a task that has none.
+            outcome: How the attempt has ended, from ``stats.encode_outcome``.
+        """
+        task, limits = (
+            (target, [LimitId.for_task_pause(target)])
+            if isinstance(target, str)
+            else (None, target)
+        )
+        arguments = (tag.encode(), message, delay * 1000, outcome, task)
+        return bool(self.run_script("back_off", *arguments, *(limit.encode() for limit in limits)))
 
     def admit_suspect(self, tag: DeliveryTag, max_deliveries: int) -> bool:
         """Return whether a redelivered job may start beside its worker's other jobs: see ``admit_suspect.lua``."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import asdict
 from itertools import islice
+from typing import get_args
 
 import click
 
@@ -24,6 +25,7 @@ from celery_strategies.admin.formatting import (
     format_duration,
     format_fraction,
     format_latency,
+    format_limit_notes,
     format_pause,
     format_percentile,
     format_rate,
@@ -34,6 +36,7 @@ from celery_strategies.admin.formatting import (
     format_time,
 )
 from celery_strategies.admin.snapshot import Activity, Queue, Stats, Task
+from celery_strategies.broker.stats import OutcomeKind
 from celery_strategies.cli.options import CLIContext, format_example, json_option, max_rows_option
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table, show_progress
 
@@ -233,7 +236,7 @@ def limits(context: CLIContext, max_rows: int, as_json: bool) -> None:
                 format_rate(limit.interval_ms),
                 len(limit.running_jobs),
                 limit.backlog,
-                format_pause(limit.paused_until_ms) if limit.paused_until_ms else None,
+                format_limit_notes(limit),
             )
             for limit in active
         ]
@@ -287,11 +290,7 @@ def _serialize_activity(activity: Activity) -> dict[str, object]:
         "failure_rate": activity.failure_rate,
         "mean_runtime": recent.mean_runtime,
         "p95_runtime": recent.p95_runtime,
-        "totals": {
-            "succeeded": totals.succeeded,
-            "failed": totals.failed,
-            "retried": totals.retried,
-        },
+        "totals": {kind: getattr(totals, kind) for kind in (*get_args(OutcomeKind), "merged")},
     }
 
 

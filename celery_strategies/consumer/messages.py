@@ -78,6 +78,8 @@ class MessageSlot(Slot):
     reject_as: tuple[str, FailureCause] | None = None
     #: Whether Redis has confirmed the end of the reservation.
     released = False
+    #: Of the current message.
+    envelope: Envelope
 
     @abstractmethod
     def receive(self, message: Message) -> None:
@@ -129,6 +131,7 @@ class MessageSlot(Slot):
             if not has_headers:
                 envelope["headers"] = {}
             message = build_message(envelope, self)
+            self.envelope = envelope
         except Exception as error:  # Whatever the error, every other slot would raise it too.
             self.dead_letter(f"not a Kombu message: {error!r}", FailureCause.INVALID)
             return None

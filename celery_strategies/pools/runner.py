@@ -152,11 +152,9 @@ class TaskRunner(Consumer):
                 return
             if slot.schedule_if_not_due(fields):
                 return
-            limits = slot.get_pause(task.name)
             if is_limited:
-                limits += get_job_limits(task, configured, *get_arguments(message))
-            # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
-            if (limits or slot.reservation.throttled_by) and not slot.acquire_limits(limits):
+                slot.limits = get_job_limits(task, configured, *get_arguments(message))
+            if not slot.admit(task.name):
                 return
             handler(message, protocol1_body, *rest)
             if fields.get("eta"):

@@ -14,6 +14,14 @@ if TYPE_CHECKING:
 running_slots: dict[str, TaskSlot] = {}
 
 
+def get_current_slot() -> TaskSlot | None:
+    """Return the slot of the job in whose code the caller runs, if any."""
+    # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
+    for task in task_stack.stack:
+        return running_slots.get(str(task.request_stack.stack[0].id))
+    return None
+
+
 def note_raised_exception(task_id: object, **_: object) -> None:
     """Tell a job's slot which exception is being handled. This is a receiver of ``task_failure``."""
     if slot := running_slots.get(str(task_id)):
@@ -36,8 +44,5 @@ def fencing_token() -> int | None:
             ledger.post(account, amount, token=fencing_token())
         ```
     """
-    # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
-    for task in task_stack.stack:
-        slot = running_slots.get(str(task.request_stack.stack[0].id))
-        return slot.reservation.fencing_token if slot else None
-    return None
+    slot = get_current_slot()
+    return slot.reservation.fencing_token if slot else None

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo
@@ -20,6 +21,7 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import (
+    BACKOFF_SINCE_PROPERTY,
     SEQUENCE_HEADER,
     Failure,
     FailureCause,
@@ -27,14 +29,17 @@ from celery_strategies.broker.models import (
     Placement,
     RequeueReason,
     TaskLimit,
+    UniqueMarker,
     get_broadcast_queue,
 )
 from celery_strategies.broker.stats import OutcomeKind, encode_outcome
+from celery_strategies.broker.store import Store
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import upstream
+from celery_strategies.pools.backoff import Backoff
 from celery_strategies.pools.failures import (
     capture_exception,
     describe_failure,
@@ -55,6 +60,8 @@ logger = get_logger(__name__)
 MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
 #: Seconds after which a job for stock workers returns to its queue, and between two such returns of one slot.
 STOCK_OFFER_DELAY, STOCK_OFFER_INTERVAL = 1, 0.01
+#: Seconds after a job's first ``Backoff`` from which another one fails the job.
+DEFAULT_MAX_BACKOFF = 3600
 #: From version 5.7 on, Celery takes the failure path for a rejected job itself.
 REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCause.ERROR
 #: From version 5.7 on, a request turns a task's SystemExit into WorkerLostError itself.
@@ -83,6 +90,8 @@ class TaskSlot(MessageSlot):
     time_limits: TimeLimits
     #: Whether the current job has published a retry.
     has_retried = False
+    #: The limits that the current job's task declares for it.
+    limits: Sequence[TaskLimit] = ()
     #: The exception of the current job. Celery reports another if this one cannot be pickled.
     raised: BaseException | None = None
     #: When the current job has started, in ``time.monotonic()`` seconds.
@@ -119,7 +128,7 @@ class TaskSlot(MessageSlot):
         and is unacked at a MemoryError. Only ConnectionLost propagates, and exceptions such as SystemExit.
         """
         message.accept = self.runner.accept_content
-        self.has_retried, self.raised = False, None
+        self.has_retried, self.raised, self.limits = False, None, ()
         try:
             self.runner.handle_message(message)
         except ConnectionLost:
@@ -226,12 +235,65 @@ class TaskSlot(MessageSlot):
                 limit._replace(name=f"{limit.name}[{worker_id}]") if limit.per_worker else limit
                 for limit in limits
             ]
-        self.released = not self.call_with_retry(
-            lambda store: store.acquire_limits(self.reservation.tag, limits)
+        task_id = self.envelope["headers"].get("id") or self.envelope["properties"].get(
+            "correlation_id"
         )
+        return self._pass(lambda store: store.acquire_limits(self.reservation.tag, limits, task_id))
+
+    def admit(self, task_name: str) -> bool:
+        """Acquire the current job's ``limits`` and free its unique key. Return False if it waits in Redis instead."""
+        limits = [*self.get_pause(task_name), *self.limits]
+        marker = UniqueMarker.from_envelope(self.envelope) if "unique" in self.envelope else None
+        if marker and marker.mode == "debounce":
+            # A call during a run must not start before that run has ended.
+            limits.append(TaskLimit(f"debounce of {task_name}[{marker.key}]", LimitRule(1)))
+        # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
+        if (limits or self.reservation.throttled_by) and not self.acquire_limits(limits):
+            return False
+        if marker and marker.mode != "end":
+            return self._pass(lambda store: store.start_unique(self.reservation.tag))
+        return True
+
+    def _pass(self, operation: Callable[[Store], bool]) -> bool:
+        """Run an operation that lets the job start, or else ends its reservation, and return which."""
+        self.released = not self.call_with_retry(operation)
         if self.released:
             self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
         return not self.released
+
+    def may_back_off(self) -> bool:
+        """Return whether the current job has been backing off for less than its task's ``max_backoff``."""
+        since = self.envelope["properties"].get(BACKOFF_SINCE_PROPERTY)
+        max_backoff = getattr(self.request.task, "max_backoff", DEFAULT_MAX_BACKOFF)
+        return not isinstance(since, float) or time.time() - since < max_backoff
+
+    def _back_off(self, backoff: Backoff) -> None:
+        """Close the limits that an exception names, and put the current job back as the first that waits for them."""
+        task = self.request.task
+        # A worker's copy of a broadcast job has a rate_limit of its own.
+        own = [
+            each for each in self.limits if not (each.per_worker and self._holds_broadcast_copy())
+        ]
+        if backoff.limit is None:
+            own = [each for each in own if each.is_keyed] or own
+        else:
+            own = [
+                each for each in own if backoff.limit in (each.name, each.name.partition("[")[0])
+            ]
+            if not own:
+                logger.error(
+                    "Task %s has no limit %s to back off. Closing the whole task",
+                    task.name,
+                    backoff.limit,
+                )
+        target = [LimitId.for_task(each.name) for each in own] or task.name
+        envelope = json.loads(self.reservation.message or b"")  # Typed values stay as they are.
+        envelope["properties"].setdefault(BACKOFF_SINCE_PROPERTY, time.time())
+        message = json.dumps(envelope).encode()
+        self._record_outcome("backoff")
+        tag, outcome = self.reservation.tag, self.state.outcome
+        self._release(lambda store: store.back_off(tag, message, backoff.delay, target, outcome))
+        self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
@@ -303,6 +365,11 @@ class TaskSlot(MessageSlot):
         """Pass the tracer's result to the request. Keep a job as a dead letter if its retry could not be published."""
         failed, value, _ = result
         error = unwrap_exception(value) if failed else None
+        if isinstance(error, Backoff) and isinstance(error, Retry) and not self.has_retried:
+            # First, because Celery's ack of a retried job must find the job put back, even if reporting raises.
+            self._back_off(error)
+            request.on_success(result)
+            return
         if is_retry := self.has_retried or isinstance(error, Retry):
             self._preserve_retry_order()
         request.on_success(result)

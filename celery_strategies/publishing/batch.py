@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Sequence
+from itertools import chain
 
 from celery.canvas import Signature
 from celery.result import AsyncResult
 
-from celery_strategies.broker.publish import push_messages
+from celery_strategies.broker.publish import UniqueCall, push_messages
+from celery_strategies.publishing.unique import copy_result, current_batch, resolve
 from celery_strategies.upstream import capture_messages
 
 
@@ -21,7 +24,7 @@ async def publish(*signatures: Signature) -> list[AsyncResult]:
         *signatures: The tasks to publish. All must belong to the same app.
 
     Returns:
-        One result per signature, in the same order.
+        One result per signature, in the same order. For a duplicate of a unique or debounced job, that job's.
 
     Raises:
         FairShareError: A tenant or group is invalid and ``strategies_strict`` is enabled.
@@ -40,9 +43,23 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
     """Publish tasks in one round trip. This is the blocking implementation of ``publish``."""
     if not signatures:
         return []
-    with signatures[0].app.producer_pool.acquire(block=True) as producer:
-        channel = producer.channel
-        with capture_messages(channel) as messages:
-            results = [signature.apply_async(producer=producer) for signature in signatures]
-        push_messages(channel, messages)
-    return results
+    app, messages = signatures[0].app, defaultdict[str, list[str | UniqueCall]](list)
+    with app.producer_pool.acquire(block=True) as producer:
+        channel, previous = producer.channel, current_batch.set(messages)
+        try:
+            with capture_messages(channel, messages):
+                results = [signature.apply_async(producer=producer) for signature in signatures]
+        finally:
+            current_batch.reset(previous)
+        survivors = push_messages(channel, messages)
+        ids = {
+            call.id: resolve(app.tasks[call.task], channel, call, survivors[call.token, call.queue])
+            for call in chain.from_iterable(messages.values())
+            if isinstance(call, UniqueCall)
+        }
+    return [
+        result
+        if ids.get(result.id, result.id) == result.id
+        else copy_result(result, ids[result.id])
+        for result in results
+    ]

@@ -7,10 +7,12 @@ Task limits come from the ``@limit`` decorator, ``strategies_limits["tasks"]`` a
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias, TypeVar
+from decimal import Decimal
+from functools import partial
+from numbers import Real
+from typing import NamedTuple, TypeAlias
 
 from celery import Task
-from celery.local import Proxy, maybe_evaluate
 from celery.utils.time import rate as parse_rate
 
 from celery_strategies.broker.models import TaskLimit
@@ -20,6 +22,7 @@ from celery_strategies.errors import (
     invalid_setting,
     truncate_line,
 )
+from celery_strategies.publishing.declarations import Target, build_decorator, get_declaration
 from celery_strategies.settings import LimitRule, parse_limit_rule, validate_name
 
 #: The attribute of a task function or class that holds its limit declarations.
@@ -28,8 +31,11 @@ LIMITS_ATTRIBUTE = "strategies_limits"
 #: Minimum ``duration`` in seconds, because running jobs are only reconciled every few seconds.
 MIN_DURATION = 10
 
-Target = TypeVar("Target")
+MAX_COST = 10**12
+COST_RULE = "a number from 0 to 10**12"
+
 KeyFunction: TypeAlias = Callable[..., object]
+Cost: TypeAlias = float | Callable[..., float]
 
 
 class LimitDeclaration(NamedTuple):
@@ -39,10 +45,7 @@ class LimitDeclaration(NamedTuple):
     name: str | None = None
     key: KeyFunction | None = None
     duration_ms: float = 0
-
-
-#: Declarations on lazy task proxies. Evaluating a proxy at import time would finalize its app.
-_pending_declarations: list[tuple[Proxy, LimitDeclaration]] = []
+    cost: Cost | None = None
 
 
 def limit(
@@ -53,6 +56,7 @@ def limit(
     key: KeyFunction | None = None,
     name: str | None = None,
     duration: float | None = None,
+    cost: Cost | None = None,
 ) -> Callable[[Target], Target]:
     """Limit the concurrency or rate of a task across all queues and workers.
 
@@ -60,7 +64,8 @@ def limit(
 
     Args:
         to: The maximum number of running jobs.
-        rate: The maximum rate of job starts, such as ``"10/s"``, ``"100/m"`` or ``"1000/h"``.
+        rate: The maximum rate of job starts, such as ``"10/s"``, ``"100/m"``, ``"500/h"``,
+            ``"1000/d"`` or ``"100/10s"``.
         burst: The number of jobs that may start together after an idle period. Defaults to 1.
             Requires ``rate``.
         key: A callable that receives the job's arguments and returns a string, integer or UUID.
@@ -69,6 +74,9 @@ def limit(
             the limit and should declare the same values.
         duration: The number of seconds, at least 10, after which a running job stops counting
             against ``to``. By default a job counts until it finishes.
+        cost: How many units of ``rate`` and ``burst`` a job uses, instead of one: a number, or a
+            callable that receives the job's arguments. A job that costs more than the burst starts
+            when the whole burst is available, and later jobs wait for the rest.
 
     Returns:
         A decorator for a task function, a task class or a task.
@@ -83,7 +91,9 @@ def limit(
         def sync(account): ...
         ```
     """
-    return _build_decorator("limit", {"to": to, "rate": rate, "burst": burst}, key, name, duration)
+    return _build_decorator(
+        "limit", {"to": to, "rate": rate, "burst": burst}, key, name, duration, cost
+    )
 
 
 def limits_concurrency(
@@ -131,23 +141,31 @@ def get_job_limits(
         The declared limits, followed by Celery's ``rate_limit`` if the task has one.
 
     Raises:
-        LimitError: A ``key`` callable raised or returned an invalid key.
+        LimitError: A ``key`` or ``cost`` callable raised, or returned an invalid value.
     """
     limits = []
     for declaration in _get_declarations(task, configured):
-        name, key = declaration.name or task.name, None
-        if declaration.key is not None:
-            try:
-                value = declaration.key(*args, **kwargs)
-                if value is None:
+        name, key, part = declaration.name or task.name, None, "key"
+        try:
+            if declaration.key is not None:
+                if (value := declaration.key(*args, **kwargs)) is None:
                     continue
                 key = validate_name(value)
-            except Exception as error:
-                reason = truncate_line(repr(error))
-                message = f"limit {name}: cannot compute the key for task {task.name}: {reason}"
-                raise LimitError(message) from error
-        rule = configured.get(name, declaration.rule)
-        limits.append(TaskLimit(_build_name(name, key), rule, duration_ms=declaration.duration_ms))
+            part = "cost"
+            cost = _get_cost(declaration, args, kwargs)
+        except Exception as error:
+            reason = truncate_line(repr(error))
+            message = f"limit {name}: cannot compute the {part} for task {task.name}: {reason}"
+            raise LimitError(message) from error
+        limits.append(
+            TaskLimit(
+                _build_name(name, key),
+                configured.get(name, declaration.rule),
+                duration_ms=declaration.duration_ms,
+                cost=cost,
+                is_keyed=key is not None,
+            )
+        )
     rate_limit = get_rate_limit(task)
     return [*limits, rate_limit] if rate_limit.rule.interval_ms else limits
 
@@ -184,6 +202,7 @@ def _build_decorator(
     key: KeyFunction | None,
     name: str | None,
     duration: float | None,
+    cost: Cost | None = None,
 ) -> Callable[[Target], Target]:
     """Validate the arguments of a limit and return a decorator that attaches it to a task."""
     if key is not None and not callable(key):
@@ -197,41 +216,49 @@ def _build_decorator(
     except ValueError as error:
         raise invalid_setting(f"{decorator_name}: name", name, str(error)) from None
     rule = parse_limit_rule(decorator_name, options)
-    declaration = LimitDeclaration(rule, name, key, 1000 * (duration or 0))
+    if cost is not None and not rule.interval_ms:
+        raise invalid_setting(f"{decorator_name}: cost", cost, "requires a rate")
+    if cost is not None and not callable(cost) and not _is_valid_cost(cost):
+        raise invalid_setting(
+            f"{decorator_name}: cost", cost, f"must be a callable, or {COST_RULE}"
+        )
+    declaration = LimitDeclaration(rule, name, key, 1000 * (duration or 0), cost)
+    return build_decorator(decorator_name, partial(_attach_declaration, declaration))
 
-    def decorate(target: Target) -> Target:
-        """Attach the limit to a task, or to a lazy task once that exists, and return the task."""
-        if isinstance(target, Proxy):
-            _pending_declarations.append((target, declaration))
-        elif callable(target):
-            _attach_declaration(target, declaration)
-        else:
-            message = f"{decorator_name} must decorate a task, not {truncate_line(repr(target))}"
-            raise ImproperlyConfigured(message)
-        return target
 
-    return decorate
+def _is_valid_cost(cost: object) -> bool:
+    """Return whether a value meets ``COST_RULE``."""
+    return (
+        isinstance(cost, Real | Decimal)
+        and not isinstance(cost, bool)
+        and 0 <= float(cost) <= MAX_COST
+    )
+
+
+def _get_cost(
+    declaration: LimitDeclaration, args: Sequence[object], kwargs: Mapping[str, object]
+) -> float | None:
+    """Return the cost of a job, or None if its limit has no costs. Raise ValueError for an invalid one."""
+    cost = declaration.cost(*args, **kwargs) if callable(declaration.cost) else declaration.cost
+    if declaration.cost is None:
+        return None
+    if cost is None or not _is_valid_cost(cost):
+        raise ValueError(f"the cost {cost!r} is not {COST_RULE}")
+    return float(cost)
 
 
 def _get_declarations(
     task: Task, configured: Mapping[str, LimitRule]
 ) -> Sequence[LimitDeclaration]:
     """Return a task's declared limits, including one that exists only in the settings."""
-    for proxy, pending in tuple(_pending_declarations):
-        _attach_declaration(maybe_evaluate(proxy), pending)
-    _pending_declarations.clear()
-    declarations: Sequence[LimitDeclaration]
-    declarations = getattr(task.run, LIMITS_ATTRIBUTE, None) or getattr(task, LIMITS_ATTRIBUTE, ())
+    declarations: Sequence[LimitDeclaration] = get_declaration(task, LIMITS_ATTRIBUTE) or ()
     if task.name in configured and all(declaration.name for declaration in declarations):
         return (*declarations, LimitDeclaration(configured[task.name]))
     return declarations
 
 
-def _attach_declaration(target: Callable[..., object], declaration: LimitDeclaration) -> None:
+def _attach_declaration(declaration: LimitDeclaration, function: Callable[..., object]) -> None:
     """Store a declaration on a task function or class, rejecting duplicate limit names."""
-    # Store it on the function, because a shared task has a separate Task instance in each app.
-    function = target.run if isinstance(target, Task) else target
-    function = getattr(function, "__func__", function)
     existing = vars(function).get(LIMITS_ATTRIBUTE, ())
     if any(declaration.name == other.name for other in existing):
         raise ImproperlyConfigured(

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 SENT_AT_HEADER = "fair_sent"
 #: The message property with that time, from which queue latency is computed. Unlike a header, tasks do not see it.
 SENT_AT_PROPERTY = "sent_at"
+#: The message property with the Unix time at which the wait of a debounced call ends.
+DUE_AT_PROPERTY = "due_at"
 
 
 def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:

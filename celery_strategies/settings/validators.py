@@ -35,7 +35,7 @@ MAX_NAME_BYTES = 512
 #: A custom header with one of these names would alter the task or be dropped on retry.
 RESERVED_HEADERS = {*vars(Context), "argsrepr", "compression", "kwargsrepr", "lang", "meth", "task"}
 
-RATE_UNITS_MS = {"s": 1000, "m": 60_000, "h": 3_600_000}
+RATE_UNITS_MS = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 def validate_name(value: object) -> str:
@@ -93,10 +93,11 @@ def parse_limit_rule(setting: str, options: Mapping[str, object]) -> LimitRule:
 
 def _parse_interval_ms(setting: str, rate: object) -> float:
     """Convert a rate such as ``"100/m"`` to the milliseconds between two job starts."""
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)/([smh])", str(rate))
-    if match is None or not float(match[1]):
-        raise invalid_setting(setting, rate, "must be a rate such as '10/s', '100/m' or '5/h'")
-    return RATE_UNITS_MS[match[2]] / float(match[1])
+    match = re.fullmatch(r"(\d{1,15}(?:\.\d+)?)/(\d{1,6}(?:\.\d+)?)?([smhd])", str(rate))
+    if match is None or not float(match[1]) or not float(match[2] or 1):
+        requirement = "must be a rate such as '10/s', '100/m', '5/h', '1000/d' or '100/10s'"
+        raise invalid_setting(setting, rate, requirement)
+    return float(match[2] or 1) * RATE_UNITS_MS[match[3]] / float(match[1])
 
 
 def _validate_integer(setting: str, value: object, minimum: int, maximum: float = math.inf) -> int:

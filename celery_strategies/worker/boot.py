@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 
 import cloudpickle
-from celery import Celery, bootsteps, concurrency
+from celery import Celery, bootsteps, concurrency, signals
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
@@ -27,6 +27,7 @@ from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.events.bus import get_subscription_ranks
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.pools.upstream import look_up_tracer_late
+from celery_strategies.publishing import unique
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.system import validate_platform
 from celery_strategies.worker import upstream
@@ -41,7 +42,7 @@ GREEN_POOLS = ("gevent", "eventlet")
 
 
 def configure_worker(worker: WorkController) -> None:
-    """Install the pool, the bootsteps and the autoscaler in a starting worker. Leave a stock worker unchanged.
+    """Install the pool, the bootsteps and the autoscaler in a starting worker. A stock worker only frees unique keys.
 
     Celery only logs what a ``worker_init`` receiver raises. An invalid configuration therefore installs a pool that
     ends the worker with the error.
@@ -55,6 +56,8 @@ def configure_worker(worker: WorkController) -> None:
             worker.options.get("consumer_priority"),
         )
         if not _uses_strategies(worker, settings):
+            if unique.is_in_use():
+                signals.task_received.connect(unique.release_on_stock_worker)
             return
         validate_platform()
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})

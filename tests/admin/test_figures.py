@@ -119,7 +119,7 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         tag, outcome = reservation.tag, encode_outcome(kind, "proj:work", runtime)
     web1.store.ack(tag, outcome=outcome)
     task = json.loads(command("tasks --json"))["proj:work"]
-    assert task["totals"] == {"succeeded": 3, "failed": 1, "retried": 1}
+    assert task["totals"] == {"succeeded": 3, "failed": 1, "retried": 1, "backoff": 0, "merged": 0}
     assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 2.5)
     assert task["throughput"] > 0
     assert " 25.0 %  " in command("status")

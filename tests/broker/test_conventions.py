@@ -7,7 +7,12 @@ import re
 import pytest
 
 from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions, SubqueueId
-from celery_strategies.broker.scripts import SCRIPT_NAMES, load_script, read_source
+from celery_strategies.broker.scripts import (
+    PRODUCER_SCRIPTS,
+    SCRIPT_NAMES,
+    load_script,
+    read_source,
+)
 from celery_strategies.settings import LimitRule
 from tests.support.worker import ROOT
 
@@ -17,7 +22,8 @@ def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     for section in ("ARGV", "Returns", "Safe to repeat"):
         assert f"\n-- {section}: " in read_source(name)
     first_call = re.search(r"redis\.call\(.*", load_script(name).source)[0]
-    assert first_call == "redis.call('DEL', ARGV[1] .. 'strategies:nothing')"
+    command = "LPUSHX" if name in PRODUCER_SCRIPTS else "DEL"
+    assert first_call.startswith(f"redis.call('{command}', ARGV[1] .. 'strategies:nothing'")
 
 
 def test_only_the_broker_sends_redis_commands():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 
 from celery_strategies import upstream
 from celery_strategies.publishing.sender import StrategiesSender
@@ -39,7 +40,8 @@ def test_priority_steps_are_overridden_only_inside_the_block(broker, make_app):
 
 def test_captured_messages_match_what_kombu_writes(broker, make_app):
     with make_app().producer_or_acquire() as producer:
-        with upstream.capture_messages(producer.channel) as messages:
+        messages = defaultdict(list)
+        with upstream.capture_messages(producer.channel, messages):
             producer.publish("body", routing_key="jobs", priority=4)
         assert broker.get_list_lengths() == {}
         producer.publish("body", routing_key="jobs", priority=4)

@@ -1,10 +1,12 @@
 -- Acquire all task limits of a reserved job, or none. If one has no capacity, end the reservation and throttle the job.
 -- The given rules replace the stored ones, unless an operator has overridden those.
--- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms}; see TaskLimit in models.py)
+-- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
+--   models.py), task id
 -- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
 -- Safe to repeat: a limit that the reservation already holds is not acquired again.
 local call = require('commands').call
 local clock = require('clock')
+local costs = require('costs')
 local ids = require('ids')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
@@ -15,10 +17,10 @@ local settlement = require('settlement')
 -- The minimum time after a queue's last job for which its workers count toward a rate.
 local QUEUE_TTL_MS = 60000
 
-local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
+local reservation, requests, job_id = reservations.find(ARGV[2]), cjson.decode(ARGV[3]), ARGV[4]
 if not reservation then
   return 0
-elseif reservation.limit_expiry then
+elseif reservation.limit_expiry or reservation.costs then
   return 1 -- A repeated call. The job may be running, and may have outlasted a limit's duration.
 end
 local queue, priority = reservation.queue, reservation.priority
@@ -49,10 +51,34 @@ local function scale_by_workers(limit_id, rule)
   rule.workers = workers > 1 and workers or nil
 end
 
-local held, requested, to_acquire, expiry = {}, {}, {}, {}
-for _, limit_id in ipairs(reservation.limits or {}) do
-  held[limit_id] = true
+-- End the reservation, after `throttle`, a function of settlement.lua, has made the job wait for a limit.
+local function give_up(throttle, limit_id)
+  local message = reservations.get_message(reservation)
+  if message then
+    throttle(reservation, message, limit_id)
+  end
+  settlement.release(reservation, false)
+  limits.finish()
+  return 0
 end
+
+-- Return whether the reservation holds a limit that the fetch has acquired, and may keep it. The fetch charges a cost
+-- of 1, and a back-off may have begun since. In those cases, the limit is refunded.
+local function keep_if_held(request)
+  for i, limit_id in ipairs(reservation.limits or {}) do
+    if limit_id == request.id then
+      if not request.cost and not limits.get_state(limit_id).is_backing_off then
+        return true
+      end
+      table.remove(reservation.limits, i)
+      limits.release(limit_id, 1)
+      break
+    end
+  end
+  return false
+end
+
+local requested, to_acquire, expiry, charged = {}, {}, {}, {}
 for _, request in ipairs(requests) do
   if request.per_worker then
     scale_by_workers(request.id, request.rule)
@@ -60,20 +86,22 @@ for _, request in ipairs(requests) do
   request.rule.author = reservations.parse_tag(reservation.tag)
   limit_rules.set(request.id, request.rule, 'default')
   requested[request.id] = true
-  if not held[request.id] then
-    local state = limits.get_state(request.id)
-    if not state.has_capacity or has_earlier_waiters(request.id) then
-      local message = reservations.get_message(reservation)
-      if message then
-        settlement.throttle(reservation, message, request.id)
-      end
-      settlement.release(reservation, false)
-      limits.finish()
-      return 0
+  if not keep_if_held(request) then
+    request.state = limits.get_state(request.id)
+    if not request.state.has_capacity or has_earlier_waiters(request.id) then
+      return give_up(settlement.throttle, request.id)
     end
-    table.insert(to_acquire, { id = request.id, state = state })
+    table.insert(to_acquire, request)
   end
   expiry[request.id] = request.duration_ms > 0 and clock.now_ms + request.duration_ms or nil
+end
+for _, request in ipairs(to_acquire) do
+  if request.cost then
+    charged[request.id] = costs.get_remainder(request.id, request.state, job_id, request.cost)
+    if not charged[request.id] then
+      return give_up(settlement.throttle_first, request.id)
+    end
+  end
 end
 
 if throttled_by and not requested[throttled_by] then
@@ -82,10 +110,13 @@ end
 if #to_acquire > 0 or next(expiry) then
   reservation.limits = reservation.limits or {}
   for _, limit in ipairs(to_acquire) do
-    limits.acquire(limit.id, limit.state)
+    limits.acquire(limit.id, limit.state, charged[limit.id])
+    if limit.cost then
+      costs.settle(limit.id, job_id, limit.cost)
+    end
     table.insert(reservation.limits, limit.id)
   end
-  reservation.limit_expiry = next(expiry) and expiry or nil
+  reservation.limit_expiry, reservation.costs = next(expiry) and expiry or nil, next(charged) and charged or nil
   -- If the job is requeued, it goes before the jobs that wait for this limit.
   reservation.subqueue = ids.throttled_subqueue(tenant, throttled_by or to_acquire[1].id)
   reservations.save(reservation)

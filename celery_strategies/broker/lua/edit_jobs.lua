@@ -12,6 +12,7 @@ local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local subqueues = require('subqueues')
+local unique = require('unique')
 
 local call = commands.call
 
@@ -46,6 +47,10 @@ end
 
 -- Make a job that waited for its ETA available. The delayed first job of an ordered sequence stays first.
 local function run_now(priority, subqueue, message)
+  local key, hash = unique.find(unique.get_marker(message))
+  if key then
+    call('HDEL', hash, 'due_at', 'list')
+  end
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if throttled_by and ids.parse_limit(throttled_by) == 'retry' then
     subqueues.push(queue, priority, tenant, message, { front = true, due = true })
@@ -61,9 +66,11 @@ for i = 3, #ARGV, ARGUMENTS_PER_JOB do
     unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
   if remove(source, priority, subqueue, member) then
     removed = removed + 1
-    if replacement ~= '' and destination == '' then
+    if replacement == '' then
+      unique.release(source ~= 'failed' and unique.get_marker(member) or nil)
+    elseif destination == '' then
       run_now(priority, subqueue, replacement)
-    elseif replacement ~= '' then
+    else
       subqueues.push_to_kombu(destination, destination_priority, replacement)
       queues.enable_subqueues(destination) -- Commands list the queues that have options.
     end

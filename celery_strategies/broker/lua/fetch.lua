@@ -6,7 +6,7 @@
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
--- `dequeue`, `limits`, `locks` and `settlement` are required only for queues with options, because loading them takes
+-- `dequeue`, `limits`, `locks`, `settlement` and `unique` are required only where needed, because loading them takes
 -- as long as a whole fetch from a plain queue.
 local clock = require('clock')
 local commands = require('commands')
@@ -17,6 +17,8 @@ local call = commands.call
 
 local worker_id, slot, acked_tag, strategy, sequence, outcome = unpack(ARGV, 2, 7)
 local FIRST_QUEUE_ARGUMENT = 8
+-- Only a message with a unique key has this before its last byte.
+local QUOTE = 34
 
 local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
 local held, last_sequence, registered, last_position, standby, lease_seconds =
@@ -47,6 +49,9 @@ if previous and previous.tag ~= acked_tag then
   return build_reply(previous, not reservations.is_acked(previous.tag) and message)
 end
 
+if previous and previous.unique then
+  require('unique').finish(previous)
+end
 local uses_limits = previous and (previous.limits or previous.fencing_token or previous.share_by_time)
 if uses_limits then
   require('settlement').release(previous, true)
@@ -145,6 +150,9 @@ local function reserve_next()
     local message, reservation = pop_queue(position)
     if message then
       reservation.queue, reservation.tag = queue_names[position], reservations.build_tag(worker_id, slot)
+      if message:byte(-2) == QUOTE then
+        message = require('unique').on_reserved(reservation, message)
+      end
       reservations.store_message(reservation, message, tonumber(lease_seconds) or 0)
       call('HSET', worker_key, slot, cjson.encode(reservation), sequence_field, sequence, 'round_robin', position)
       if reservation.fencing_token then

@@ -77,6 +77,7 @@ for i = 2, #ARGV, 2 do
     break
   end
   stats.checkpoint(queue)
+  call('ZREMRANGEBYSCORE', keys.unique_keys(queue), '-inf', clock.now_ms)
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end
 return stalled_ms

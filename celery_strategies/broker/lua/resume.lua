@@ -1,4 +1,4 @@
--- End the pause of a queue, a tenant or a task.
+-- End the pause of a queue, a tenant or a task, and a task's back-off.
 -- ARGV: prefix, limit id, task name (only for a task)
 -- Returns: nil
 -- Safe to repeat: the second call finds no pause.
@@ -10,5 +10,6 @@ local limits = require('limits')
 local limit_id, task = ARGV[2], ARGV[3]
 call('ZREM', keys.paused_tasks, task)
 limit_rules.resume(limit_id)
+limit_rules.end_backoff(limit_id)
 limit_rules.update_index(limit_id)
 limits.finish()

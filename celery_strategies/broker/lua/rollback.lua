@@ -12,6 +12,7 @@ local keys = require('keys')
 local limits = require('limits')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
+local unique = require('unique')
 
 local call = commands.call
 
@@ -23,6 +24,12 @@ for priority = 0, 9 do
   if not commands.call_list('LLEN', keys.kombu_list(queue, priority)) then
     return redis.error_reply('WRONGTYPE the queue is not a list')
   end
+end
+
+-- Add a message to the back of Kombu's list, and free its unique key, which a stock worker may not do.
+local function hand_over(priority, message)
+  subqueues.push_to_kombu(queue, priority, message)
+  unique.release(unique.get_marker(message))
 end
 
 -- Return a blocked subqueue of a priority if there is one, else charge and return the tenant whose turn it is, else
@@ -46,7 +53,7 @@ for priority = 0, 9 do
     end
     local message = subqueues.pop(queue, priority, subqueue)
     if message then
-      subqueues.push_to_kombu(queue, priority, message)
+      hand_over(priority, message)
       budget.spend(message)
       moved = moved + 1
     end
@@ -56,7 +63,4 @@ for priority = 0, 9 do
   end
 end
 limits.finish()
-return moved
-  + scheduled.drain(queue, math.huge, batch_size - moved, function(priority, message)
-    subqueues.push_to_kombu(queue, priority, message)
-  end)
+return moved + scheduled.drain(queue, math.huge, batch_size - moved, hand_over)

@@ -17,5 +17,8 @@ if scope == 'tenants' then
 else
   limit_rules.set(limit_id, rule, source)
   limit_rules.update_index(limit_id)
+  if source ~= 'default' then
+    limit_rules.end_backoff(limit_id)
+  end
 end
 limits.finish()

@@ -15,6 +15,7 @@ local messages = require('messages')
 local queues = require('queues')
 local reservations = require('reservations')
 local settlement = require('settlement')
+local unique = require('unique')
 local workers = require('workers')
 
 local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
@@ -86,7 +87,9 @@ while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
   local reservation = held[settled]
   local progress = get_progress(reservation)
   local message = progress ~= 'finished' and reservations.get_message(reservation)
-  if message then
+  if not message then
+    unique.finish(reservation)
+  else
     budget.spend(message)
     budget.spend(message) -- Marking and hashing the message take as long as moving it.
     message = progress == 'started' and messages.mark_redelivered(message) or message

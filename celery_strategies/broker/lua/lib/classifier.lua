@@ -7,6 +7,7 @@ local keys = require('keys')
 local messages = require('messages')
 local queues = require('queues')
 local subqueues = require('subqueues')
+local unique = require('unique')
 
 local call = commands.call
 
@@ -34,6 +35,7 @@ function classifier.classify(queue, priority, options, batch_size)
       subqueues.register(queue, priority, tenant)
     end
     commands.call_list('LTRIM', source, 0, -2)
+    unique.on_classified(message)
     count = count + 1
   end
   subqueues.adjust_size(queue, count)

@@ -9,6 +9,7 @@ local keys = require('keys')
 local messages = require('messages')
 local reservations = require('reservations')
 local stats = require('stats')
+local unique = require('unique')
 local workers = require('workers')
 
 local dead_letters = {}
@@ -107,10 +108,10 @@ function dead_letters.make_evictable(queue, entry_id, letter)
   end
 end
 
--- Append a reserved message to its queue's stream, and count the failure. `failure` has `reason`, `cause` (FailureCause
--- in models.py), `started`, and optionally `error`, `traceback` and `outcome` (Outcome in stats.py). Unless the cause
--- is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua. The caller must
--- still release the reservation.
+-- Append a reserved message to its queue's stream, free its unique key, and count the failure. `failure` has `reason`,
+-- `cause` (FailureCause in models.py), `started`, and optionally `error`, `traceback` and `outcome` (see stats.py).
+-- Unless the cause is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua.
+-- The caller must still release the reservation.
 function dead_letters.add(reservation, message, failure)
   local queue, worker_id = reservation.queue, reservations.parse_tag(reservation.tag)
   local letter = {
@@ -128,6 +129,7 @@ function dead_letters.add(reservation, message, failure)
     table.insert(fields, name)
     table.insert(fields, value)
   end
+  unique.finish(reservation)
   local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
   if failure.cause == 'reported' then
     dead_letters.make_evictable(queue, entry_id, letter)

@@ -69,6 +69,21 @@ function limit_rules.pause(limit_id, until_ms)
   limits.mark_changed(limit_id)
 end
 
+-- Let no job of a limit start until a Unix time in milliseconds, at most a day from now, unless a longer back-off is in
+-- force. Refreshes the limit's expiry and marks it as changed.
+function limit_rules.back_off(limit_id, until_ms)
+  local key = keys.limit(limit_id)
+  call('HSET', key, 'backoff_until', math.max(until_ms, tonumber(call('HGET', key, 'backoff_until')) or 0))
+  limit_rules.refresh_expiry(limit_id, clock.DAY_MS)
+  limits.mark_changed(limit_id)
+end
+
+-- End the back-off of a limit, and mark it as changed.
+function limit_rules.end_backoff(limit_id)
+  call('HDEL', keys.limit(limit_id), 'backoff_until')
+  limits.mark_changed(limit_id)
+end
+
 -- End the pause of a limit, refresh its expiry and mark it as changed. limits.finish() unblocks the waiters.
 function limit_rules.resume(limit_id)
   call('HDEL', keys.limit(limit_id), 'paused_until')

@@ -15,8 +15,20 @@ local limits = {}
 
 -- A start that is late by up to this much does not delay the next one. Otherwise a rate could never be fully used.
 local RATE_TOLERANCE_MS = 100
-local STATE_FIELDS =
-  { 'concurrency', 'interval_ms', 'burst', 'override', 'workers', 'next_start', 'paused_until', 'held_until' }
+-- Keeps an expiry within what Redis accepts.
+local MAX_DEBT_MS = 3650 * clock.DAY_MS
+local STATE_FIELDS = {
+  'concurrency',
+  'interval_ms',
+  'burst',
+  'override',
+  'workers',
+  'next_start',
+  'paused_until',
+  'held_until',
+  'backoff_until',
+  'debt',
+}
 
 local now = clock.now_ms
 local changed = {}
@@ -37,14 +49,14 @@ end
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
 --   has_capacity  whether a job may start now
 --   saturated     whether the concurrency is used up; nil if there is no concurrency
---   available_at  the time (ms) from which rate and pause allow a start
+--   available_at  the time (ms) from which rate, pause and back-off allow a start
 --   has_rule      whether there is a concurrency or a rate
---   interval_ms, next_start (the theoretical arrival time of GCRA), override (the string '1', or false)
+--   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override ('1' or false)
 -- A queue or tenant limit without a stored rule takes the rule from the options.
 function limits.get_state(limit_id, options)
   local _, queue, tenant = ids.parse_limit(limit_id)
   options = queue and (options or queues.get_options(queue)) or {}
-  local concurrency, interval_ms, burst, override, workers, next_start, paused_until, held_until =
+  local concurrency, interval_ms, burst, override, workers, next_start, paused_until, held_until, backoff_until, debt =
     unpack(call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS)))
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not interval_ms then
@@ -55,9 +67,12 @@ function limits.get_state(limit_id, options)
     concurrency = math.min(concurrency or 1, 1) -- An override can slow a group down, but cannot break its order.
   end
   interval_ms, burst, next_start = (interval_ms or 0) / (tonumber(workers) or 1), burst or 1, tonumber(next_start) or 0
-  if next_start > now + interval_ms * burst then
+  if next_start > now + interval_ms * math.max(burst, tonumber(debt) or 0) then
     next_start = now -- No rate gets this far ahead: the clock was set back, or the rule has changed.
   end
+  -- No burst builds up during a back-off, so that the jobs then resume at the rate.
+  backoff_until = tonumber(backoff_until) or 0
+  next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
   local available_at =
     math.max(next_start - interval_ms * (burst - 1), tonumber(paused_until) or 0, tonumber(held_until) or 0)
   local saturated = concurrency and (tonumber(call('HGET', keys.running, limit_id)) or 0) >= concurrency
@@ -68,27 +83,38 @@ function limits.get_state(limit_id, options)
     has_rule = (concurrency or interval_ms > 0) and true,
     interval_ms = interval_ms,
     next_start = next_start,
+    burst = burst,
+    is_backing_off = backoff_until > now,
     override = override,
   }
 end
 
--- Count a starting job toward a limit's concurrency and rate, and mark the limit as changed. Unless it is overridden,
--- renew its expiry. `state` comes from get_state(); the caller must have checked that it has capacity.
-function limits.acquire(limit_id, state)
+-- Use up `cost` units of a limit's rate, and mark the limit as changed. Unless it is overridden, renew its expiry.
+-- `state` comes from get_state(). A cost above the burst leaves a debt, which later jobs wait for.
+function limits.charge(limit_id, state, cost)
   local key = keys.limit(limit_id)
-  call('HINCRBY', keys.running, limit_id, 1)
-  local next_start = math.max(now - RATE_TOLERANCE_MS, state.next_start) + state.interval_ms
+  local next_start = math.max(now - RATE_TOLERANCE_MS, state.next_start) + cost * state.interval_ms
   if state.interval_ms > 0 then
     call('HSET', key, 'next_start', next_start)
+    if cost ~= 1 then
+      call('HSET', key, 'debt', math.ceil((next_start - now) / state.interval_ms) + 1)
+    end
   end
   if not state.override then
     -- There may be a limit for every customer, so unused ones expire.
-    call('PEXPIRE', key, clock.DAY_MS + math.floor(next_start - now))
+    call('PEXPIRE', key, clock.DAY_MS + math.floor(math.min(next_start - now, MAX_DEBT_MS)))
   end
   changed[limit_id] = true
 end
 
--- Stop counting a job toward a limit's concurrency. With `refund`, also return the rate that the job consumed. Marks
+-- Count a starting job toward a limit's concurrency, and charge() its cost, by default 1. The caller must have checked
+-- that the limit has capacity.
+function limits.acquire(limit_id, state, cost)
+  call('HINCRBY', keys.running, limit_id, 1)
+  limits.charge(limit_id, state, cost or 1)
+end
+
+-- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
 -- the limit as changed: finish() unblocks the waiters.
 function limits.release(limit_id, refund)
   if call('HINCRBY', keys.running, limit_id, -1) <= 0 then
@@ -96,7 +122,7 @@ function limits.release(limit_id, refund)
   end
   local state = refund and limits.get_state(limit_id)
   if state and state.interval_ms > 0 then
-    call('HSET', keys.limit(limit_id), 'next_start', state.next_start - state.interval_ms)
+    call('HSET', keys.limit(limit_id), 'next_start', state.next_start - refund * state.interval_ms)
   end
   changed[limit_id] = true
 end

@@ -4,6 +4,8 @@
 --   subqueue       where the message waited; absent if it came straight from Kombu's list
 --   limits         ids of the limits that count the job as running
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
+--   costs          for limits with a cost: the units that the start has used up
+--   unique         the marker of a message that holds a unique key
 --   share_by_time  true if the tenant is charged for the job's run time
 --   fencing_token  set if the queue has a single active consumer
 --   due            true if the message came from its subqueue's list of due jobs

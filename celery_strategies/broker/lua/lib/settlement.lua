@@ -33,6 +33,9 @@ end
 -- job is charged for its run time if the queue shares by time. The caller must call limits.finish() to unblock waiters.
 function settlement.release(reservation, started)
   local worker_id, slot = reservations.parse_tag(reservation.tag)
+  if reservation.unique then
+    require('unique').on_settled(reservation)
+  end
   reservations.delete_message(reservation.tag)
   call('HDEL', keys.worker(worker_id), slot)
   if reservation.cost and not started then
@@ -46,7 +49,7 @@ function settlement.release(reservation, started)
     require('locks').clear_active_job(reservation.queue)
   end
   for _, limit_id in ipairs(reservation.limits or {}) do
-    limits.release(limit_id, not started)
+    limits.release(limit_id, not started and ((reservation.costs or {})[limit_id] or 1))
   end
 end
 
@@ -56,6 +59,15 @@ function settlement.throttle(reservation, message, limit_id)
   local subqueue = ids.throttled_subqueue(ids.parse_subqueue(reservation.subqueue), limit_id)
   local placement = { front = subqueue == reservation.subqueue, due = reservation.due, weight = reservation.weight }
   subqueues.push(reservation.queue, reservation.priority, subqueue, message, placement)
+end
+
+-- Make a reserved message the first that waits for a limit, in its queue and priority. The caller must still release
+-- the reservation.
+function settlement.throttle_first(reservation, message, limit_id)
+  local queue, priority = reservation.queue, reservation.priority
+  local subqueue = ids.throttled_subqueue(ids.parse_subqueue(reservation.subqueue), limit_id)
+  subqueues.push(queue, priority, subqueue, message, { front = true, due = true, weight = reservation.weight })
+  wait_lists.move_to_front(queue, priority, subqueue)
 end
 
 -- Put a reserved message before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the

@@ -95,7 +95,11 @@ end
 -- Add a message to the back of Kombu's list, or with `front` to the front. If a foreign key has taken the list's name,
 -- the message goes to the subqueue of jobs without a tenant.
 function subqueues.push_to_kombu(queue, priority, message, front)
-  if not commands.call_list(front and 'RPUSH' or 'LPUSH', keys.kombu_list(queue, priority), message) then
+  local unique = require('unique') -- Not at the top, because most fetches do not need the module.
+  local list = keys.kombu_list(queue, priority)
+  message = unique.on_listed(message, queue, list)
+  if not commands.call_list(front and 'RPUSH' or 'LPUSH', list, message) then
+    unique.on_classified(message)
     subqueues.push(queue, priority, ids.NO_TENANT, message, { front = front })
   end
 end

@@ -79,6 +79,21 @@ function wait_lists.refund(queue, priority, subqueue, cost)
   end
 end
 
+-- Make a throttled subqueue the first of its priority on its task limit's wait list, if it is listed.
+function wait_lists.move_to_front(queue, priority, subqueue)
+  local _, limit_id = ids.parse_subqueue(subqueue)
+  local key = keys.wait_list(queue, limit_id)
+  if call('ZSCORE', key, ids.waiter(priority, subqueue)) then
+    local lowest = (priority - 0.5) * PRIORITY_SCALE -- Refunds can make a position negative.
+    local first, score = unpack(call('ZRANGEBYSCORE', key, lowest, '+inf', 'WITHSCORES', 'LIMIT', 0, 1))
+    if first ~= ids.waiter(priority, subqueue) then
+      local position = score - priority * PRIORITY_SCALE - 1
+      call('HSET', keys.state(queue), position_field(priority, subqueue), position)
+      wait_lists.add(limit_id, queue, priority, subqueue, position)
+    end
+  end
+end
+
 -- If a limit's wait list in a queue is empty, remove the queue from the limit's blocked queues, and delete the timer.
 local function prune(limit_id, queue)
   if call('EXISTS', keys.wait_list(queue, limit_id)) == 0 then

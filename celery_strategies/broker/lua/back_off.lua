@@ -1,0 +1,33 @@
+-- Close limits for some time, and make a running job the first that waits for them. Without limits, close its task.
+-- ARGV: prefix, delivery tag, message, delay (ms), outcome (Outcome in stats.py), task name (optional), limit id, ...
+--   With a task name, the one limit is that of the task's pause: see pause.lua.
+-- Returns: 1, or 0 if the reservation had ended
+-- Safe to repeat: the second call finds no reservation.
+local call = require('commands').call
+local clock = require('clock')
+local keys = require('keys')
+local limit_rules = require('limit_rules')
+local limits = require('limits')
+local reservations = require('reservations')
+local settlement = require('settlement')
+local stats = require('stats')
+
+local reservation, message, outcome, task = reservations.find(ARGV[2]), ARGV[3], ARGV[5], ARGV[6]
+local FIRST_LIMIT_ARGUMENT = 7
+if not reservation then
+  return 0
+end
+local until_ms = math.ceil(clock.precise_ms + ARGV[4])
+for i = FIRST_LIMIT_ARGUMENT, #ARGV do
+  limit_rules.back_off(ARGV[i], until_ms)
+end
+if task ~= '' then
+  call('ZADD', keys.paused_tasks, 'GT', until_ms, task)
+end
+if reservations.get_message(reservation) then
+  settlement.throttle_first(reservation, message, ARGV[FIRST_LIMIT_ARGUMENT])
+end
+stats.record(reservation.queue, outcome)
+settlement.release(reservation, true)
+limits.finish()
+return 1

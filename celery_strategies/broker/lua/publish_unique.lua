@@ -1,0 +1,93 @@
+-- Publish a unique or debounced job, unless another job holds its key. See lib/unique.lua.
+-- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message without its marker
+-- Returns: {the id of the job that stands for this call, 1 if that is an earlier job which a slot holds, else 0}
+-- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
+--   after its job has freed the key publishes the job again.
+local clock = require('clock')
+local commands = require('commands')
+local keys = require('keys')
+local queues = require('queues')
+local scheduled = require('scheduled')
+local stats = require('stats')
+local unique = require('unique')
+
+local call = commands.call
+
+local request, message = cjson.decode(ARGV[2]), ARGV[3]
+local key, queue, hash = request.key, request.queue, keys.unique(request.key)
+-- By how much the clocks of Redis and of the producers may differ.
+local CLOCK_TOLERANCE_MS = 60000
+-- As in stats.py.
+local MAX_TASK_NAME_BYTES = 200
+
+local token, id, holder_queue, list, listed_at, expires_at, deadline =
+  unpack(call('HMGET', hash, 'token', 'id', 'queue', 'list', 'listed_at', 'expires_at', 'deadline'))
+local is_reserved = token and unique.is_reserved(key, holder_queue)
+
+-- Return whether the holder has certainly left Kombu's list: the list is empty, or its next message is much younger.
+local function has_left_list()
+  local next_message = commands.call_list('LINDEX', list, -1)
+  local sent_at = next_message and tonumber(next_message:sub(-1000):match('"sent_at": ?([%d.]+)'))
+  return not next_message or 1000 * (sent_at or 0) > listed_at + CLOCK_TOLERANCE_MS
+end
+
+-- Return whether a job holds the key that is running, or that a worker is still going to run.
+local function is_held()
+  if not token or is_reserved then
+    return token and id ~= request.finished_id
+  end
+  local has_expired = (tonumber(expires_at) or math.huge) < request.now_ms
+  return not (has_expired or call('ZSCORE', keys.revoked, id) or list and has_left_list())
+end
+
+-- Return the message with its marker. A debounced message has a placeholder for its task id.
+local function build_message(message_token, task_id)
+  if request.id_placeholder then
+    message = message:gsub('"' .. request.id_placeholder .. '"', function()
+      return cjson.encode(task_id)
+    end)
+  end
+  return message:sub(1, -2) .. ', "unique": "' .. key .. ' ' .. message_token .. ' ' .. request.mode .. '"}'
+end
+
+-- Make this call's message the holder of the key.
+local function take_key()
+  unique.delete(key)
+  call('HSET', hash, 'token', request.token, 'id', request.id, 'expires_at', request.expires_at or '')
+  unique.set_queued(key, queue, request.delay_ms)
+end
+
+if token == request.token then
+  return { id, 0 }
+end
+local is_taken = is_held()
+if is_taken and request.kind == 'call' then
+  call('HINCRBY', hash, 'calls', 1)
+  if request.mode == 'debounce' then
+    local due_at = math.min(request.now_ms + request.delay_ms, tonumber(deadline) or math.huge)
+    call('HSET', hash, 'pending', build_message(token, id), 'due_at', due_at)
+    call('PEXPIRE', hash, math.max(call('PTTL', hash), clock.DAY_MS + math.ceil(request.delay_ms)))
+  end
+  stats.record(queue, '0 merged::' .. request.task:sub(1, MAX_TASK_NAME_BYTES))
+  return { id, is_reserved and 1 or 0 }
+end
+
+message = build_message(request.token, request.id)
+if request.mode == 'debounce' and request.kind == 'call' then
+  take_key()
+  local due_at = request.now_ms + request.delay_ms
+  call('HSET', hash, 'due_at', due_at, 'deadline', request.max_wait_ms and request.now_ms + request.max_wait_ms or '')
+  scheduled.add({ queue = queue, priority = request.priority, tag = request.token }, message, due_at)
+  queues.wake_workers(queue) -- An idle worker then plans the promotion.
+  return { request.id, 0 }
+end
+local destination = keys.kombu_list(queue, request.priority)
+redis.call('LPUSH', destination, message)
+local is_own_retry = request.kind == 'retry' and id == request.id
+if
+  request.mode ~= 'debounce' and (is_own_retry and request.mode == 'end' or request.kind ~= 'retry' and not is_taken)
+then
+  take_key()
+  call('HSET', hash, 'list', destination, 'listed_at', clock.now_ms)
+end
+return { request.id, 0 }
