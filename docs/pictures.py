@@ -1,6 +1,6 @@
-"""Take the documentation's dashboard screenshots, with two busy workers: ``python docs/pictures.py``.
+"""Take the documentation's dashboard screenshots, with busy workers: ``python docs/pictures.py``.
 
-Given a directory, it saves every view there for review: phone and desktop, light and dark.
+Given a directory, it saves every page there for review: phone and desktop, light and dark.
 
 Needs redis-server, chromium and chromedriver.
 """
@@ -8,15 +8,14 @@ Needs redis-server, chromium and chromedriver.
 from __future__ import annotations
 
 import json
+import os
 import random
 import sys
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from threading import Thread
-from typing import Any
-from urllib.request import Request, urlopen
+from threading import Event, Thread
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[0] = str(ROOT)
@@ -26,37 +25,128 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate()
 
-from tests.support.project import make_app  # noqa: E402
+from celery import Celery  # noqa: E402
+
+from celery_strategies.admin import Actor, Control, Jobs, JobSelector, connect  # noqa: E402
+from celery_strategies.settings import LimitRule  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.worker import Worker  # noqa: E402
 from tests.web.browser import DashboardPage, DashboardServer, start_browser  # noqa: E402
 
-TENANTS = {"whale": 40, "minnow": 3, "acme": 8, "globex": 8, "initech": 5, "hooli": 2, "stark": 2}
-CHANGES = (
-    {
-        "action": "pause",
-        "queue": "reports",
-        "tenant": "stark",
-        "params": {"until_ms": 1000 * time.time() + 3_600_000},
+LONG_NAME = "consolidated-international-shipping-and-logistics-holdings-europe-west"
+#: The tenants, with their shares of the load.
+TENANTS = {"acme": 60, "globex": 12, "initech": 8, "hooli": 6, "stark": 3, LONG_NAME: 3}
+TENANTS.update({f"customer-{number}": 1 for number in range(101, 131)})
+#: The queue, the share of the load, the mean run time, and the error that some jobs raise.
+TASKS = {
+    "shop.emails.send_receipt": (
+        "emails",
+        30,
+        0.3,
+        ConnectionError("smtp.example refused the connection"),
+    ),
+    "shop.reports.build": ("reports", 25, 1.8, TimeoutError("the query took longer than 30 s")),
+    "shop.search.reindex": ("reports", 4, 1, None),
+    "shop.alerts.notify": ("alerts", 10, 0.1, None),
+    "shop.integrations.accounting.export_monthly_statements_to_ledger": (
+        "exports",
+        5,
+        2,
+        KeyError("vat_id"),
+    ),
+}
+WORKERS = {"web1@shop": "alerts,emails,reports", "web2@shop": "reports,exports"}
+PAGES = {
+    "overview": "",
+    "failures": "failures",
+    "job": "job?id={waiting}",
+    "jobs": "jobs",
+    "failed-jobs": "jobs?state=failed",
+    "failed-job": "job?id={failed}",
+    "queue": "queue?name=reports",
+    "tenant": "tenant?queue=reports&name=acme",
+    "task": "task?name=shop.reports.build",
+    "worker": "worker?name=web1@shop",
+    **{
+        name: name
+        for name in ("queues", "tenants", "tasks", "workers", "limits", "audit-log", "simulator")
     },
-    {"action": "limit", "queue": "reports", "tenant": "hooli", "params": {"to": 1}},
-    {"action": "weight", "queue": "reports", "tenant": "whale", "params": {"weight": 2}},
-)
-VIEWS = (
-    ("overview", "overview"),
-    ("tenants", "tenants&queue=reports"),
-    ("job", "job={job}"),
-    ("tenant", "tenants&queue=reports&tenant=whale"),
-    ("dead-letters", "dead-letters"),
-    ("audit-log", "audit-log"),
-    ("simulator", "simulator"),
-)
-SCHEMES = ("light", "dark")
-SIZES = {"": (1280, 860), "-phone": (400, 860)}
+}
+DOCUMENTED_PAGES = ("overview", "failures", "job")
+SIZES = {"": (1280, 760), "-phone": (390, 1300)}
+#: Long enough to fill the charts, and for a queue to starve.
+LOAD_SECONDS = 90
 
 
-def main(folder: Path, seconds: float, docs_only: bool) -> None:
-    """Generate load for *seconds*, then take the documentation's screenshots, or all of them."""
+def make_app(settings: dict[str, object]) -> Celery:
+    """Return an app whose tasks sleep, and now and then fail."""
+    app = Celery("shop")
+    app.conf.update(settings)
+    for name, (_, _, seconds, error) in TASKS.items():
+
+        def run(order: int, seconds: float = seconds, error: Exception | None = error) -> None:
+            time.sleep(seconds * random.uniform(0.5, 1.5))
+            if error and order % 25 == 0:
+                raise type(error)(*error.args)
+
+        app.task(name=name)(run)
+    return app
+
+
+def publish(app: Celery, stop: Event) -> None:
+    """Publish waves of jobs, at times more than the workers can run."""
+    rng, order = random.Random(1), 0
+    while not stop.wait(0.02 if order % 700 < 450 else 0.08):
+        order += 1
+        [tenant] = rng.choices(list(TENANTS), list(TENANTS.values()))
+        [task] = rng.choices(list(TASKS), [share for _, share, _, _ in TASKS.values()])
+        app.tasks[task].apply_async(
+            (order,),
+            queue=TASKS[task][0],
+            countdown=3600 if order % 97 == 0 else None,
+            headers={"fair_key": tenant},
+        )
+
+
+def make_changes(app: Celery) -> None:
+    """Do what an operator would."""
+    with connect(app) as store:
+        control = Control(app, store, Actor("ann", "command"))
+        control.pause("reports", "stark", control.snapshot.now_ms + 3_600_000)
+        control.pause_task("shop.search.reindex")
+        control.set_limit("reports", "hooli", LimitRule(concurrency=1))
+        control.set_weight("reports", "acme", 2)
+
+
+def find_job_ids(app: Celery) -> dict[str, str]:
+    """Return the ids of a job that will still be waiting in a minute, and of a failed one."""
+    with connect(app) as store:
+        jobs = Jobs(app, store)
+        waiting = jobs.list(
+            JobSelector(queue="reports", tenant="acme", states=["waiting"]), limit=None
+        )
+        failed = jobs.list(JobSelector(error="TimeoutError"))
+    return {"waiting": waiting.jobs[-1].id, "failed": failed.jobs[0].id}
+
+
+def take_pictures(page: DashboardPage, app: Celery, folder: Path, docs_only: bool) -> None:
+    """Save the documented pages, or all pages in all variants."""
+    browser = page.browser
+    for size, (width, height) in list(SIZES.items())[: 1 if docs_only else None]:
+        screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500}
+        browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+        for scheme in ("light",) if docs_only else ("light", "dark"):
+            features = [{"name": "prefers-color-scheme", "value": scheme}]
+            browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
+            ids = find_job_ids(app)
+            for name in DOCUMENTED_PAGES if docs_only else PAGES:
+                page.open(PAGES[name].format(**ids))
+                browser.save_screenshot(str(folder / f"{name}{size}-{scheme}.png"))
+    print(*page.get_console_errors(), sep="\n")
+
+
+def main(folder: Path, docs_only: bool) -> None:
+    """Generate load, then take the screenshots."""
     folder.mkdir(exist_ok=True)
     with ExitStack() as stack:
         home = Path(stack.enter_context(TemporaryDirectory()))
@@ -65,76 +155,30 @@ def main(folder: Path, seconds: float, docs_only: bool) -> None:
             "broker_url": redis.url,
             "task_default_queue": "reports",
             "strategies_fair_share": True,
-            "strategies_priority_levels": 3,
         }
-        app = make_app(redis.url, settings)
-        for name, queues in {"web1@shop": "alerts,reports", "web2@shop": "reports,exports"}.items():
-            worker = Worker(home, redis.url, settings, queues, "-n", name, pool="threads", slots=12)
-            stack.enter_context(closing(worker))
-        ann = {"LOGNAME": "ann"}
-        dashboard = stack.enter_context(
-            closing(DashboardServer(home, redis.url, settings, "--arguments", env=ann))
-        )
-        load = LoadGenerator(app)
-        stack.callback(load.close)
-        time.sleep(seconds / 2)
-        for change in CHANGES:
-            post_action(dashboard, change)
-        app.send_task("reports.old", ("a",), queue="exports")
-        time.sleep(seconds / 2)
-        for scheme in SCHEMES[: 1 if docs_only else 2]:
-            browser = start_browser()
-            stack.callback(browser.quit)
-            page = DashboardPage(browser, dashboard.address)
-            features = [{"name": "prefers-color-scheme", "value": scheme}]
-            browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
-            for size, (width, height) in list(SIZES.items())[: 1 if docs_only else 2]:
-                screen = {"width": width, "height": height, "deviceScaleFactor": 1}
-                browser.execute_cdp_cmd(
-                    "Emulation.setDeviceMetricsOverride", {**screen, "mobile": width < 500}
-                )
-                for name, view in VIEWS[: 3 if docs_only else None]:
-                    page.open(view.format(job=load.newest))
-                    time.sleep(2)  # Charts render asynchronously.
-                    browser.save_screenshot(str(folder / f"{name}{size}-{scheme}.png"))
-            print(*page.get_console_errors(), sep="\n")
-
-
-def post_action(dashboard: DashboardServer, change: dict[str, Any]) -> None:
-    """Apply an action through the dashboard's API."""
-    headers = {"Content-Type": "application/json", "X-Strategies": "page"}
-    urlopen(
-        Request(f"{dashboard.address}api/control", json.dumps(change).encode(), headers)
-    ).close()
-
-
-class LoadGenerator(Thread):
-    """Publishes more jobs than two workers can run."""
-
-    def __init__(self, app: Any) -> None:
-        super().__init__()
-        self.app, self.is_running, self.newest = app, True, ""
-        self.start()
-
-    def run(self) -> None:
-        rng = random.Random(1)
-        while self.is_running:
-            (tenant,) = rng.choices(list(TENANTS), list(TENANTS.values()))
-            result = self.app.tasks["work"].apply_async(
-                (tenant, rng.uniform(0.5, 3)),
-                queue=rng.choice(("alerts", "reports", "reports", "reports", "exports")),
-                priority=rng.choice((0, 1, 2)),
-                headers={"fair_key": tenant},
+        app = make_app(settings)
+        for name, queues in WORKERS.items():
+            worker = Worker(
+                *(home, redis.url, settings, queues, "-n", name),
+                pool="threads",
+                slots=10,
+                project="docs.pictures",
             )
-            self.newest = result.id if tenant == "whale" else self.newest
-            time.sleep(0.03)
-
-    def close(self) -> None:
-        """Stop publishing."""
-        self.is_running = False
-        self.join()
+            stack.enter_context(closing(worker))
+        dashboard = stack.enter_context(closing(DashboardServer(home, redis.url, settings)))
+        stop = Event()
+        publisher = Thread(target=publish, args=(app, stop))
+        publisher.start()
+        stack.callback(publisher.join)
+        stack.callback(stop.set)
+        time.sleep(LOAD_SECONDS / 2)
+        make_changes(app)
+        time.sleep(LOAD_SECONDS / 2)
+        browser = stack.enter_context(start_browser())
+        take_pictures(DashboardPage(browser, dashboard.address), app, folder, docs_only)
 
 
 if __name__ == "__main__":
-    folder = Path(sys.argv[1]) if len(sys.argv) > 1 else ROOT / "docs" / "pictures"
-    main(folder, 40, docs_only=len(sys.argv) == 1)
+    main(Path(sys.argv[1]) if sys.argv[1:] else ROOT / "docs" / "pictures", not sys.argv[1:])
+else:  # The workers load this module as their project.
+    app = make_app(json.loads(os.environ["TEST_PROJECT"])["settings"])

@@ -73,7 +73,7 @@ def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> Non
     default="strategies-web.db",
     show_default=True,
     metavar="FILE",
-    help="SQLite file for the charts and the audit log.",
+    help="SQLite file for the charts.",
 )
 @click.pass_obj
 def web(

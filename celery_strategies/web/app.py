@@ -1,26 +1,30 @@
-"""The application factory: routing, authorization, security headers and error responses."""
+"""The application factory: authorization, security headers and error responses."""
 
 from __future__ import annotations
 
 from celery import Celery
 from flask import Flask, Response, abort, g, request
-from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import HTTPException
 
 from celery_strategies.admin import JobNotFoundError
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.web import auth
-from celery_strategies.web.api import Api
+from celery_strategies.web.context import Dashboard
+from celery_strategies.web.failures import FailureCache
 from celery_strategies.web.history import History
+from celery_strategies.web.rendering import configure_templates, render
+from celery_strategies.web.sampler import NoSnapshotError, Sampler
+from celery_strategies.web.views import BLUEPRINTS
 
-#: Forbid third-party resources, inline scripts, framing and caching.
+#: Forbid third-party resources, inline scripts and styles, framing and caching. Bootstrap's icons are data URLs.
 SECURITY_HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
     " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
+SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 
 
 def create_app(
@@ -36,7 +40,7 @@ def create_app(
     Args:
         app: The Celery app whose broker the dashboard shows.
         authenticator: Called with every request. Returns the user name, or None to reject the request.
-        history_path: The SQLite file for the charts and the audit log. It is created if missing.
+        history_path: The SQLite file for the charts. It is created if missing.
         read_only: Reject all actions that change queues.
         show_arguments: Show task arguments, which may contain sensitive data.
 
@@ -55,52 +59,59 @@ def create_app(
     if not callable(authenticator):
         raise ImproperlyConfigured("authenticator must be a function, such as auth.password(...)")
     dashboard = Flask(__name__)
-    api = Api(app, History(history_path), read_only, show_arguments)
-    dashboard.extensions["sampler"] = api.sampler
+    history = History(history_path)
+    sampler = dashboard.extensions["sampler"] = Sampler(app, history)
+    dashboard.extensions["dashboard"] = Dashboard(app, sampler, history, FailureCache(app))
+    configure_templates(dashboard, read_only=read_only, show_arguments=show_arguments)
     dashboard.before_request(lambda: _authorize_request(authenticator, read_only))
     dashboard.after_request(_add_security_headers)
-    dashboard.register_error_handler(Exception, _build_error_response)
-    dashboard.add_url_rule("/", "index", lambda: dashboard.send_static_file("index.html"))
-    dashboard.get("/api/overview")(api.get_overview)
-    dashboard.get("/api/tenants")(api.list_tenants)
-    dashboard.get("/api/jobs")(api.list_jobs)
-    dashboard.get("/api/history")(api.get_history)
-    dashboard.get("/api/job")(api.get_job)
-    dashboard.get("/api/dead-letters")(api.list_dead_letters)
-    dashboard.get("/api/audit-log")(api.get_audit_log)
-    dashboard.post("/api/control")(api.control)
+    dashboard.register_error_handler(HTTPException, _render_http_error)
+    for expected in (StrategiesError, ImproperlyConfigured, ValueError):
+        dashboard.register_error_handler(expected, _render_error)
+    for blueprint in BLUEPRINTS:
+        dashboard.register_blueprint(blueprint)
     return dashboard
 
 
 def _authorize_request(authenticator: auth.Authenticator, read_only: bool) -> None:
     """Store the user name in ``g.user``, or abort if the current request is not allowed."""
-    site = request.headers.get("Sec-Fetch-Site", "none")
-    if site not in ("same-origin", "none") and request.endpoint not in ("index", "static"):
+    is_same_origin = request.headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none")
+    # Another site may link to a page, since it cannot read what the browser then shows.
+    is_link = request.method == "GET" and request.headers.get("Sec-Fetch-Dest") == "document"
+    if not (is_same_origin or is_link):
         abort(403, "Cross-site requests are not allowed.")
     g.user = authenticator(request)
     # A custom authenticator may return False, "" or an anonymous user object for a visitor who is not logged in.
     if not isinstance(g.user, str) or not g.user:
         abort(403, "Access denied.")
-    if request.method not in ("GET", "HEAD", "OPTIONS"):
+    if request.method not in SAFE_METHODS:
         if read_only:
             abort(403, "The dashboard is read-only.")
-        # CSRF protection: a cross-site form can set neither this content type nor a custom header.
-        if not request.is_json or "X-Strategies" not in request.headers:
-            abort(403, "Changes require a JSON body and the X-Strategies header.")
+        # CSRF protection: another site can send a custom header only after a CORS preflight, which never succeeds.
+        if "X-Strategies" not in request.headers:
+            abort(403, "Changes require the X-Strategies header.")
 
 
 def _add_security_headers(response: Response) -> Response:
     """Add the headers that restrict what a browser may do with a response."""
     response.headers.update(SECURITY_HEADERS)
+    if request.endpoint == "static":  # These files hold no data, and every page needs them.
+        response.headers["Cache-Control"] = "private, no-cache"
     return response
 
 
-def _build_error_response(error: Exception) -> ResponseReturnValue:
-    """Convert an expected error to a JSON response, and re-raise any other."""
-    if isinstance(error, HTTPException):
-        # Keep WWW-Authenticate, which makes the browser prompt for the password.
-        headers = [(name, value) for name, value in error.get_headers() if name != "Content-Type"]
-        return {"error": error.description}, error.code or 500, headers
-    if isinstance(error, (StrategiesError, ImproperlyConfigured, KeyError, ValueError)):
-        return {"error": str(error)}, 404 if isinstance(error, JobNotFoundError) else 400
-    raise error
+def _render_http_error(error: HTTPException) -> Response:
+    """Show an HTTP error. A visitor without access gets plain text, which reveals nothing."""
+    if error.code not in (401, 403):
+        return render("error.html", error.code or 500, title=error.name, message=error.description)
+    # Keep WWW-Authenticate, which makes the browser prompt for the password.
+    headers = [(name, value) for name, value in error.get_headers() if name != "Content-Type"]
+    return Response(error.description, error.code, headers, mimetype="text/plain")
+
+
+def _render_error(error: Exception) -> Response:
+    """Show an error of the admin API, or an invalid parameter."""
+    if isinstance(error, JobNotFoundError):
+        return render("error.html", 404, title="Job not found", message=str(error))
+    status = 503 if isinstance(error, NoSnapshotError) else 400
+    return render("error.html", status, title="Error", message=str(error))

@@ -10,16 +10,23 @@ from celery import Celery
 
 from celery_strategies.admin import Snapshot, collect_snapshot, connect
 from celery_strategies.admin.connection import REPLY_TIMEOUT
-from celery_strategies.admin.jobs import measure_latencies
+from celery_strategies.admin.formatting import format_duration, format_time
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.web.history import History, Sample
+from celery_strategies.web.history import History
+from celery_strategies.web.samples import SampleBuilder
 
 #: Seconds to sleep per CPU second that a poll took, which bounds the load on large installations.
 IDLE_TO_CPU_RATIO = 5
 MIN_INTERVAL_SECONDS = 1.0
-#: Only this many tenants, the busiest across all queues, are recorded in the history.
-MAX_SAMPLED_TENANTS = 50
+#: Pages warn about a snapshot that is older than this.
+STALE_SECONDS = 30
+#: How long a page waits for the first snapshot.
+FIRST_SNAPSHOT_TIMEOUT = 5 * REPLY_TIMEOUT
+
+
+class NoSnapshotError(StrategiesError):
+    """No poll has succeeded yet."""
 
 
 class Sampler:
@@ -28,80 +35,86 @@ class Sampler:
     def __init__(self, app: Celery, history: History) -> None:
         self.app = app
         self.history = history
-        #: Why the latest poll failed, or None if it succeeded.
-        self.last_error: str | None = None
         self._snapshot: Snapshot | None = None
+        #: When the poll of the snapshot began, by the monotonic clock.
+        self._polled_at = 0.0
+        #: Why the latest poll failed, or None if it succeeded.
+        self._error: str | None = None
+        self._history_error: str | None = None
         self._updated = Condition()
-        self._refresh_requested = Event()
+        self._wakeup = Event()
+        self._stopping = Event()
         self._thread: Thread | None = None
 
     def start(self) -> None:
         """Start the polling thread, unless it is already running in this process."""
         with self._updated:
             if self._thread is None or not self._thread.is_alive():
-                self._thread = Thread(target=self._poll_forever, name="strategies-web", daemon=True)
+                self._thread = Thread(target=self._run, name="strategies-web", daemon=True)
                 self._thread.start()
+
+    def stop(self) -> None:
+        """End the polling thread for good, and wait for it."""
+        self._stopping.set()
+        self._wakeup.set()
+        if self._thread is not None:
+            self._thread.join()
 
     def get_snapshot(self) -> Snapshot:
         """Return the latest snapshot, which is stale while Redis is unreachable.
 
         Raises:
-            StrategiesError: No poll has succeeded yet.
+            NoSnapshotError: No poll has succeeded yet.
         """
         self.start()
         with self._updated:
-            self._updated.wait_for(lambda: self._snapshot or self.last_error, 2 * REPLY_TIMEOUT)
+            self._updated.wait_for(lambda: self._snapshot or self._error, FIRST_SNAPSHOT_TIMEOUT)
             if self._snapshot is None:
-                raise StrategiesError(self.last_error or "Redis has not replied yet")
+                raise NoSnapshotError(self._error or "Redis has not replied yet")
             return self._snapshot
 
-    def request_refresh(self) -> None:
-        """Poll immediately, so that a user sees the effect of an action."""
-        self._refresh_requested.set()
+    def get_warning(self) -> str | None:
+        """Return why the snapshot or the history is out of date, or None if neither is."""
+        age = time.monotonic() - self._polled_at
+        if self._snapshot and (self._error or age > STALE_SECONDS):
+            return (
+                f"{self._error or 'Reading from Redis is slow.'} "
+                f"The figures are from {format_time(self._snapshot.now_ms)}, {format_duration(age)} ago."
+            )
+        return self._history_error
 
-    def _poll_forever(self) -> None:
-        while True:
+    def refresh(self, timeout: float) -> None:
+        """Poll now, and wait up to *timeout* seconds for the result."""
+        self.start()
+        requested_at = time.monotonic()
+        self._wakeup.set()
+        with self._updated:
+            self._updated.wait_for(lambda: self._polled_at >= requested_at or self._error, timeout)
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            builder = SampleBuilder()  # A new one after an outage, so that the charts show a gap.
             try:
                 with connect(self.app) as store:
-                    while True:
-                        self._refresh_requested.wait(self._poll(store))
-                        self._refresh_requested.clear()
+                    while not self._stopping.is_set():
+                        self._wakeup.wait(self._poll(store, builder))
+                        self._wakeup.clear()
             except (StrategiesError, ImproperlyConfigured) as error:
                 with self._updated:
-                    self.last_error = str(error)
+                    self._error = str(error)
                     self._updated.notify_all()
-            time.sleep(MIN_INTERVAL_SECONDS)
+            self._stopping.wait(MIN_INTERVAL_SECONDS)
 
-    def _poll(self, store: Store) -> float:
+    def _poll(self, store: Store, builder: SampleBuilder) -> float:
         """Collect and record one snapshot. Return the seconds to sleep before the next."""
-        cpu_start = time.thread_time()
+        polled_at, cpu_start = time.monotonic(), time.thread_time()
         snapshot = collect_snapshot(self.app, store)
-        samples = _collect_samples(store, snapshot)
-        cpu_seconds = time.thread_time() - cpu_start
-        with self._updated:
-            self._snapshot, self.last_error = snapshot, None
-            self._updated.notify_all()
         try:
-            self.history.add_samples(snapshot.now_ms // 1000, samples)
+            self.history.add_samples(snapshot.now_ms // 1000, builder.build(snapshot))
+            self._history_error = None
         except sqlite3.Error as error:
-            self.last_error = f"The history cannot be written: {error}."
-        return max(MIN_INTERVAL_SECONDS, IDLE_TO_CPU_RATIO * cpu_seconds)
-
-
-def _collect_samples(store: Store, snapshot: Snapshot) -> list[Sample]:
-    """Return a sample for each queue and for the busiest tenants."""
-    samples, next_lists = [], []
-    for queue in snapshot.queues.values():
-        backlog, running = queue.counts.backlog, queue.counts.running
-        samples.append(Sample(queue.name, None, backlog, running, running, is_total=True))
-        next_lists.append(queue.next_list)
-    for queue, tenant in snapshot.find_tenants()[:MAX_SAMPLED_TENANTS]:
-        if tenant.backlog or tenant.running:
-            share = queue.fair_shares.get(tenant.name, 0)
-            samples.append(Sample(queue.name, tenant.name, tenant.backlog, tenant.running, share))
-            next_lists.append(queue.next_list_by_tenant.get(tenant.name))
-    latencies = measure_latencies(store, list(filter(None, next_lists)), snapshot.now_ms)
-    return [
-        sample._replace(latency=latencies.get(job_list)) if job_list else sample
-        for sample, job_list in zip(samples, next_lists, strict=True)
-    ]
+            self._history_error = f"The history cannot be written: {error}."
+        with self._updated:
+            self._snapshot, self._polled_at, self._error = snapshot, polled_at, None
+            self._updated.notify_all()
+        return max(MIN_INTERVAL_SECONDS, IDLE_TO_CPU_RATIO * (time.thread_time() - cpu_start))

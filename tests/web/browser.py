@@ -7,14 +7,13 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
+from selenium.common.exceptions import WebDriverException
 from selenium.webdriver import Chrome, ChromeOptions
 from selenium.webdriver.chrome.service import Service
-from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 
 from tests.support.redis_server import free_port
@@ -25,6 +24,15 @@ OPTIONS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
     *("--disable-background-networking", "--disable-component-update", "--disable-dev-shm-usage"),
 )
+#: While the dialog is open, nothing else can be used.
+FIND_SCRIPT = """
+const [selector, text, row] = arguments;
+if (document.readyState !== "complete") return null;
+return [...(document.querySelector("dialog[open]") ?? document).querySelectorAll(selector)].find(
+  (element) => element.checkVisibility() && element.innerText.trim().startsWith(text)
+    && (!row || element.closest("tr, li")?.innerText.includes(row))
+) ?? null;
+"""
 
 
 def start_browser(*options: str) -> Chrome:
@@ -87,20 +95,22 @@ class DashboardServer:
 
 
 class DashboardPage:
-    """A page object for the dashboard."""
+    """A page object for the dashboard. Pages refresh themselves, so every step finds its element anew."""
 
     def __init__(self, browser: Chrome, address: str) -> None:
         self.browser, self.address = browser, address
+        #: The clicks since the last call of :meth:`open`.
+        self.clicks = 0
 
-    def open(self, view: str = "overview") -> None:
-        self.browser.get("about:blank")
-        self.browser.get(f"{self.address}#{view}")
+    def open(self, path: str = "") -> None:
+        self.browser.get(f"{self.address}{path}")
+        self.clicks = 0
 
     def get_text(self) -> str:
         """Return what the page shows, without line breaks."""
         try:
-            return " ".join(self.browser.find_element(By.TAG_NAME, "body").text.split())
-        except StaleElementReferenceException:
+            return " ".join(self.browser.execute_script("return document.body.innerText").split())
+        except WebDriverException:  # The browser is loading another page.
             return ""
 
     def wait_for_text(self, pattern: str) -> re.Match[str]:
@@ -110,34 +120,45 @@ class DashboardPage:
         except AssertionError:
             raise AssertionError(f"{pattern!r} is not in: {self.get_text()}") from None
 
-    def find(self, selector: str, text: str = "") -> WebElement:
-        """Return the first element that has a text in it."""
+    def wait_for_refresh(self) -> None:
+        """Wait until the page shows a newer snapshot."""
+        script = "return document.querySelector('[data-snapshot-ms]').dataset.snapshotMs"
+        before = self.browser.execute_script(script)
+        wait_until(lambda: self.browser.execute_script(script) != before, "a refresh", interval=0.1)
 
-        def find_match() -> WebElement | None:
-            found = self.browser.find_elements(By.CSS_SELECTOR, selector)
-            return next((element for element in found if text in element.text), None)
+    def click(self, text: str, row: str = "", selector: str = "a, button") -> None:
+        """Click the visible element whose text begins with *text*, in the table row that contains *row*."""
+        self._use_element(selector, text, row, WebElement.click)
+        self.clicks += 1
+
+    def tick(self, row: str) -> None:
+        """Click the checkbox in a row."""
+        self.click("", row, "input[type=checkbox]")
+
+    def fill(self, name: str, keys: str) -> None:
+        """Replace the text in a field of the dialog or the page."""
+
+        def replace_text(element: WebElement) -> None:
+            element.clear()
+            element.send_keys(keys)
+
+        self._use_element(f"input[name={name}]", "", "", replace_text)
+
+    def _use_element(
+        self, selector: str, text: str, row: str, use: Callable[[WebElement], None]
+    ) -> None:
+        def try_once() -> bool:
+            try:
+                if element := self.browser.execute_script(FIND_SCRIPT, selector, text, row):
+                    use(element)
+            except WebDriverException:  # The page has just changed.
+                return False
+            return element is not None
 
         try:
-            return wait_until(find_match, f"{selector} with {text!r}", interval=0.1)
-        except StaleElementReferenceException:
-            return self.find(selector, text)
-
-    def click(self, text: str, where: str = "") -> None:
-        """Press a button, or follow a link. *where* selects the table row that contains this text."""
-        for _ in range(20):
-            row = self.find("tr[id]", where) if where else self.browser
-            try:
-                found = row.find_elements(By.CSS_SELECTOR, "button, a")
-                return next(element for element in found if element.text == text).click()
-            except (StopIteration, WebDriverException):  # The page has just changed.
-                continue
-        raise AssertionError(f"no {text!r} to press in: {self.get_text()}")
-
-    def confirm_dialog(self, button: str, **fields: str) -> None:
-        """Fill in the open dialog, and press its button."""
-        for name, value in fields.items():
-            self.find(f"dialog input[name={name}]").send_keys(value)
-        self.find("dialog #confirm", button).click()
+            wait_until(try_once, interval=0.1)
+        except AssertionError:
+            raise AssertionError(f"no {selector} {text!r} in: {self.get_text()}") from None
 
     def get_console_errors(self) -> list[str]:
         """Return script errors and Content Security Policy violations."""

@@ -1,0 +1,114 @@
+"""Find what the overview lists under "Needs attention". This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
+from celery_strategies.admin.formatting import format_count, format_pause, format_task
+from celery_strategies.admin.snapshot import Limit
+from celery_strategies.web.rendering import build_url, format_age
+
+#: The overview names this many failure groups, and this many pauses. One more entry counts the others.
+MAX_FAILURE_GROUPS, MAX_PAUSES = 3, 20
+
+
+@dataclass(frozen=True)
+class Problem:
+    """One entry of the list."""
+
+    label: str
+    #: The Bootstrap colour of the label.
+    level: Literal["danger", "warning"]
+    message: str
+    url: str
+    hint: str | None = None
+    #: The URL of the dialog that ends a pause.
+    resume_url: str | None = None
+
+
+def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[Problem]:
+    """Return the problems, those first that keep jobs from running."""
+    return [
+        *_check_queues(snapshot),
+        *_check_workers(snapshot),
+        *_check_failures(snapshot, failures),
+        *_check_pauses(snapshot),
+    ]
+
+
+def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report the queues that starve, and those that have jobs but no consumer."""
+    for finding in check_jobs(snapshot):
+        if finding.check == "starvation":
+            yield Problem("starving", "danger", finding.message, build_url("queues"), finding.hint)
+    for queue in snapshot.queues.values():
+        if not queue.consumers and (count := queue.counts.backlog + queue.counts.scheduled):
+            yield Problem(
+                "no consumer",
+                "danger",
+                f"{queue.name} has {format_count(count)}, but no worker with -P strategies",
+                build_url("queue", name=queue.name),
+                f"Unless a stock worker consumes it, start one with -Q {queue.name}",
+            )
+
+
+def _check_workers(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report the workers whose lease has expired."""
+    for worker in snapshot.workers:
+        if not worker.is_alive:
+            age = format_age(worker.last_heartbeat_ms, snapshot.now_ms)
+            yield Problem(
+                "dead worker",
+                "danger",
+                f"{worker.name} has sent no heartbeat for {age}",
+                build_url("worker", name=worker.name),
+                f"It holds {format_count(len(worker.running_jobs))} until a live worker recovers them",
+            )
+
+
+def _check_failures(snapshot: Snapshot, groups: Sequence[FailureGroup]) -> Iterator[Problem]:
+    """Report the failed jobs by error, and those that the retention has dropped."""
+    for group in groups[:MAX_FAILURE_GROUPS]:
+        message = f"{group.error} in {format_task(group.task)}: {format_count(group.count)}"
+        url = build_url("jobs", state="failed", error=group.error, task=group.task)
+        yield Problem("failed", "danger", message, url)
+    if others := sum(group.count for group in groups[MAX_FAILURE_GROUPS:]):
+        message = f"{format_count(others, 'more job')} with other errors or tasks"
+        yield Problem("failed", "danger", message, build_url("failures"))
+    if not groups and (count := sum(queue.counts.failed for queue in snapshot.queues.values())):
+        message = f"{format_count(count)}, not yet grouped by error"
+        yield Problem("failed", "danger", message, build_url("jobs", state="failed"))
+    for queue in snapshot.queues.values():
+        if queue.failed_dropped:
+            dropped = format_count(queue.failed_dropped, "failed job")
+            message = f"The retention has dropped {dropped} of {queue.name}"
+            yield Problem("dropped", "warning", message, build_url("failures", queue=queue.name))
+
+
+def _check_pauses(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report the pauses: those of queues and tasks first, since there may be thousands of paused tenants."""
+    limits = [limit for limit in snapshot.get_active_limits() if limit.paused_until_ms]
+    limits.sort(key=lambda limit: limit.id.scope == "tenant")
+    yield from map(_describe_pause, limits[:MAX_PAUSES])
+    if len(limits) > MAX_PAUSES:
+        message = format_count(len(limits) - MAX_PAUSES, "more pause")
+        yield Problem("paused", "warning", message, build_url("limits"))
+
+
+def _describe_pause(limit: Limit) -> Problem:
+    """Describe the pause of a queue, tenant or task."""
+    scope, queue, tenant = limit.id
+    if task := limit.id.paused_task:
+        name, url, target = limit.name, build_url("task", name=task), {"task": task}
+    else:
+        name, url = (
+            f"{scope} {limit.name}",
+            build_url(scope, name=tenant or queue, queue=tenant and queue),
+        )
+        target = {key: value for key, value in (("queue", queue), ("tenant", tenant)) if value}
+    message = f"{name} is {format_pause(limit.paused_until_ms or 0)}"
+    resume_url = build_url("control", action="resume", **target)
+    return Problem("paused", "warning", message, url, resume_url=resume_url)

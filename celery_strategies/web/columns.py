@@ -1,0 +1,93 @@
+"""The columns of each table, and the definition of each figure. The names are those that the commands print."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from celery_strategies.admin import FailureGroup, JobState
+from celery_strategies.admin.snapshot import Latency, Limit, Queue, Task, Tenant, Worker
+from celery_strategies.web.tables import Column
+
+DEFINITIONS = {
+    "waiting": "Queued jobs that are not throttled or paused. The limit of their queue or tenant may still delay them.",
+    "scheduled": "Jobs that a worker has set aside until their ETA. Before that, they count as waiting.",
+    "throttled": "Jobs set aside until a task limit has capacity, or behind such a job in an ordered sequence.",
+    "paused": "Queued jobs whose queue or tenant is paused, and jobs that workers have set aside as their task is.",
+    "running": "Jobs that a slot has reserved.",
+    "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
+    "backlog": "The waiting, throttled and paused jobs.",
+    "latency": "The age of the oldest job that could run, from its publication or its ETA. >= marks a lower bound.",
+    "throughput": "Attempts that have ended, over the last five minutes.",
+    "failure rate": "Failed jobs as a share of those that succeeded or failed, over the last five minutes.",
+    "mean run time": "Of the attempts that have ended in the last five minutes.",
+    "p95": "95 % of the attempts of the last five minutes ended within this time.",
+    "busy slots": "Slots of live workers that have reserved a job.",
+    "workers": "Live workers with -P strategies. Stock workers are not shown.",
+    "consumers": "Live workers with -P strategies that consume the queue, apart from those on standby.",
+    "heartbeat": "The time since the worker last renewed its lease.",
+    "fair share": "How many of the queue's running jobs the tenant's weight and demand entitle it to.",
+    "weight": "A tenant with weight 3 gets three times the share of a tenant with weight 1.",
+    "concurrency": "The largest number of jobs that may run at once.",
+    "rate": "How often a job may start.",
+    "age": "The time since the job has failed, else started, else was published.",
+}
+
+
+def _get_seconds(latency: Latency | None) -> float | None:
+    """Return a latency's seconds, or None if ``format_latency`` shows it as unknown."""
+    if latency is None or (latency.is_lower_bound and not latency.seconds):
+        return None
+    return latency.seconds
+
+
+QUEUE_COLUMNS: list[Column[Queue]] = [
+    Column("queue", lambda queue: queue.name, is_text=True),
+    *(Column(state.value, attrgetter(f"counts.{state.value}")) for state in JobState),
+    Column("consumers", lambda queue: len(queue.consumers)),
+    Column("latency", lambda queue: _get_seconds(queue.latency)),
+    Column("throughput", lambda queue: queue.activity.throughput),
+    Column("failure rate", lambda queue: queue.activity.failure_rate),
+]
+TENANT_COLUMNS: list[Column[tuple[Queue, Tenant]]] = [
+    Column("tenant", lambda row: row[1].name, is_text=True),
+    Column("queue", lambda row: row[0].name, is_text=True),
+    Column("waiting", lambda row: row[1].waiting),
+    Column("throttled", lambda row: row[1].throttled),
+    Column("paused", lambda row: row[1].paused),
+    Column("running", lambda row: row[1].running),
+    Column("fair share", lambda row: row[0].fair_shares.get(row[1].name, 0)),
+    Column("latency", lambda row: _get_seconds(row[1].latency)),
+    Column("weight", lambda row: row[1].weight),
+    Column("concurrency", lambda row: row[1].limit.concurrency),
+]
+TASK_COLUMNS: list[Column[Task]] = [
+    Column("task", lambda task: task.name, is_text=True),
+    Column("throughput", lambda task: task.activity.throughput),
+    Column("failure rate", lambda task: task.activity.failure_rate),
+    Column(
+        "mean run time", lambda task: task.activity.recent and task.activity.recent.mean_runtime
+    ),
+    Column("p95", lambda task: task.activity.recent and task.activity.recent.p95_runtime),
+]
+WORKER_COLUMNS: list[Column[Worker]] = [
+    Column("worker", lambda worker: worker.name, is_text=True),
+    Column("queues", lambda worker: ", ".join(worker.queues), is_text=True),
+    Column("pool", lambda worker: worker.pool, is_text=True),
+    Column("strategy", lambda worker: worker.strategy, is_text=True),
+    Column("busy slots", lambda worker: len(worker.running_jobs)),
+    Column("heartbeat", lambda worker: -worker.last_heartbeat_ms),
+]
+LIMIT_COLUMNS: list[Column[Limit]] = [
+    Column("limit", lambda limit: limit.name, is_text=True),
+    Column("scope", lambda limit: limit.id.scope, is_text=True),
+    Column("concurrency", lambda limit: limit.concurrency),
+    Column("rate", lambda limit: 1 / limit.interval_ms if limit.interval_ms else None),
+    Column("running", lambda limit: len(limit.running_jobs)),
+    Column("backlog", lambda limit: limit.backlog),
+]
+FAILURE_COLUMNS: list[Column[FailureGroup]] = [
+    Column("error", lambda group: group.error, is_text=True),
+    Column("task", lambda group: group.task, is_text=True),
+    Column("jobs", lambda group: group.count),
+    Column("latest", lambda group: group.latest.since_ms),
+]

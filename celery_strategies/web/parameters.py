@@ -1,0 +1,69 @@
+"""Parse the parameters of a request. Invalid ones raise ValueError, whose message the page shows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+from flask import request
+
+from celery_strategies.admin import JobSelector
+
+SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+#: The URL parameters that select jobs. Those of ``LIST_FILTERS`` can be repeated.
+TEXT_FILTERS = ("queue", "task", "tenant", "error", "reason", "worker")
+AGE_FILTERS = ("older_than", "newer_than")
+LIST_FILTERS = {"state": "states", "id": "ids"}
+
+Filters: TypeAlias = Mapping[str, list[str]]
+
+
+def parse_duration(text: str) -> float:
+    """Convert a duration such as ``10m`` to seconds."""
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhd])", text.strip())
+    if match is None:
+        raise ValueError(f"{text!r} is not a duration such as 30s, 10m, 2h or 1d")
+    return float(match[1]) * SECONDS_PER_UNIT[match[2]]
+
+
+def parse_integer(name: str, text: str) -> int:
+    """Convert a text to an integer that is not negative."""
+    if not re.fullmatch(r"\d{1,15}", text.strip()):
+        raise ValueError(f"{name} must be a whole number, not {text!r}")
+    return int(text)
+
+
+def get_integer(name: str, default: int = 0) -> int:
+    """Return an integer from the URL."""
+    text = request.args.get(name)
+    return parse_integer(name, text) if text else default
+
+
+def get_filters(*, keep_empty: bool = False) -> dict[str, list[str]]:
+    """Return the URL parameters that select jobs.
+
+    Args:
+        keep_empty: Keep empty values, which :func:`build_selector` then rejects. A list takes an empty field for no
+            filter, but a change must not, since that would widen its selection.
+    """
+    filters = {
+        name: [value for value in request.args.getlist(name) if value or keep_empty]
+        for name in (*LIST_FILTERS, *TEXT_FILTERS, *AGE_FILTERS)
+    }
+    return {name: values for name, values in filters.items() if values}
+
+
+def build_selector(filters: Filters) -> JobSelector:
+    """Convert the result of :func:`get_filters` to a selector."""
+    conditions: dict[str, Any] = {}
+    for name, values in filters.items():
+        if not all(values):
+            raise ValueError(f"{name} must not be empty")
+        if name in LIST_FILTERS:
+            conditions[LIST_FILTERS[name]] = values
+        elif len(values) > 1:
+            raise ValueError(f"{name} must be given only once")
+        else:
+            conditions[name] = parse_duration(values[0]) if name in AGE_FILTERS else values[0]
+    return JobSelector(**conditions)

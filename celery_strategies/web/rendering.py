@@ -1,0 +1,84 @@
+"""Render templates, and the functions that templates use."""
+
+from __future__ import annotations
+
+from hashlib import blake2s
+from urllib.parse import urlencode
+
+from flask import Flask, Response, render_template, request
+from jinja2 import StrictUndefined
+
+from celery_strategies.admin import FetchStep, JobState, formatting
+from celery_strategies.errors import truncate_line
+from celery_strategies.web.columns import DEFINITIONS
+from celery_strategies.web.history import PERIODS
+from celery_strategies.web.samples import MAX_SAMPLED
+from celery_strategies.web.tables import PAGE_SIZE
+
+
+def configure_templates(flask_app: Flask, **options: bool) -> None:
+    """Give the templates their constants and functions. The formatters of the commands become filters."""
+    environment = flask_app.jinja_env
+    # A misspelled name must not silently drop a condition from the URL of an action.
+    environment.undefined = StrictUndefined
+    environment.trim_blocks = environment.lstrip_blocks = True
+    environment.filters.update(
+        {name: value for name, value in vars(formatting).items() if name.startswith("format_")},
+        format_number=format_number,
+        format_age=format_age,
+        truncate_line=truncate_line,
+    )
+    environment.globals.update(
+        options,
+        url=build_url,
+        current_url=build_current_url,
+        element_id=build_element_id,
+        DEFINITIONS=DEFINITIONS,
+        FETCH_STEPS=list(FetchStep),
+        MAX_SAMPLED=MAX_SAMPLED,
+        PAGE_SIZE=PAGE_SIZE,
+        PERIODS=PERIODS,
+        STATES=[state.value for state in JobState],
+        UNKNOWN=formatting.UNKNOWN,
+    )
+
+
+def render(template: str, status: int = 200, /, **context: object) -> Response:
+    """Render a template. The header lets the browser tell the result from the error page of a proxy."""
+    # A message may contain lone surrogates, which UTF-8 cannot encode.
+    body = render_template(template, **context).encode(errors="replace")
+    return Response(body, status, {"X-Strategies": "page"}, mimetype="text/html")
+
+
+def build_url(page: str, /, **parameters: object) -> str:
+    """Return the URL of a page, without the parameters that are None.
+
+    All pages are in one directory, and their URLs are relative. So they work under any path, even behind a proxy that
+    does not reveal it.
+    """
+    known = {name: value for name, value in parameters.items() if value is not None}
+    query = urlencode(known, doseq=True, errors="replace")
+    return f"./{page}?{query}" if query else f"./{page}"
+
+
+def build_current_url(**changes: object) -> str:
+    """Return the URL of the current page with some parameters changed, or removed by None."""
+    parameters = {**request.args.to_dict(flat=False), **changes}
+    return build_url(request.path.rpartition("/")[2], **parameters)
+
+
+def build_element_id(*names: object) -> str:
+    """Return an id for the element that shows these names. A refresh matches elements by their ids."""
+    return "e" + blake2s(ascii(names).encode(), digest_size=8).hexdigest()
+
+
+def format_number(number: int | None) -> str:
+    """Format a count, such as ``1,200``."""
+    return formatting.UNKNOWN if number is None else f"{number:,}"
+
+
+def format_age(time_ms: int | None, now_ms: int) -> str:
+    """Format the time that has passed since *time_ms*."""
+    if time_ms is None:
+        return formatting.UNKNOWN
+    return formatting.format_duration((now_ms - time_ms) / 1000)

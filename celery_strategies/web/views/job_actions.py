@@ -1,0 +1,109 @@
+"""Retry, run, move and delete jobs. GET returns the confirmation with a dry run's count, and POST applies the verb.
+
+Both take the same URL: the ``verb``, the filters, and a ``scope``. The scope ``all`` covers every job that matches the
+filters. The scope ``selected`` also requires ids, so that an empty selection cannot turn into all jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import NamedTuple
+
+from flask import Blueprint, Response, request
+
+from celery_strategies.admin import JobSelector, JobState, OperationResult
+from celery_strategies.admin.formatting import format_count
+from celery_strategies.admin.snapshot import QUEUED_STATES
+from celery_strategies.web.context import get_dashboard, get_snapshot
+from celery_strategies.web.parameters import build_selector, get_filters
+from celery_strategies.web.rendering import render
+from celery_strategies.web.views.control import render_result
+
+
+class Verb(NamedTuple):
+    """How the dashboard presents a method of :class:`~celery_strategies.admin.Jobs`."""
+
+    label: str
+    #: As in "3 jobs retried".
+    participle: str
+    description: str
+    #: A list offers the verb if it can have jobs in one of these states.
+    states: Set[JobState]
+
+
+VERBS = {
+    "retry": Verb(
+        "Retry",
+        "retried",
+        "Each failed job goes to the back of its queue, for one more attempt.",
+        {JobState.FAILED},
+    ),
+    "run_now": Verb(
+        "Run now",
+        "made due",
+        "Jobs with an ETA in the future become due. Pauses and limits still apply.",
+        {JobState.SCHEDULED, *QUEUED_STATES},
+    ),
+    "move": Verb(
+        "Move",
+        "moved",
+        "Queued and scheduled jobs go to the back of the other queue.",
+        {JobState.SCHEDULED, *QUEUED_STATES},
+    ),
+    "delete": Verb(
+        "Delete",
+        "deleted",
+        "This cannot be undone. Running jobs stay.",
+        {JobState.SCHEDULED, JobState.FAILED, *QUEUED_STATES},
+    ),
+}
+
+blueprint = Blueprint("job_actions", __name__)
+
+
+@blueprint.get("/change-jobs")
+def confirm() -> Response:
+    """Return the dialog. For a move, it first asks for the queue, on which the count depends."""
+    verb, selector = _parse_request()
+    context = {"verb": VERBS[verb], "filters": get_filters()}
+    if verb == "move" and "to" not in request.args:
+        queues = [each for each in get_snapshot().queues.values() if each.name != selector.queue]
+        return render("dialogs/destination.html", queues=queues, **context)
+    return render("dialogs/jobs.html", result=_run(verb, selector, dry_run=True), **context)
+
+
+@blueprint.post("/change-jobs")
+def apply() -> Response:
+    """Apply the verb, and return the result."""
+    verb, selector = _parse_request()
+    result = _run(verb, selector, dry_run=False)
+    destination = f" to {request.args['to']}" if verb == "move" else ""
+    lines = [f"{format_count(result.changed)} {VERBS[verb].participle}{destination}"]
+    lines += [f"{format_count(count)} skipped: {why}" for why, count in result.skipped.items()]
+    missing = len(selector.ids or ()) - result.changed - sum(result.skipped.values())
+    if missing > 0:
+        lines.append(f"{format_count(missing, 'selected job')} gone or in another state")
+    return render_result(*lines, is_complete=len(lines) == 1 and result.changed > 0)
+
+
+def _parse_request() -> tuple[str, JobSelector]:
+    """Return the verb and the selector in the URL."""
+    verb, scope = request.args.get("verb", ""), request.args.get("scope")
+    filters = get_filters(keep_empty=True)
+    if verb not in VERBS:
+        raise ValueError(f"verb must be one of {', '.join(VERBS)}")
+    # A misspelled filter would otherwise widen the selection.
+    if unknown := request.args.keys() - {"verb", "scope", "to", *filters}:
+        raise ValueError(f"unknown parameter {min(unknown)}")
+    if scope != "all" and not (scope == "selected" and "id" in filters):
+        raise ValueError("no job is selected")
+    return verb, build_selector(filters)
+
+
+def _run(verb: str, selector: JobSelector, *, dry_run: bool) -> OperationResult:
+    """Call the verb's method."""
+    with get_dashboard().open_jobs() as jobs:
+        if verb == "move":
+            return jobs.move(selector, request.args["to"], dry_run=dry_run)
+        methods = {"retry": jobs.retry, "run_now": jobs.run_now, "delete": jobs.delete}
+        return methods[verb](selector, dry_run=dry_run)

@@ -1,0 +1,112 @@
+"""The pages that read from Redis on each request: jobs, one job, one worker, and the audit log."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from flask import Blueprint, Response, abort, request
+
+from celery_strategies.admin import (
+    AuditEntry,
+    JobPage,
+    JobSelector,
+    JobState,
+    Snapshot,
+    connect,
+    explain_job,
+    iter_audit_log,
+)
+from celery_strategies.admin.formatting import format_audit_details
+from celery_strategies.web.context import get_dashboard, get_snapshot
+from celery_strategies.web.parameters import Filters, build_selector, get_filters, get_integer
+from celery_strategies.web.rendering import render
+from celery_strategies.web.tables import PAGE_SIZE
+from celery_strategies.web.views.job_actions import VERBS
+
+#: Seconds after which a list shows what it has found so far, and offers a longer search.
+LIST_TIMEOUT = 0.7
+#: Seconds that the longer search, and the search for an id, may take.
+SEARCH_TIMEOUT = 20
+
+blueprint = Blueprint("jobs", __name__)
+
+
+@blueprint.get("/jobs")
+def list_jobs() -> Response:
+    """List the jobs that match the filters in the URL."""
+    snapshot, filters = get_snapshot(), get_filters()
+    selector = build_selector(filters)
+    counts, states = _count_by_state(snapshot, filters), selector.get_states()
+    return render(
+        "jobs.html",
+        filters=filters,
+        page=_read_page(selector),
+        offset=get_integer("offset"),
+        counts=counts,
+        total=sum(counts[state.value] for state in states) if counts else None,
+        verbs={name: verb for name, verb in VERBS.items() if verb.states & states},
+    )
+
+
+@blueprint.get("/job")
+def show_job() -> Response:
+    """Show the job ``id``, and why it waits. With ``queue``, only that queue is searched."""
+    dashboard, job_id = get_dashboard(), request.args.get("id", "").strip()
+    if not job_id:
+        raise ValueError("a job id is required")
+    if not dashboard.search_lock.acquire(timeout=SEARCH_TIMEOUT):
+        abort(503, "Other searches are in progress. This page tries again.")
+    try:
+        with dashboard.open_jobs() as jobs:
+            queue = request.args.get("queue") or None
+            job = jobs.show(job_id, queue=queue, timeout=SEARCH_TIMEOUT)
+            explanation = explain_job(jobs.store, get_snapshot(), job)
+    finally:
+        dashboard.search_lock.release()
+    return render("job.html", job=job, explanation=explanation)
+
+
+@blueprint.get("/worker")
+def show_worker() -> Response:
+    """Show a worker and the jobs that it runs. A restarted worker shares its name with its dead predecessor."""
+    name = request.args["name"]
+    workers = [worker for worker in get_snapshot().workers if worker.name == name]
+    if not workers:
+        abort(404, f"No worker {name} is running with -P strategies.")
+    page = _read_page(JobSelector(worker=name, states=[JobState.RUNNING]))
+    return render(
+        "worker.html", name=name, workers=workers, page=page, offset=get_integer("offset")
+    )
+
+
+@blueprint.get("/audit-log")
+def list_audit_log() -> Response:
+    """List the changes that contain the text ``search``, newest first."""
+    search, offset = request.args.get("search", "").strip().lower(), get_integer("offset")
+    with connect(get_dashboard().app) as store:
+        matches = (entry for entry in iter_audit_log(store) if search in _get_text(entry))
+        entries = list(islice(matches, offset, offset + PAGE_SIZE + 1))
+    has_more = len(entries) > PAGE_SIZE
+    return render("audit_log.html", entries=entries[:PAGE_SIZE], offset=offset, has_more=has_more)
+
+
+def _get_text(entry: AuditEntry) -> str:
+    """Return the searchable text of an audit entry, in lower case."""
+    details = format_audit_details(entry.details)
+    return f"{entry.user or ''} {entry.interface} {entry.action} {details}".lower()
+
+
+def _read_page(selector: JobSelector) -> JobPage:
+    """Read the page of jobs that the URL's ``offset`` and ``search=long`` ask for."""
+    timeout = SEARCH_TIMEOUT if request.args.get("search") == "long" else LIST_TIMEOUT
+    with get_dashboard().open_jobs() as jobs:
+        return jobs.list(selector, offset=get_integer("offset"), limit=PAGE_SIZE, timeout=timeout)
+
+
+def _count_by_state(snapshot: Snapshot, filters: Filters) -> dict[str, int] | None:
+    """Return how many jobs of each state match, or None if only a search could tell."""
+    names = filters.get("queue", list(snapshot.queues))
+    if filters.keys() - {"queue", "state"} or set(names) - snapshot.queues.keys():
+        return None
+    queues = [snapshot.queues[name] for name in names]
+    return {state.value: sum(queue.counts[state] for queue in queues) for state in JobState}

@@ -1,0 +1,170 @@
+"""The pages that show the cached snapshot, and so cost Redis nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from flask import Blueprint, Response, abort, request
+
+from celery_strategies.admin import JobState, Snapshot
+from celery_strategies.admin.latency import get_oldest
+from celery_strategies.admin.snapshot import Queue, Task, Tenant
+from celery_strategies.web import columns
+from celery_strategies.web.attention import find_problems
+from celery_strategies.web.charts import load_charts
+from celery_strategies.web.context import get_dashboard, get_snapshot
+from celery_strategies.web.history import Subject
+from celery_strategies.web.rendering import render
+from celery_strategies.web.tables import Table, build_table
+
+blueprint = Blueprint("status", __name__)
+
+
+@blueprint.get("/")
+def overview() -> Response:
+    """Show the key figures, the charts, and what needs attention."""
+    snapshot = get_snapshot()
+    queues = snapshot.queues.values()
+    failures = get_dashboard().failures.get(snapshot)
+    workers = [worker for worker in snapshot.workers if worker.is_alive]
+    return render(
+        "overview.html",
+        counts={state.value: sum(queue.counts[state] for queue in queues) for state in JobState},
+        latency=get_oldest(queue.latency for queue in queues),
+        workers=workers,
+        busy_slots=sum(len(worker.running_jobs) for worker in workers),
+        charts=load_charts(Subject(), snapshot.now_ms),
+        problems=find_problems(snapshot, failures.get_groups() if failures else []),
+        queues=sorted(
+            queues, key=lambda queue: (not queue.limit.paused_until_ms, -queue.counts.waiting)
+        ),
+    )
+
+
+@blueprint.get("/queues")
+def list_queues() -> Response:
+    """List the queues."""
+    table = build_table(
+        get_snapshot().queues.values(),
+        columns.QUEUE_COLUMNS,
+        is_paused=lambda queue: queue.limit.paused_until_ms,
+    )
+    return render("queues.html", table=table)
+
+
+@blueprint.get("/queue")
+def show_queue() -> Response:
+    """Show one queue, with its own tenants and tasks."""
+    snapshot = get_snapshot()
+    queue = _get_queue(snapshot, request.args["name"])
+    tasks = [
+        replace(snapshot.tasks[name], activity=activity)
+        for name, activity in queue.activity_by_task.items()
+    ]
+    return render(
+        "queue.html",
+        queue=queue,
+        charts=load_charts(Subject(queue.name), snapshot.now_ms),
+        tenants=_build_tenant_table(snapshot, queue.name, "tenants_"),
+        tasks=_build_task_table(tasks, "tasks_"),
+    )
+
+
+@blueprint.get("/tenants")
+def list_tenants() -> Response:
+    """List the tenants of all queues, or of ``queue``."""
+    snapshot, name = get_snapshot(), request.args.get("queue") or None
+    queues = [queue for queue in snapshot.select_queues(name) if queue.has_tenants]
+    return render("tenants.html", table=_build_tenant_table(snapshot, name), queues=queues)
+
+
+@blueprint.get("/tenant")
+def show_tenant() -> Response:
+    """Show one tenant of a queue. The snapshot lacks a tenant without jobs, which can be paused all the same."""
+    snapshot, name = get_snapshot(), request.args["name"]
+    queue = _get_queue(snapshot, request.args["queue"])
+    charts = load_charts(Subject(queue.name, name), snapshot.now_ms)
+    tenant = queue.tenants.get(name)
+    return render("tenant.html", queue=queue, name=name, tenant=tenant, charts=charts)
+
+
+@blueprint.get("/tasks")
+def list_tasks() -> Response:
+    """List the tasks."""
+    return render("tasks.html", table=_build_task_table(get_snapshot().tasks.values()))
+
+
+@blueprint.get("/task")
+def show_task() -> Response:
+    """Show one task, in total and by queue."""
+    snapshot, name = get_snapshot(), request.args["name"]
+    if name not in snapshot.tasks:
+        abort(404, f"No worker knows the task {name}, and it has not run.")
+    return render(
+        "task.html",
+        task=snapshot.tasks[name],
+        queues=[queue for queue in snapshot.queues.values() if name in queue.activity_by_task],
+        charts=load_charts(Subject(task=name), snapshot.now_ms),
+    )
+
+
+@blueprint.get("/workers")
+def list_workers() -> Response:
+    """List the workers, dead ones first."""
+    workers = sorted(get_snapshot().workers, key=lambda worker: worker.is_alive)
+    return render("workers.html", table=build_table(workers, columns.WORKER_COLUMNS))
+
+
+@blueprint.get("/limits")
+def list_limits() -> Response:
+    """List the limits in use, and the pauses."""
+    table = build_table(
+        get_snapshot().get_active_limits(),
+        columns.LIMIT_COLUMNS,
+        is_paused=lambda limit: limit.paused_until_ms,
+    )
+    return render("limits.html", table=table)
+
+
+@blueprint.get("/failures")
+def list_failures() -> Response:
+    """List the failed jobs of all queues, or of ``queue``, by error and task."""
+    snapshot, name = get_snapshot(), request.args.get("queue") or None
+    queues, cache = snapshot.select_queues(name), get_dashboard().failures
+    count = cache.get(snapshot)
+    return render(
+        "failures.html",
+        queue=name,
+        count=count,
+        error=cache.error,
+        table=build_table(count.get_groups(name) if count else [], columns.FAILURE_COLUMNS),
+        dropped=sum(queue.failed_dropped for queue in queues),
+    )
+
+
+def _get_queue(snapshot: Snapshot, name: str) -> Queue:
+    """Return a queue, or abort with 404."""
+    return snapshot.queues.get(name) or abort(404, f"There is no queue {name}.")
+
+
+def _build_tenant_table(
+    snapshot: Snapshot, queue: str | None, prefix: str = ""
+) -> Table[tuple[Queue, Tenant]]:
+    """Return a table of tenants, by default the busiest first."""
+    return build_table(
+        snapshot.find_tenants(queue),
+        columns.TENANT_COLUMNS,
+        is_paused=lambda row: row[1].limit.paused_until_ms,
+        prefix=prefix,
+    )
+
+
+def _build_task_table(tasks: Iterable[Task], prefix: str = "") -> Table[Task]:
+    """Return a table of tasks, by default the busiest first."""
+    return build_table(
+        sorted(tasks, key=lambda task: (-(task.activity.throughput or 0), task.name)),
+        columns.TASK_COLUMNS,
+        is_paused=lambda task: task.paused_until_ms,
+        prefix=prefix,
+    )
