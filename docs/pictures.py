@@ -119,12 +119,10 @@ def make_changes(app: Celery) -> None:
 
 
 def find_job_ids(app: Celery) -> dict[str, str]:
-    """Return the ids of a job that will still be waiting in a minute, and of a failed one."""
+    """Return the ids of a job that cannot start, and of a failed one."""
     with connect(app) as store:
         jobs = Jobs(app, store)
-        waiting = jobs.list(
-            JobSelector(queue="reports", tenant="acme", states=["waiting"]), limit=None
-        )
+        waiting = jobs.list(JobSelector(queue="reports", tenant="stark", states=["paused"]))
         failed = jobs.list(JobSelector(error="TimeoutError"))
     return {"waiting": waiting.jobs[-1].id, "failed": failed.jobs[0].id}
 
@@ -161,7 +159,7 @@ def main(folder: Path, docs_only: bool) -> None:
             worker = Worker(
                 *(home, redis.url, settings, queues, "-n", name),
                 pool="threads",
-                slots=10,
+                slots=8,
                 project="docs.pictures",
             )
             stack.enter_context(closing(worker))

@@ -49,7 +49,7 @@ def build_table(
     is_paused: Callable[[Row], object] | None = None,
     prefix: str = "",
 ) -> Table[Row]:
-    """Return the page that the current request asks for. In any order, paused rows are first and unknown values last."""
+    """Return the page that the URL asks for. In any order, paused rows are first and unknown values last."""
     rows = list(all_rows)
     search = request.args.get(f"{prefix}search", "").strip()
     if text := search.lower():

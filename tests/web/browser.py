@@ -29,7 +29,8 @@ FIND_SCRIPT = """
 const [selector, text, row] = arguments;
 if (document.readyState !== "complete") return null;
 return [...(document.querySelector("dialog[open]") ?? document).querySelectorAll(selector)].find(
-  (element) => element.checkVisibility() && element.innerText.trim().startsWith(text)
+  (element) => element.checkVisibility()
+    && (!text || `${element.innerText.trim().replace(/\\s+/g, " ")} `.startsWith(`${text} `))
     && (!row || element.closest("tr, li")?.innerText.includes(row))
 ) ?? null;
 """
@@ -127,7 +128,7 @@ class DashboardPage:
         wait_until(lambda: self.browser.execute_script(script) != before, "a refresh", interval=0.1)
 
     def click(self, text: str, row: str = "", selector: str = "a, button") -> None:
-        """Click the visible element whose text begins with *text*, in the table row that contains *row*."""
+        """Click the visible element that begins with the words *text*, in the table row that contains *row*."""
         self._use_element(selector, text, row, WebElement.click)
         self.clicks += 1
 
@@ -163,5 +164,6 @@ class DashboardPage:
     def get_console_errors(self) -> list[str]:
         """Return script errors and Content Security Policy violations."""
         found = [entry["message"] for entry in self.browser.get_log("browser")]
-        # HTTP errors are expected: the dashboard displays them.
-        return [message for message in found if "Failed to load resource" not in message]
+        # Failed requests are expected: the dashboard displays them.
+        expected = re.compile("Failed to load resource|htmx:(afterRequest|sendError|sendAbort)")
+        return [message for message in found if not expected.search(message)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,11 +12,17 @@ import pytest
 from celery import Celery
 from selenium.webdriver import Chrome
 
-from celery_strategies.admin import connect
+from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError, WorkerInfo
 from celery_strategies.broker.store import Store
+from celery_strategies.web import create_app, failures
+from celery_strategies.web.views import jobs
+from tests.admin import conftest as admin_fixtures
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.web.browser import DashboardPage, DashboardServer, start_browser
+from tests.web.client import DashboardClient
+
+store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
 
 
 @pytest.fixture(scope="session")
@@ -43,8 +49,9 @@ def dashboard(shared_dashboard: DashboardServer, redis: RedisServer) -> Dashboar
     seconds, microseconds = redis.client.time()
 
     def is_current() -> bool:
-        with urlopen(f"{shared_dashboard.address}api/overview", timeout=20) as response:
-            return json.load(response)["now_ms"] > seconds * 1000 + microseconds / 1000
+        with urlopen(f"{shared_dashboard.address}workers", timeout=20) as response:
+            [now_ms] = re.findall(r'data-snapshot-ms="(\d+)"', response.read().decode())
+        return int(now_ms) > seconds * 1000 + microseconds / 1000
 
     wait_until(is_current, "the dashboard has a new snapshot", interval=0.1)
     return shared_dashboard
@@ -87,6 +94,54 @@ def page(open_page: Callable[..., DashboardPage], dashboard: DashboardServer) ->
 
 
 @pytest.fixture
-def store(app: Celery) -> Iterator[Store]:
-    with connect(app) as store:
-        yield store
+def build_client(
+    app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., DashboardClient]]:
+    """Return a factory of clients, which takes the options of ``create_app``."""
+    # On an overloaded machine, a page would otherwise show an unfinished search.
+    monkeypatch.setattr(jobs, "LIST_TIMEOUT", 20)
+    monkeypatch.setattr(failures, "WAIT_SECONDS", 20)
+    clients = []
+
+    def build(authenticator: Any = lambda _: "ann", **options: Any) -> DashboardClient:
+        path = str(tmp_path / "history.db")
+        flask_app = create_app(app, authenticator=authenticator, history_path=path, **options)
+        clients.append(DashboardClient(flask_app))
+        return clients[-1]
+
+    yield build
+    for client in clients:
+        client.dashboard.sampler.stop()
+
+
+@pytest.fixture
+def client(build_client: Callable[..., DashboardClient]) -> DashboardClient:
+    """A client of a dashboard in this process, for the user ann."""
+    return build_client()
+
+
+@pytest.fixture
+def fail_next(store: Store) -> Callable[..., None]:
+    """Make the next job of a queue fail, without a worker: ``fail_next("ValueError", "bad input")``."""
+
+    def fail(error: str, reason: str = "", queue: str = "jobs") -> None:
+        store.heartbeat("failing", WorkerInfo("failing", stale_after=120))
+        reservation = store.fetch("failing", 0, [QueueSpec(queue)])
+        store.keep_failed(reservation.tag, RaisedError(error, reason, f"Traceback: {reason}"))
+        store.unregister("failing")
+
+    return fail
+
+
+@pytest.fixture
+def send_for_tenants(store: Store, send: Callable[..., None]) -> Callable[..., None]:
+    """Publish and classify a number of jobs for each tenant: ``send_for_tenants({"acme": 2})``."""
+
+    def send_all(counts: dict[str, int], queue: str = "jobs") -> None:
+        store.set_queue_options(queue, QueueOptions(tenant_header="fair_key"))
+        for tenant, count in counts.items():
+            send("a " * count, queue, tenant=tenant)
+        while store.classify("test", QueueSpec(queue)):
+            pass
+
+    return send_all

@@ -1,86 +1,134 @@
-"""Dashboard actions ask for confirmation, apply to all workers, and appear in the audit log."""
+"""Changes apply to what their dialog names and to nothing else, and appear in the audit log."""
 
 from __future__ import annotations
 
-import json
+import html
+import re
 
-from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
-from tests.support.waiting import wait_until
+import pytest
 
+from celery_strategies.admin import Jobs, Retention, collect_snapshot, iter_audit_log
 
-def test_a_tenant_can_be_paused_until_noon(page, store, send, start_worker, log):
-    start_worker("jobs", strategies_fair_share=True)
-    wait_until(lambda: store.connection.execute("HGET", store.keys.queues, "jobs"))
-    send("a", tenant="whale")
-    log.wait(1)
-    page.open("tenants&queue=jobs&tenant=whale")
-    page.click("Pause")
-    page.wait_for_text("Pause whale in jobs\\? Running jobs continue.")
-    page.confirm_dialog("Pause", until_ms="1200PM")
-    page.wait_for_text("Done: paused whale in jobs until .*12:00")
-    send("b", tenant="whale")
-    send("c", tenant="minnow")
-    assert log.wait(2) == ["a", "c"]
-    page.open("overview")
-    page.wait_for_text("whale in jobs .* paused until")
-    page.click("Resume", "whale in jobs")
-    page.confirm_dialog("Resume")
-    assert log.wait(3) == ["a", "c", "b"]
-    page.open("audit-log")
-    page.wait_for_text("resumed whale in jobs .* paused whale in jobs until")
+ACME = "queue=jobs&tenant=acme"
 
 
-def test_weights_and_limits_can_be_overridden_and_reset(page, app, store, send):
-    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
-    send("a b", tenant="whale")
-    store.classify("test", QueueSpec("jobs"))
-    page.open("tenants&queue=jobs&tenant=whale")
-    page.click("Weight")
-    page.confirm_dialog("Change", weight="2.5")
-    page.wait_for_text("Weight 2.5")
-    page.click("Limit")
-    page.confirm_dialog("Limit", to="3", rate="fast")
-    page.wait_for_text("must be a rate such as '10/s'")
-    page.find("dialog input[name=rate]").clear()
-    page.confirm_dialog("Limit", rate="10/m")
-    page.wait_for_text("Done: limited whale in jobs to concurrency 3 and rate 10/m")
-    page.open("overview")
-    page.wait_for_text("whale in jobs 0 of 3 10/m 2")
-    page.click("Limit", "whale in jobs")
-    page.confirm_dialog("Limit")
-    page.wait_for_text("Done: reset the limit of whale in jobs")
-    page.wait_for_text("No active limits")
+def find_action(client, path: str, label: str) -> str:
+    """Return the URL of the first button with this label."""
+    return html.unescape(re.search(rf'hx-get="\./([^"]*)">{label}<', client.get(path).text)[1])
 
 
-def test_a_tenant_can_be_purged(page, store, send, redis):
-    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
-    send("a b c", tenant="whale")
-    send("d", tenant="minnow")
-    page.open("tenants&queue=jobs&tenant=whale")
-    page.click("Purge")
-    page.wait_for_text("Delete all queued jobs of whale in jobs\\? This cannot be undone.")
-    page.confirm_dialog("Delete")
-    page.wait_for_text("Done: deleted 3 jobs of whale in jobs")
-    page.open("overview")
-    page.wait_for_text("1 job waiting")
+def test_a_tenant_is_paused_for_a_while_and_resumed(client, app, store, send_for_tenants):
+    send_for_tenants({"acme": 1, "bolt": 1})
+    assert "Pause tenant acme in jobs?" in client.read(f"control?action=pause&{ACME}")
+    assert "is paused until" in client.post(f"control?action=pause&{ACME}", duration="10m")
+    snapshot = collect_snapshot(app, store)
+    tenants = snapshot.queues["jobs"].tenants
+    assert 500_000 < tenants["acme"].limit.paused_until_ms - snapshot.now_ms <= 600_000
+    assert tenants["bolt"].limit.paused_until_ms is None
+    resume = find_action(client, "", "Resume")
+    assert client.post(resume) == "tenant acme in jobs resumed"
+    assert client.post(resume) == "tenant acme in jobs was not paused"
 
 
-def test_dead_letters_are_retried_and_deleted(page, store, send, redis):
+def test_the_audit_log_has_the_changes_of_all_interfaces(client, command):
+    command("pause jobs")
+    client.post("control?action=resume&queue=jobs")
+    assert re.search(
+        "ann dashboard resume queue=jobs .* command pause queue=jobs", client.read("audit-log")
+    )
+    assert "resume" not in client.read("audit-log?search=command")
+
+
+def test_weights_and_limits_are_overridden_and_reset(client, send_for_tenants):
+    send_for_tenants({"acme": 2})
+    client.post(f"control?action=weight&{ACME}", weight="2.5")
+    assert "Weight 2.5" in client.read("tenant?queue=jobs&name=acme")
+    client.post(f"control?action=weight&{ACME}", weight="")
+    assert "Weight 1" in client.read("tenant?queue=jobs&name=acme")
+    limit = f"control?action=limit&{ACME}"
+    assert "must be a rate such as '10/s'" in client.post(limit, 400, to="3", rate="fast")
+    assert "limited to concurrency 3, rate 10/m" in client.post(limit, to="3", rate="10/m")
+    assert client.read_rows("limits") == ["acme in jobs override tenant 3 10/m 0 2 Limit Pause"]
+    assert 'value="10/m"' in client.get(find_action(client, "limits", "Limit")).text
+    assert "reset to its default" in client.post(limit)
+    assert "No limits are in use" in client.read("limits")
+
+
+def test_a_task_limit_is_overridden(client, app):
+    app.conf.strategies_limits = {"tasks": {"rated": {"to": 1}}}
+    client.post("control?action=limit&task=rated", rate="5/s")
+    assert client.read_rows("limits") == ["rated override task 5/s 0 0 Limit"]
+
+
+def test_purging_a_tenant_keeps_its_failed_jobs_and_other_tenants(
+    client, app, store, send_for_tenants, fail_next
+):
+    send_for_tenants({"acme": 4})
+    fail_next("ValueError")
+    send_for_tenants({"bolt": 1})
+    purge = find_action(client, "tenant?queue=jobs&name=acme", "Purge")
+    assert "3 jobs would be deleted" in client.read(purge)
+    assert client.post(purge) == "3 jobs deleted"
+    left = [(job.tenant, job.state) for job in Jobs(app, store).list().jobs]
+    assert left == [("bolt", "waiting"), ("acme", "failed")]
+
+
+def test_one_group_of_failures_is_retried(client, send, fail_next):
     send("a b c")
-    store.heartbeat("web1", WorkerInfo("web1"))
-    for slot in range(3):
-        tag = store.fetch("web1", slot, [QueueSpec("jobs")]).tag
-        store.dead_letter(tag, "unknown task")
-    page.open("dead-letters")
-    page.wait_for_text("jobs Retry all 3 ?Delete all 3 .* unknown task")
-    page.find("input[type=checkbox]").click()
-    page.click("Retry 1 selected")
-    page.wait_for_text("Retry 1 job of queue jobs\\?")
-    page.confirm_dialog("Retry")
-    page.wait_for_text("Done: retried 1 job of")
-    assert [
-        json.loads(raw)["headers"]["argsrepr"] for raw in redis.client.lrange("jobs", 0, -1)
-    ] == ["('a',)"]
-    page.click("Delete all 2")
-    page.confirm_dialog("Delete")
-    page.wait_for_text("No dead letters. A job appears here if")
+    for error in ("KeyError", "ValueError", "KeyError"):
+        fail_next(error)
+    assert client.post(find_action(client, "failures", "Retry")) == "2 jobs retried"
+    assert [row.split()[0] for row in client.read_rows("failures")] == ["ValueError"]
+
+
+def test_a_group_whose_name_is_a_wildcard_has_no_buttons(client, app, fail_next):
+    app.send_task("*")
+    fail_next("NotRegistered")
+    assert "change-jobs" not in client.get("failures").text
+
+
+def test_skipped_and_vanished_jobs_are_reported(client, app, fake_worker):
+    for name in "ab":
+        app.tasks["work"].apply_async((name,), task_id=name)
+    fake_worker().fetch()
+    path = "change-jobs?verb=delete&scope=selected&id=a&id=b&id=c"
+    assert re.search("1 job would be deleted.* 1 job would be skipped: running", client.read(path))
+    assert client.post(path) == (
+        "1 job deleted 1 job skipped: running 1 selected job gone or in another state"
+    )
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "change-jobs?verb=delete",
+        "change-jobs?verb=delete&scope=selected",
+        "change-jobs?verb=delete&scope=selected&id=",
+        "change-jobs?verb=delete&scope=all&tenant=",
+        "change-jobs?verb=delete&scope=all&older_than=",
+        "change-jobs?verb=delete&scope=all&tennant=acme",
+        "change-jobs?verb=delete&scope=all&task=work&task=late",
+        "change-jobs?verb=move&scope=all",
+        "control?action=pause&queue=jobs&tenant=",
+        "control?action=pause&queue=jobs&task=work",
+        "control?action=pause",
+    ],
+)
+def test_an_incomplete_selection_changes_nothing(client, app, store, send, path):
+    send("a")
+    client.post(path, 400)
+    assert list(iter_audit_log(store)) == []
+    assert [job.state for job in Jobs(app, store).list().jobs] == ["waiting"]
+
+
+def test_a_lower_retention_drops_failed_jobs_and_the_pages_say_so(
+    client, app, store, send, fail_next
+):
+    send("a b")
+    fail_next("ValueError")
+    fail_next("ValueError")
+    assert 'value="30d"' in client.get(find_action(client, "failures", "Change retention")).text
+    client.post("control?action=retention", max_jobs="1", max_bytes="9000", max_age="1h")
+    assert collect_snapshot(app, store).retention == Retention(1, 9000, 3600)
+    assert "The retention has dropped 1 failed job of jobs" in client.read()
+    assert "1 job dropped so far" in client.read("failures")

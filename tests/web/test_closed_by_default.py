@@ -7,25 +7,16 @@ import pytest
 from celery_strategies.admin import collect_snapshot
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.web import auth, create_app
-from tests.web.test_auth import PAUSE, send_request
+from tests.web.test_auth import send_request
 
+PAUSE = {"action": "pause", "queue": "jobs"}
 REMOTE_PEER = {"REMOTE_ADDR": "203.0.113.9"}
 USER_HEADER = {"X-User": "ann"}
 
 
-@pytest.fixture
-def build_client(app, tmp_path):
-    """Return a factory of test clients. Requests come from 127.0.0.1 with ``Host: localhost`` by default."""
-
-    def build(authenticator):
-        history_path = str(tmp_path / "history.db")
-        return create_app(app, authenticator=authenticator, history_path=history_path).test_client()
-
-    return build
-
-
 def get_status(client, **options) -> int:
-    return client.get("/api/audit-log", **options).status_code
+    """Requests come from 127.0.0.1 with ``Host: localhost`` by default."""
+    return client.http.get("/audit-log", **options).status_code
 
 
 def test_an_authenticator_is_required(app, tmp_path, build_client):
@@ -43,13 +34,13 @@ def test_an_authenticator_is_required(app, tmp_path, build_client):
 def test_every_route_rejects_a_remote_peer_with_forged_headers(
     app, store, build_client, authenticator, status
 ):
-    client = build_client(authenticator)
+    client = build_client(authenticator).http
     headers = {"Host": "localhost", "X-Strategies": "1", "Authorization": "Bearer x", **USER_HEADER}
     for rule in client.application.url_map.iter_rules():
-        path = rule.rule.replace("<path:filename>", "main.js")
+        path = rule.rule.replace("<path:filename>", "dashboard.js")
         for method in rule.methods:
             with client.open(
-                path, method=method, headers=headers, json=PAUSE, environ_base=REMOTE_PEER
+                path, method=method, headers=headers, query_string=PAUSE, environ_base=REMOTE_PEER
             ) as response:
                 assert response.status_code == status, (method, path)
     assert collect_snapshot(app, store).get_queue("jobs").limit.paused_until_ms is None
@@ -74,8 +65,8 @@ def test_local_access_requires_a_loopback_peer(build_client, peer, status):
 )
 def test_local_access_rejects_a_reverse_proxy_on_the_same_host(shared_dashboard, header):
     """Uses the real server, because Waitress removes some of these headers by default."""
-    assert send_request(shared_dashboard, "api/audit-log")[0] == 200
-    assert send_request(shared_dashboard, "api/audit-log", **{header: "127.0.0.1"})[0] == 403
+    assert send_request(shared_dashboard, "audit-log")[0] == 200
+    assert send_request(shared_dashboard, "audit-log", **{header: "127.0.0.1"})[0] == 403
 
 
 def test_local_access_rejects_the_http_version_of_a_bare_proxy(build_client):

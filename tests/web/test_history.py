@@ -1,12 +1,19 @@
-"""The dashboard's time series, audit log and fair shares."""
+"""The dashboard's time series and fair shares."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pytest
 
 from celery_strategies.admin import collect_snapshot
-from celery_strategies.web.history import AuditEntry, History, Sample
+from celery_strategies.admin.snapshot import Activity, Stats
+from celery_strategies.web.history import PERIODS, History, Point, Sample, Subject
+from celery_strategies.web.samples import SampleBuilder
 from tests.support.waiting import wait_until
+
+START = 1_000_000_020
+JOBS = Subject("jobs")
 
 
 @pytest.fixture
@@ -14,32 +21,50 @@ def history(tmp_path) -> History:
     return History(str(tmp_path / "history.db"))
 
 
-def test_each_resolution_has_its_own_retention(history):
-    for now in range(1_000_000_020, 1_000_001_221):
-        minute = now // 60 - 1_000_000_020 // 60
-        history.add_samples(
-            now,
-            [
-                Sample("jobs", None, minute, 1, 1, is_total=True),
-                Sample("jobs", "acme", 2, 1, 1, 0.5),
-            ],
-        )
-    seconds = history.get_chart("jobs", "acme", 1, now)
-    assert len(seconds["times"]) in range(600, 660)
-    minutes = history.get_chart("jobs", None, 60, now)
-    assert minutes["series"][0]["backlog"][:3] == [0, 1, 2]
-    assert [(series["is_total"], series["tenant"]) for series in minutes["series"]] == [
-        (True, None),
-        (False, "acme"),
-    ]
-    assert set(minutes["series"][1]["latency"]) == {0.5}
+@pytest.fixture
+def record(app, store, history):
+    """Record snapshots, given as (seconds, succeeded so far or None without a worker), and return the throughputs."""
+
+    def record(*readings: tuple[int, int | None], subject: Subject = JOBS) -> list[float | None]:
+        snapshot, builder = collect_snapshot(app, store), SampleBuilder()
+        for seconds, succeeded in readings:
+            recent = None if succeeded is None else Stats()
+            activity = Activity(Stats(succeeded or 0), recent, None)
+            queues = {"jobs": replace(snapshot.queues["jobs"], activity=activity)}
+            now = START + seconds
+            samples = builder.build(replace(snapshot, now_ms=1000 * now, queues=queues))
+            history.add_samples(now, samples)
+        return [point.throughput for point in history.get_points(subject, PERIODS["10 min"], now)]
+
+    return record
 
 
-def test_the_audit_log_records_the_user(history):
-    history.add_audit_entry(AuditEntry(1, "ann", "pause", "jobs", "acme", {"until_ms": 2}))
-    history.add_audit_entry(AuditEntry(2, "bob", "resume", "alerts", None, {}))
-    assert [entry.user for entry in history.get_audit_log()] == ["bob", "ann"]
-    assert [entry.details for entry in history.get_audit_log(queue="jobs")] == [{"until_ms": 2}]
+def test_each_period_has_its_own_resolution_and_retention(history):
+    for seconds in range(0, 1200, 20):
+        history.add_samples(START + seconds, {JOBS: Sample(seconds // 60, 1, 0.5)})
+    assert len(history.get_points(JOBS, PERIODS["10 min"], START)) in range(30, 35)
+    minutes = history.get_points(JOBS, PERIODS["2 h"], START + 1200)
+    assert minutes == [Point(START + 60 * minute, minute, 1, 0.5) for minute in range(20)]
+
+
+@pytest.mark.parametrize("subject", [JOBS, Subject()], ids=["queue", "broker"])
+def test_throughput_is_the_difference_between_samples(record, subject):
+    assert record((0, 1000), (5, 1010), (15, 1060), (20, 1060), subject=subject) == [None, 2, 5, 0]
+
+
+def test_throughput_is_unknown_without_a_worker(record):
+    assert record((0, None), (5, None), (10, 5)) == [None, None, 1]
+
+
+def test_throughput_is_unknown_when_the_counters_are_reset(record):
+    assert record((0, 100), (5, 105), (10, 0), (15, 5)) == [None, 1, None, 1]
+
+
+def test_the_time_in_which_the_dashboard_was_down_is_a_gap(record, history):
+    record((0, 0), (5, 5))
+    assert record((60, 900), (65, 905)) == [None, 1, None, None, 1]
+    points = history.get_points(JOBS, PERIODS["10 min"], START)
+    assert [point.waiting for point in points] == [0, 0, None, 0, 0]
 
 
 def test_unused_fair_share_goes_to_other_tenants(app, store, send, start_worker, log):

@@ -6,7 +6,7 @@ filters. The scope ``selected`` also requires ids, so that an empty selection ca
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from flask import Blueprint, Response, request
@@ -28,7 +28,7 @@ class Verb(NamedTuple):
     participle: str
     description: str
     #: A list offers the verb if it can have jobs in one of these states.
-    states: Set[JobState]
+    states: AbstractSet[JobState]
 
 
 VERBS = {

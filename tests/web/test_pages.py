@@ -1,0 +1,265 @@
+"""What each page says. No answer may mislead."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.admin import Control, collect_snapshot, simulate_strategy
+from celery_strategies.admin.snapshot import INDEFINITELY
+from celery_strategies.broker.stats import encode_outcome
+from celery_strategies.settings import STRATEGIES
+from celery_strategies.web import columns
+from celery_strategies.web.attention import find_problems
+from celery_strategies.web.views import jobs
+from tests.support.waiting import wait_until
+
+
+def get_names(rows: list[str]) -> list[str]:
+    return [row.split()[0] for row in rows]
+
+
+def test_unknown_figures_are_not_shown_as_zero(client, redis):
+    redis.client.lpush("jobs", "{}")
+    text = client.read()
+    assert re.search("Waiting 1 .* Latency - .* Throughput - .* Failure rate - ", text)
+    assert "Not measured in this period" in text
+
+
+def test_waiting_is_the_figure_of_the_status_command(client, store, send_for_tenants, command):
+    send_for_tenants({"acme": 2, "bolt": 3})
+    store.pause("jobs", "acme", INDEFINITELY)
+    assert json.loads(command("status --json"))["queues"]["jobs"]["waiting"] == 3
+    assert "Waiting 3 " in client.read()
+    assert client.read_rows("queues")[0].startswith("jobs no consumer 3 0 0 2 0 0 ")
+
+
+def test_tasks_show_throughput_failure_rate_and_run_time(client, send, start_worker):
+    start_worker("jobs", pool="threads")
+    send("a")
+    send("b", "jobs", "fail")
+    wait_until(lambda: "Failure rate 50.0 %" in client.read(), "both jobs are counted")
+    rows = client.read_rows("tasks?sort=-failure rate")
+    assert re.match(r"fail [\d.]+/\w+ 100.0 % [\d.]+ m?s <= ", rows[0])
+    assert re.match(r"work [\d.]+/\w+ 0.0 % ", rows[1])
+    assert re.match(r"add 0/s - - - ", rows[2])
+    assert re.search("Failure rate 100.0 % .* By queue .* jobs ", client.read("task?name=fail"))
+    assert sorted(get_names(client.read_rows("queue?name=jobs"))) == ["fail", "work"]
+
+
+def test_the_overview_lists_what_needs_attention(
+    client, app, store, send, send_for_tenants, fail_next, fake_worker
+):
+    assert "No worker is running" in client.read()
+    send("a b")
+    fail_next("KeyError")
+    send_for_tenants({}, "reports")
+    control = Control(app, store)
+    control.pause("jobs")
+    control.pause("reports", "acme")
+    control.pause_task("late")
+    fake_worker("web1").expire_lease()
+    wait_until(lambda: "web1 has sent no heartbeat" in client.read())
+    text = client.read()
+    for problem in (
+        "jobs has 1 job, but no worker with -P strategies",
+        "KeyError in work: 1 job",
+        "queue jobs is paused indefinitely",
+        "tenant acme in reports is paused indefinitely",
+        "task late is paused indefinitely",
+    ):
+        assert problem in text
+
+
+def test_a_starving_queue_is_reported_with_the_remedy(app, store, send, fake_worker):
+    send("a", "alerts")
+    send("b")
+    fake_worker("web1", "alerts jobs", slots=1).fetch()
+    snapshot = collect_snapshot(app, store)
+    snapshot.queues["jobs"] = replace(snapshot.queues["jobs"], stalled_seconds=1260)
+    [problem] = find_problems(snapshot, [])
+    assert problem.message.startswith("jobs is starving: no job has started for 21 min")
+    assert problem.hint.startswith("Start a worker with -Q jobs")
+
+
+def test_the_overview_counts_the_pauses_and_failures_that_it_leaves_out(
+    client, store, send, send_for_tenants, fail_next
+):
+    send("a b c d e")
+    for error in "ABCDE":
+        fail_next(error)
+    send_for_tenants({})
+    for number in range(25):
+        store.pause("jobs", f"tenant{number}", INDEFINITELY)
+    assert re.search("2 more jobs with other errors.* 5 more pauses", client.read())
+
+
+def test_the_page_of_a_queue_lists_only_its_tenants(client, send_for_tenants):
+    send_for_tenants({"acme": 1})
+    send_for_tenants({"bolt": 1}, "reports")
+    assert get_names(client.read_rows("queue?name=reports")) == ["bolt"]
+    assert get_names(client.read_rows("tenants?queue=jobs")) == ["acme"]
+    assert sorted(get_names(client.read_rows("tenants?queue="))) == ["acme", "bolt"]
+
+
+def test_tables_sort_filter_and_page_with_paused_rows_first(client, store, send_for_tenants):
+    send_for_tenants({f"t{number}": 1 for number in range(59)} | {"whale": 3})
+    store.pause("jobs", "idle", INDEFINITELY)
+    assert get_names(client.read_rows("tenants"))[:2] == ["idle", "whale"]
+    assert get_names(client.read_rows("tenants?sort=-tenant"))[:3] == ["idle", "whale", "t9"]
+    assert re.search("1.50 of 61.* Next", client.read("tenants"))
+    assert get_names(client.read_rows("tenants?sort=waiting&offset=50"))[10:] == ["whale"]
+    assert "of 61" in client.read("tenants?offset=5000")
+    assert get_names(client.read_rows("tenants?search=WHA")) == ["whale"]
+
+
+@pytest.mark.parametrize(
+    ("path", "table"),
+    [
+        ("queues", columns.QUEUE_COLUMNS),
+        ("tenants", columns.TENANT_COLUMNS),
+        ("tasks", columns.TASK_COLUMNS),
+        ("workers", columns.WORKER_COLUMNS),
+        ("limits", columns.LIMIT_COLUMNS),
+        ("failures", columns.FAILURE_COLUMNS),
+    ],
+)
+def test_every_column_has_a_cell_and_can_be_sorted(
+    client, store, redis, send_for_tenants, fail_next, fake_worker, path, table
+):
+    redis.client.lpush("jobs", "{}", "{}")
+    fail_next("InvalidTaskError")
+    send_for_tenants({"acme": 3})
+    store.keep_failed(fake_worker().fetch().tag, ("E", "", ""), encode_outcome("failed", "work", 1))
+    store.pause_task("late", INDEFINITELY)
+    for column in table:
+        text = client.get(f"{path}?sort={column.name}").text
+        assert 'aria-sort="ascending"' in text
+        rows = re.findall(r"<tr id=.*?</tr>", text, flags=re.DOTALL)
+        assert {row.count("<td") for row in rows} == {len(table) + 1}
+
+
+def test_snapshot_pages_do_not_read_from_redis(client, redis, send_for_tenants):
+    send_for_tenants({"acme": 1})
+    client.read()
+    client.dashboard.sampler.stop()
+    redis.client.flushall()
+    assert "acme" in client.http.get("/tenants").text
+
+
+def test_a_list_of_jobs_says_how_many_there_are(client, send):
+    send("a " * 60)
+    assert re.search("Waiting 60 .* 1.50 of 60.* The order is fixed", client.read("jobs"))
+    assert re.search("1.50, and more match.* Next", client.read("jobs?task=work"))
+    assert re.search("51.60 of 60.* Previous", client.read("jobs?task=work&offset=50"))
+
+
+def test_a_search_that_runs_out_of_time_says_so(client, send, monkeypatch):
+    send("a")
+    monkeypatch.setattr(jobs, "LIST_TIMEOUT", 0)
+    text = client.read("jobs?task=work")
+    assert "ran out of time after examining 0 jobs, so more may match. Search longer" in text
+    assert "No job matches" not in text
+    assert len(client.read_rows("jobs?task=work&search=long")) == 1
+
+
+@pytest.mark.parametrize(
+    ("query", "count"),
+    [
+        ("queue=&task=&tenant=&state=&id=&error=&reason=&worker=&older_than=&newer_than=", 4),
+        ("queue=reports", 1),
+        ("task=wo*", 3),
+        ("tenant=acme", 1),
+        ("state=failed&state=waiting&queue=jobs", 3),
+        ("error=Key*", 1),
+        ("reason=VAT", 1),
+        ("worker=failing", 1),
+        ("older_than=1h", 0),
+        ("newer_than=1h", 4),
+    ],
+)
+def test_jobs_are_filtered_by_the_url(client, app, send, send_for_tenants, fail_next, query, count):
+    app.conf.imports = ["celery_strategies"]  # Records when a job is published.
+    send("a b")
+    send("c", "jobs", "late")
+    fail_next("KeyError", "vat_id")
+    send_for_tenants({"acme": 1}, "reports")
+    assert len(client.read_rows(f"jobs?{query}")) == count
+
+
+def test_jobs_of_unknown_age_are_not_left_out_silently(client, redis):
+    redis.client.lpush("jobs", "{}")
+    assert "Left out 1 job of unknown age" in client.read("jobs?older_than=1s")
+
+
+def test_a_job_that_will_not_run_says_so(client, app, store):
+    app.tasks["work"].apply_async(("a",), task_id="revoked", countdown=7200)
+    app.tasks["work"].apply_async(("b",), task_id="expired", expires=-1)
+    store.add_revoked(["revoked"], ttl=600, max_records=10)
+    assert all("will not run" in row and "due" not in row for row in client.read_rows("jobs"))
+    assert "is revoked, and will not run" in client.read("job?id=revoked")
+    assert "has expired, and will not run" in client.read("job?id=expired")
+
+
+@pytest.mark.parametrize("show_arguments", [False, True])
+def test_arguments_are_shown_only_on_request(build_client, app, fail_next, show_arguments):
+    client = build_client(show_arguments=show_arguments)
+    app.tasks["work"].apply_async(("s3cret",), task_id="a")
+    fail_next("ValueError", "bad input")
+    for path in ("jobs", "job?id=a"):
+        text = client.get(path).text
+        assert ("s3cret" in text) is show_arguments
+        assert "bad input" in text
+    assert "Traceback: bad input" in text
+
+
+def test_failures_are_grouped_by_error_and_task_across_queues(client, send, fail_next):
+    send("a b")
+    send("c", "reports")
+    fail_next("KeyError", "old")
+    fail_next("ValueError", "other")
+    fail_next("KeyError", "new", "reports")
+    rows = client.read_rows("failures")
+    assert [row.split()[:4] for row in rows] == [
+        ["KeyError", "new", "work", "2"],
+        ["ValueError", "other", "work", "1"],
+    ]
+    assert client.read_rows("failures?queue=reports")[0].startswith("KeyError new work 1 ")
+
+
+def test_malformed_messages_break_no_page(client, redis, fail_next):
+    headers = {"task": "\ud800", "id": "\udfff", "eta": "9999-12-31T00:00:00", "retries": "x"}
+    redis.client.lpush("jobs", *[json.dumps({"headers": headers})] * 2, "not JSON", "[]")
+    fail_next("InvalidTaskError")
+    assert len(client.read_rows("jobs")) == 4
+    assert "InvalidTaskError" in client.read("failures")
+    assert "InvalidTaskError" in client.read()
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "message"),
+    [
+        ("queue?name=gone", 404, "There is no queue gone"),
+        ("task?name=gone", 404, "No worker knows the task gone"),
+        ("worker?name=gone", 404, "No worker gone"),
+        ("job?id=gone&queue=jobs", 404, "Only jobs was searched"),
+        ("jobs?queue=job", 400, "did you mean jobs?"),
+        ("jobs?older_than=soon", 400, "not a duration"),
+        ("jobs?offset=-1", 400, "offset must be a whole number"),
+        ("?period=forever", 400, "period must be one of"),
+        ("simulator?alerts=1000000", 400, "at most 12 jobs"),
+    ],
+)
+def test_a_wrong_url_is_explained(client, path, status, message):
+    assert message in client.read(path, status)
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_the_simulator_explains_each_fetch(client, strategy):
+    fetches = simulate_strategy(strategy, {"alerts": 1, "reports": 3, "exports": 2})
+    expected = " .*".join(f"{fetch.queue}: {fetch.reason}" for fetch in fetches)
+    text = client.read(f"simulator?strategy={strategy}&alerts=1&reports=3&exports=2")
+    assert re.search(expected, text)
