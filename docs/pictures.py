@@ -72,7 +72,7 @@ PAGES = {
         for name in ("queues", "tenants", "tasks", "workers", "limits", "audit-log", "simulator")
     },
 }
-DOCUMENTED_PAGES = ("overview", "failures", "job")
+DOCUMENTED_PAGES = ("overview", "failed-jobs", "job")
 SIZES = {"": (1280, 760), "-phone": (390, 1300)}
 #: Long enough to fill the charts, and for a queue to starve.
 LOAD_SECONDS = 90
@@ -140,6 +140,12 @@ def take_pictures(page: DashboardPage, app: Celery, folder: Path, docs_only: boo
             for name in DOCUMENTED_PAGES if docs_only else PAGES:
                 page.open(PAGES[name].format(**ids))
                 browser.save_screenshot(str(folder / f"{name}{size}-{scheme}.png"))
+            if not docs_only:
+                page.open("jobs?state=paused")
+                page.tick("stark")
+                page.click("Move")
+                page.wait_for_text("which queue")
+                browser.save_screenshot(str(folder / f"dialog{size}-{scheme}.png"))
     print(*page.get_console_errors(), sep="\n")
 
 

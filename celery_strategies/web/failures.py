@@ -16,7 +16,9 @@ from celery_strategies.errors import StrategiesError
 #: Seconds until the next count, per CPU second that a count took.
 IDLE_TO_CPU_RATIO = 10
 #: Seconds for which a page waits for a count, before it shows the previous one.
-WAIT_SECONDS = 0.4
+WAIT_SECONDS = 0.3
+#: A count that expired longer ago than this, because no page was open, is not shown.
+MAX_OVERDUE_SECONDS = 30
 
 
 @dataclass(frozen=True)
@@ -63,18 +65,21 @@ class FailureCache:
             return FailureCount(snapshot.now_ms, {})
         with self._lock:
             is_counting = self._thread is not None and self._thread.is_alive()
-            if not is_counting and time.monotonic() >= self._expires_at:
+            overdue = time.monotonic() - self._expires_at
+            if self._thread is None or (overdue >= 0 and not is_counting):
+                if overdue > MAX_OVERDUE_SECONDS:
+                    self._count = None
                 self._thread = Thread(
                     target=self._update, args=(queues, snapshot.now_ms), daemon=True
                 )
                 self._thread.start()
-        if self._thread is not None:
-            self._thread.join(WAIT_SECONDS)
+            thread = self._thread
+        thread.join(WAIT_SECONDS)
         return self._count
 
     def expire(self) -> None:
         """Make the next call of :meth:`get` count again."""
-        self._expires_at = 0
+        self._expires_at = time.monotonic()
 
     def _update(self, queues: list[str], now_ms: int) -> None:
         cpu_start = time.thread_time()

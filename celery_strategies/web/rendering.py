@@ -7,6 +7,7 @@ from urllib.parse import urlencode
 
 from flask import Flask, Response, render_template, request
 from jinja2 import StrictUndefined
+from markupsafe import Markup
 
 from celery_strategies.admin import FetchStep, JobState, formatting
 from celery_strategies.errors import truncate_line
@@ -27,6 +28,7 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
         format_number=format_number,
         format_age=format_age,
         truncate_line=truncate_line,
+        wrap_at_dots=wrap_at_dots,
     )
     environment.globals.update(
         options,
@@ -82,3 +84,8 @@ def format_age(time_ms: int | None, now_ms: int) -> str:
     if time_ms is None:
         return formatting.UNKNOWN
     return formatting.format_duration((now_ms - time_ms) / 1000)
+
+
+def wrap_at_dots(name: str) -> Markup:
+    """Escape a task name, and let the browser break it after a dot rather than within a word."""
+    return Markup(".<wbr>").join(name.split("."))
