@@ -141,7 +141,7 @@ def take_pictures(page: DashboardPage, app: Celery, folder: Path, docs_only: boo
                 page.open(PAGES[name].format(**ids))
                 browser.save_screenshot(str(folder / f"{name}{size}-{scheme}.png"))
             if not docs_only:
-                page.open("jobs?state=paused")
+                page.open("jobs?tenant=stark&state=paused")
                 page.tick("stark")
                 page.click("Move")
                 page.wait_for_text("which queue")
