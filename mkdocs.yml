@@ -65,8 +65,12 @@ nav:
           - Run urgent tasks first: how-to/priority.md
           - Choose a queue strategy: how-to/queue-order.md
           - Run tasks in order: how-to/order.md
+          - Make a task unique: how-to/unique.md
+          - Debounce a task: how-to/debounce.md
       - Concurrency:
           - Rate limit a task: how-to/rate-limit.md
+          - Back off when an API answers 429: how-to/backoff.md
+          - Limit tokens or bytes per minute: how-to/costs.md
           - Limit concurrency: how-to/concurrency-limit.md
           - Choose an execution pool: how-to/pools.md
       - Troubleshooting:

@@ -166,8 +166,11 @@ class TaskLimit(NamedTuple):
     duration_ms: float = 0
     #: How many units of the rate the job uses. None for a limit without costs, where that is 1.
     cost: float | None = None
-    #: Whether the name includes a key.
-    is_keyed: bool = False
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether the name ends with a key, as in ``sync[acme]``."""
+        return self.name.endswith("]")
 
 
 #: Until when a job holds its key. A debounced job holds it until it starts, and later calls replace its message.

@@ -112,7 +112,9 @@ class QueueOperations(ScriptClient):
         Returns:
             The number of messages moved, or None if a strategies worker still consumes the queue.
         """
-        return self.run_script("rollback", queue, batch_size)
+        while (moved := self.run_script("rollback", queue, batch_size)) is not None and moved < 0:
+            pass  # The call has only freed unique keys.
+        return moved
 
     def purge(
         self, queue: str, priorities: Iterable[int] = ALL_PRIORITIES, batch_size: int = 25

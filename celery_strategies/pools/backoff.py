@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import cache
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from celery.exceptions import Retry
 
@@ -60,7 +60,7 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
         self.delay = _parse_delay(delay)
         self.limit = limit
         if isinstance(self, Retry):
-            Retry.__init__(self, str(self), exc=None, when=self.delay)
+            Retry.__init__(self, str(self))
         self.args = self.delay, limit
 
     def __str__(self) -> str:
@@ -68,7 +68,7 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
 
 
 @cache
-def _add_retry_base(cls: type[Backoff]) -> type[Backoff]:
+def _add_retry_base(cls: Any) -> type[Backoff]:
     """Return a subclass of ``Backoff``, or of an app's own subclass, that is also a ``Retry``."""
     return (
         cls

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from functools import partial
 from numbers import Real
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, cast
 
 from celery import Task
 from celery.utils.time import rate as parse_rate
@@ -163,7 +163,6 @@ def get_job_limits(
                 configured.get(name, declaration.rule),
                 duration_ms=declaration.duration_ms,
                 cost=cost,
-                is_keyed=key is not None,
             )
         )
     rate_limit = get_rate_limit(task)
@@ -228,11 +227,8 @@ def _build_decorator(
 
 def _is_valid_cost(cost: object) -> bool:
     """Return whether a value meets ``COST_RULE``."""
-    return (
-        isinstance(cost, Real | Decimal)
-        and not isinstance(cost, bool)
-        and 0 <= float(cost) <= MAX_COST
-    )
+    is_number = isinstance(cost, Real | Decimal) and type(cost) is not bool
+    return is_number and 0 <= float(cast("float", cost)) <= MAX_COST
 
 
 def _get_cost(

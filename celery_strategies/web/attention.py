@@ -35,6 +35,7 @@ def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[
         *_check_queues(snapshot),
         *_check_workers(snapshot),
         *_check_failures(snapshot, failures),
+        *_check_backoffs(snapshot),
         *_check_pauses(snapshot),
     ]
 
@@ -86,6 +87,16 @@ def _check_failures(snapshot: Snapshot, groups: Sequence[FailureGroup]) -> Itera
             dropped = format_count(queue.failed_dropped, "failed job")
             message = f"The retention has dropped {dropped} of {queue.name}"
             yield Problem("dropped", "warning", message, build_url("failures", queue=queue.name))
+
+
+def _check_backoffs(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report the limits that jobs have closed, in one entry."""
+    if closed := [limit for limit in snapshot.task_limits.values() if limit.backoff_until_ms]:
+        others = (
+            f", as is true of {format_count(len(closed) - 1, 'more limit')}" if closed[1:] else ""
+        )
+        message = f"{closed[0].name} is closed because a job has raised Backoff{others}"
+        yield Problem("back-off", "warning", message, build_url("limits"))
 
 
 def _check_pauses(snapshot: Snapshot) -> Iterator[Problem]:

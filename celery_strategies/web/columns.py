@@ -11,6 +11,8 @@ from celery_strategies.web.tables import Column
 DEFINITIONS = {
     "waiting": "Queued jobs that are not throttled or paused. The limit of their queue or tenant may still delay them.",
     "scheduled": "Jobs that a worker has set aside until their ETA. Before that, they count as waiting.",
+    "merged calls": "Calls of a unique or debounced task for which an earlier job stands.",
+    "back-offs": "Attempts that raised Backoff, and were put back.",
     "throttled": "Jobs set aside until a task limit has capacity, or behind such a job in an ordered sequence.",
     "paused": "Queued jobs whose queue or tenant is paused, and jobs that workers have set aside as their task is.",
     "running": "Jobs that a slot has reserved.",

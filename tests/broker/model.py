@@ -7,12 +7,13 @@ scripts fail to unblock therefore shows up as a difference. The model does not c
 from __future__ import annotations
 
 import itertools
+import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 
-from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
+from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit, UniqueMarker
 from celery_strategies.settings import LimitRule, Strategy
 
 RATE_TOLERANCE_MS = 100
@@ -61,6 +62,8 @@ class Job:
     retried_in: str | None = None
     #: Whether the job has expired or is revoked.
     is_discarded: bool = False
+    #: The marker of a unique or debounced job.
+    marker: UniqueMarker | None = None
 
     state: State = State.QUEUED
     tenant: str | None = None
@@ -73,6 +76,13 @@ class Job:
     crashes: int = 0
     #: The limits that count the job as running.
     acquired: set[LimitId] = field(default_factory=set)
+    #: For limits with costs: what the job has paid in advance, and what its start has paid.
+    prepaid: dict[LimitId, float] = field(default_factory=dict)
+    charged: dict[LimitId, float] = field(default_factory=dict)
+    #: For a debounced job: the number of its last call, when it may start, and the latest such time.
+    last_call: int = 0
+    debounced_until: float = 0
+    deadline: float = 0
 
     def __repr__(self) -> str:
         limit = self.throttled_by and self.throttled_by.name
@@ -87,6 +97,9 @@ class Limit:
     override: LimitRule | None = None
     paused_until: int = 0
     next_start: float = 0
+    backoff_until: int = 0
+    #: How many units beyond the burst a job with a cost has used.
+    debt: float = 0
 
 
 @dataclass
@@ -115,6 +128,23 @@ class Model:
         self.limits = defaultdict[LimitId, Limit](Limit)
         self.locks = defaultdict[str, Lock](Lock)
         self._numbers = itertools.count(1)
+        self._holders: dict[str, Job] = {}
+
+    # Unique keys
+
+    def get_holders(self) -> dict[str, Job]:
+        """Return the job that holds each key. A key ends with its job, however that ends."""
+        self._holders = {
+            key: job
+            for key, job in self._holders.items()
+            if job.name in self.jobs and job.state is not State.DEAD
+        }
+        return self._holders
+
+    def free_key(self, job: Job) -> None:
+        self._holders = {key: holder for key, holder in self._holders.items() if holder is not job}
+
+    # Jobs
 
     def select(self, state: State, queue: str | None = None) -> list[Job]:
         """Return the jobs in a state, of one queue or of all."""
@@ -210,11 +240,27 @@ class Model:
 
     def _get_next_start(self, limit: LimitId, rule: LimitRule) -> float:
         """Return the theoretical arrival time of a rate. The debt from a slower, earlier rule is dropped."""
-        next_start = self.limits[limit].next_start
-        return self.now if next_start > self.now + rule.interval_ms * rule.burst else next_start
+        state = self.limits[limit]
+        is_stale = state.next_start > self.now + rule.interval_ms * max(rule.burst, state.debt)
+        after_backoff = state.backoff_until + rule.interval_ms * (rule.burst - 1)
+        return max(self.now if is_stale else state.next_start, after_backoff)
+
+    def can_afford(self, limit: LimitId, cost: float) -> bool:
+        """Return whether a rate has as many units as a job costs, or its whole burst."""
+        rule = self.get_rule(limit) or LimitRule()
+        missing = rule.burst - max(1, min(cost, rule.burst))
+        return self._get_next_start(limit, rule) - rule.interval_ms * missing <= self.now
+
+    def charge(self, limit: LimitId, cost: float) -> None:
+        rule, state = self.get_rule(limit), self.limits[limit]
+        if rule and rule.interval_ms:
+            start = max(self.now - RATE_TOLERANCE_MS, self._get_next_start(limit, rule))
+            state.next_start = start + cost * rule.interval_ms
+            if cost != 1:
+                state.debt = math.ceil((state.next_start - self.now) / rule.interval_ms) + 1
 
     def has_capacity(self, limit: LimitId) -> bool:
-        if self.limits[limit].paused_until > self.now:
+        if max(self.limits[limit].paused_until, self.limits[limit].backoff_until) > self.now:
             return False
         if not (rule := self.get_rule(limit)):
             return True
@@ -223,19 +269,23 @@ class Model:
         running = sum(limit in job.acquired for job in self.jobs.values())
         return rule.concurrency is None or running < rule.concurrency
 
-    def acquire(self, job: Job, limit: LimitId) -> None:
-        if rule := self.get_rule(limit):
+    def acquire(self, job: Job, limit: LimitId, cost: float | None = None) -> None:
+        if self.get_rule(limit):
             job.acquired.add(limit)
-            if rule.interval_ms:
-                start = max(self.now - RATE_TOLERANCE_MS, self._get_next_start(limit, rule))
-                self.limits[limit].next_start = start + rule.interval_ms
+            job.charged[limit] = 1 if cost is None else max(0, cost - job.prepaid.pop(limit, 0))
+            self.charge(limit, job.charged[limit])
+
+    def refund(self, job: Job, limit: LimitId) -> None:
+        job.acquired.remove(limit)
+        if (rule := self.get_rule(limit)) and rule.interval_ms:
+            refund_ms = job.charged.get(limit, 1) * rule.interval_ms
+            self.limits[limit].next_start = self._get_next_start(limit, rule) - refund_ms
 
     def release(self, job: Job, *, started: bool) -> None:
         """Release a job's limits and lock. A job that has not started uses up no rate."""
-        for limit in job.acquired:
-            if not started and (rule := self.get_rule(limit)) and rule.interval_ms:
-                self.limits[limit].next_start = self._get_next_start(limit, rule) - rule.interval_ms
-        job.acquired = set()
+        for limit in () if started else list(job.acquired):
+            self.refund(job, limit)
+        job.acquired, job.charged = set(), {}
         if self.locks[job.queue].active_job is job:
             self.locks[job.queue].active_job = None
 

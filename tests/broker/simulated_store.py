@@ -16,7 +16,7 @@ from celery_strategies.broker.store import Store
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = """
-local messages, running, rules, wakeups = {}, {}, {}, {}
+local messages, running, rules, wakeups, holders = {}, {}, {}, {}, {}
 local function add(key, message) table.insert(messages, {message:match('"id": "(.-)"'), key}) end
 for _, key in ipairs(redis.call('KEYS', '*')) do
   assert(key:sub(1, #ARGV[1]) == ARGV[1], key .. ' lacks the prefix')
@@ -33,12 +33,14 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     for _, id in ipairs(redis.call('HKEYS', key)) do running[id] = tonumber(redis.call('HGET', key, id)) end
   elseif key:sub(-7) == ':wakeup' then
     wakeups[key] = tonumber(redis.call('GET', key))
+  elseif key:find(':unique:', 1, true) then
+    holders[key:match('%x+$')] = redis.call('HGET', key, 'id')
   elseif key:find(':limit:', 1, true) then
     local concurrency, interval, workers = unpack(redis.call('HMGET', key, 'concurrency', 'interval_ms', 'workers'))
     rules[key] = (concurrency or interval) and (tonumber(workers) or 1) or nil
   end
 end
-return cjson.encode({messages, running, rules, wakeups})
+return cjson.encode({messages, running, rules, wakeups, holders})
 """
 
 
@@ -53,6 +55,8 @@ class Snapshot(NamedTuple):
     rule_workers: dict[str, int]
     #: By key.
     wakeups: dict[str, int]
+    #: Task ids by unique key.
+    holders: dict[str, str]
 
 
 @cache

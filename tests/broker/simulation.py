@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 from collections import Counter
@@ -9,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
+from typing import Any
 
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
@@ -21,8 +23,10 @@ from celery_strategies.broker.models import (
     QueueSpec,
     RequeueReason,
     Reservation,
+    UniqueMarker,
     WorkerInfo,
 )
+from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.settings import Strategy
 from tests.broker.fleet import build_message, get_name
 from tests.broker.model import Job, Model, State, scale_rule
@@ -31,6 +35,7 @@ from tests.broker.simulated_store import SimulatedStore, Snapshot
 START_MS = 1_800_000_000_000
 LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
 MAX_CRASHES_AT_FRONT = 5
+DEBOUNCE_MS, MAX_DEBOUNCE_MS = 300, 1200
 KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
 PRIORITIES = (0, 3, 9)
 
@@ -103,10 +108,44 @@ class Simulation:
     def publish(self, job: Job) -> None:
         message = json.loads(build_message(job.name, job.tenant_header, job.weight))
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
+        self.log("publish", job, job.marker, *(limit.name for limit in job.limits))
+        if job.marker:
+            self._publish_unique(job, job.marker, message)
+            return
         key = self.store.keys.kombu_list(job.queue, job.priority)
         self.store.connection.execute("LPUSH", key, json.dumps(message))
         self.model.publish(job)
-        self.log("publish", job, *(limit.name for limit in job.limits))
+
+    def _publish_unique(self, job: Job, marker: UniqueMarker, message: dict[str, Any]) -> None:
+        """Call a unique or debounced task, and check which job stands for the call."""
+        model, number = self.model, next(self.numbers)
+        holder = model.get_holders().get(marker.key)
+        is_debounced = marker.mode == "debounce" and not job.is_retry
+        message["headers"].update(call=number, id="placeholder" if is_debounced else job.name)
+        # A Celery retry has the id of its job. The model tells the two apart by their names.
+        call = UniqueCall(
+            json.dumps(message), marker.key, f"{number:x}", marker.mode, "retry" if job.is_retry else "call",
+            job.name if is_debounced else job.name.rstrip("r"), "task", job.queue, job.priority, model.now,
+            delay_ms=DEBOUNCE_MS * is_debounced, max_wait_ms=MAX_DEBOUNCE_MS,
+            id_placeholder="placeholder" if is_debounced else None,
+        )  # fmt: skip
+        self.store.loses_next_reply = not job.is_retry and self.random.random() < 0.2
+        survivor = self.store.run_script("publish_unique", *call.get_arguments())[0].decode()
+        if holder and not job.is_retry:
+            assert survivor == holder.name.rstrip("r"), f"{job} is a duplicate of {holder}"
+            job = holder
+        else:
+            assert survivor == call.id, f"{job} was dropped for {survivor}"
+            model.publish(job)
+            if not job.is_retry or (
+                marker.mode == "end" and holder and holder.name.rstrip("r") == call.id
+            ):
+                model.get_holders()[marker.key] = job
+            if is_debounced:
+                job.deadline = model.now + MAX_DEBOUNCE_MS
+                model.schedule(job, model.now + DEBOUNCE_MS)
+        if is_debounced:
+            job.last_call, job.debounced_until = number, min(model.now + DEBOUNCE_MS, job.deadline)
 
     # Slots
 
@@ -154,7 +193,7 @@ class Simulation:
         elif job.eta > now:
             is_own_retry = job.is_retry and job.retried_in == delivery.reservation.sequence_id
             self.schedule(worker, slot, job.eta, keep_position=is_own_retry)
-        elif self._acquire_limits(worker, slot):
+        elif self._acquire_limits(worker, slot) and self._start_unique(worker, slot):
             self.log("start", job)
             delivery.started_at = now
             if not job.acks_late:
@@ -162,6 +201,43 @@ class Simulation:
                     assert self.send(partial(self.store.ack_early, delivery.reservation.tag))
                 job.state = State.ACKED_EARLY
         return delivery.started_at is not None
+
+    def _start_unique(self, worker: Worker, slot: int) -> bool:
+        """Check that a debounced job starts only after its wait, and with its last call. Free the key of any job."""
+        model, delivery = self.model, worker.deliveries[slot]
+        job, message = delivery.job, json.loads(delivery.reservation.message or b"")
+        if not job.marker or job.marker.mode == "end":
+            return True
+        is_debounced = job.marker.mode == "debounce" and job in model.get_holders().values()
+        if is_debounced and self.random.random() < 0.2:
+            self.publish(replace(job, name=f"j{next(self.numbers)}"))
+        is_early = is_debounced and job.debounced_until > model.now
+        is_outdated = is_debounced and message["headers"]["call"] != job.last_call
+        self.store.loses_next_reply = self.random.random() < 0.1
+        may_start = self.send(partial(self.store.start_unique, delivery.reservation.tag))
+        assert may_start != (is_early or is_outdated), f"wrong start of {job}"
+        if not is_early:
+            model.free_key(job)
+        if not may_start:
+            del worker.deliveries[slot]
+            model.release(job, started=False)
+            if is_early:
+                model.schedule(job, int(job.debounced_until))
+            else:
+                model.requeue_front(job)
+        return may_start
+
+    def back_off(self, worker: Worker, slot: int, delay_ms: int) -> None:
+        """Close the first limit of a running job."""
+        delivery = worker.deliveries[slot]
+        limit, message = LimitId.for_task(delivery.job.limits[0].name), delivery.reservation.message
+        call = partial(self.store.back_off, message=message, delay=delay_ms / 1000, target=[limit])
+        job, state = self._settle(worker, slot, call), self.model.limits[limit]
+        state.backoff_until = max(
+            state.backoff_until, self.model.now + delay_ms + 1
+        )  # The script rounds up.
+        job.throttled_by = limit
+        self.model.requeue_front(job)
 
     def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:
         if not self.max_deliveries or not delivery.job.crashes:
@@ -183,14 +259,28 @@ class Simulation:
             LimitId.for_task(limit.name): scale_rule(limit, len(self.workers))
             for limit in job.limits
         }
-        needed = [limit for limit in rules if limit not in job.acquired]
+        costs = {LimitId.for_task(limit.name): limit.cost for limit in job.limits}
+        # The fetch has acquired a limit without knowing the job's cost, and before any back-off.
+        needed = [
+            limit
+            for limit in rules
+            if limit not in job.acquired
+            or costs[limit]
+            or model.limits[limit].backoff_until > model.now
+        ]
         self.store.loses_next_reply = self.random.random() < 0.1
-        if self.send(partial(self.store.acquire_limits, delivery.reservation.tag, job.limits)):
+        if self.send(
+            partial(self.store.acquire_limits, delivery.reservation.tag, job.limits, job.name)
+        ):
             for limit, rule in rules.items():
                 model.limits[limit].default = rule
             for limit in needed:
+                if limit in job.acquired:
+                    model.refund(job, limit)
+                is_paid = limit in job.prepaid or model.can_afford(limit, costs[limit] or 1)
+                assert is_paid, f"{job} cannot afford {limit}"
                 assert model.has_capacity(limit), f"{job} exceeds {limit}"
-                model.acquire(job, limit)
+                model.acquire(job, limit, costs[limit])
             job.throttled_by = job.throttled_by or needed[0]
             return True
         snapshot = self.store.take_snapshot()
@@ -199,12 +289,23 @@ class Simulation:
         exhausted = location[2].limit if location else None
         assert exhausted in needed, f"{job} was throttled, but waits for none of {needed}"
         has_waiters = any(other.throttled_by == exhausted for other in model.select(State.QUEUED))
-        assert has_waiters or not model.has_capacity(exhausted), f"{job} was throttled needlessly"
         del worker.deliveries[slot]
         model.release(job, started=False)
         model.throttle(job, exhausted)
+        if advance := self._read_new_advance(job, exhausted):
+            assert not model.can_afford(exhausted, costs[exhausted] or 1), f"{job} paid needlessly"
+            model.charge(exhausted, advance)
+            job.prepaid[exhausted] = advance
+            model.requeue_front(job)
+        assert has_waiters or not model.has_capacity(exhausted), f"{job} was throttled needlessly"
         self.log("throttle", job)
         return False
+
+    def _read_new_advance(self, job: Job, limit: LimitId) -> float:
+        """Return what a job has just paid in advance toward a limit."""
+        digest = hashlib.sha1(f"{limit.encode()}\n{job.name!a}".encode()).hexdigest()
+        advance = self.store.connection.execute("GET", f"{self.store.keys.root}prepaid:{digest}")
+        return 0 if limit in job.prepaid else float(advance or 0)
 
     def _settle(self, worker: Worker, slot: int, call: partial[bool]) -> Job:
         """End a reservation with a method of the store, and return its job."""
@@ -236,6 +337,7 @@ class Simulation:
         delivery, eta = worker.deliveries[slot], self.model.now + delay_ms
         job = delivery.job
         retry = replace(job, name=f"{job.name}r", eta=eta, is_retry=True, crashes=0, acquired=set())
+        retry.prepaid, retry.charged = {}, {}
         retry.retried_in = delivery.reservation.sequence_id
         self.publish(retry)
         if retry.retried_in:
@@ -364,6 +466,10 @@ class Simulation:
             self._check_location(jobs[name], key)
         running = Counter(limit.encode() for job in jobs.values() for limit in job.acquired)
         assert snapshot.running == dict(running), f"running {snapshot.running}, not {running}"
+        holders = {key: job.name.rstrip("r") for key, job in self.model.get_holders().items()}
+        assert snapshot.holders == holders, (
+            f"the keys are held by {snapshot.holders}, not {holders}"
+        )
         self._read_default_rules(snapshot)
         self._check_wakeups(snapshot)
 

@@ -30,6 +30,7 @@ from celery_strategies.broker.models import (
     QueueSpec,
     RequeueReason,
     TaskLimit,
+    UniqueMarker,
 )
 from celery_strategies.settings import ALL_TENANTS, STRATEGIES, LimitRule
 from tests.broker.fleet import FAIR, Fleet, get_name
@@ -53,6 +54,14 @@ TIMED = TaskLimit("timed", LimitRule(1), duration_ms=200)
 PER_WORKER = TaskLimit("per worker", LimitRule(None, 2000), per_worker=True)
 TASKS = [(), (), (ONE, TWO), (TWO, ONE), (RATE, ONE)]
 TASKS += [(limit,) for limit in (ONE, TWO, RATE, BURST, TIMED, PER_WORKER)]
+SMALL, MEDIUM, LARGE = (
+    TaskLimit("costs", LimitRule(None, 100, burst=5), cost=cost) for cost in (0.5, 4, 12)
+)
+TASKS += [(SMALL,), (MEDIUM,), (LARGE, ONE), (RATE, MEDIUM)]
+MARKERS = [
+    UniqueMarker(key, "", mode)
+    for key, mode in (("a", "start"), ("b", "end"), ("c", "end"), ("d", "debounce"))
+]
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = r"queues|overrides|\{\w+\}:(state|wakeup|dead|evictable)"
@@ -108,6 +117,7 @@ class RandomRun(Simulation):
         self.tenants = draw_subset(random, TENANTS, 4)
         self.priorities = draw_subset(random, PRIORITIES, 3)
         self.tasks = draw_subset(random, TASKS, 4)
+        self.markers = [None, *draw_subset(random, [None, None, *MARKERS], 4)]
         self.late_acks = draw_subset(random, [True, True, False], 2)
 
     def run(self) -> None:
@@ -154,7 +164,26 @@ class RandomRun(Simulation):
             job.tenant_header, job.weight = choice(self.tenants), choice([None, None, 0.5, 3])
             job.limits, job.acks_late = choice(self.tasks), choice(self.late_acks)
             job.eta = self.model.now + choice(DELAYS_MS) if self.chance(0.15) else 0
-            self.publish(job)
+            job.marker = choice(self.markers)
+            if job.marker and job.marker.mode == "debounce":
+                self.prepare_debounced(job, job.marker)
+            if not self.would_replace_reserved(job):
+                self.publish(job)
+
+    def prepare_debounced(self, job: Job, marker: UniqueMarker) -> None:
+        """Give a call what all calls with its key have in common, and no ETA."""
+        job.eta, job.limits = 0, (TaskLimit("debounce", LimitRule(1)),)
+        if holder := self.model.get_holders().get(marker.key):
+            job.tenant_header = holder.tenant_header
+
+    def would_replace_reserved(self, job: Job) -> bool:
+        """Return whether a slot holds the debounced job of a call. Only ``start`` covers that case."""
+        holder = (
+            job.marker
+            and job.marker.mode == "debounce"
+            and self.model.get_holders().get(job.marker.key)
+        )
+        return bool(holder and holder.state is State.RESERVED)
 
     def step_slot(self) -> None:
         """Take the next step of one slot: fetch a job, start it, or end it."""
@@ -170,6 +199,8 @@ class RandomRun(Simulation):
         elif not delivery.started_at:
             delivery.job.is_discarded = self.chance(0.08)
             self.start(worker, slot)
+        elif delivery.job.limits and self.chance(0.2):
+            self.back_off(worker, slot, choice(DELAYS_MS))
         elif self.chance(0.4):
             self.retry(worker, slot, choice([0, *DELAYS_MS]))
         elif self.chance(0.6):
@@ -223,7 +254,7 @@ class RandomRun(Simulation):
     def set_override(self, limit: LimitId, rule: LimitRule | None) -> None:
         self.log("override", limit, rule)
         self.store.override_limit(limit, rule)
-        self.model.limits[limit].override = rule
+        self.model.limits[limit].override, self.model.limits[limit].backoff_until = rule, 0
         self.reconcile()
 
     def pause_or_resume(self) -> None:
@@ -333,7 +364,7 @@ class RandomRun(Simulation):
             job = self.model.jobs[get_name(message.raw)]
             self.log("run now", job)
             QueueEditor(self.store, queue, lambda _: None).apply([Edit(message, message.raw)])
-            job.eta = 0
+            job.eta = job.debounced_until = 0
             self.model.promote(job)
 
     def lose_running_counts(self) -> None:
@@ -395,6 +426,7 @@ class RandomRun(Simulation):
             State.SCHEDULED, queue
         ):
             assert locations.get(job.name) == self.store.keys.kombu_list(queue, job.priority)
+            self.model.free_key(job)
             self.model.publish(job)
         self.wait(1)
 

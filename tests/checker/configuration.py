@@ -34,6 +34,9 @@ SLOTS = 2
 MAX_DELIVERIES = 2
 #: In seconds.
 TIME_LIMIT, RETRY_DELAY, UNKNOWN_TASK_GRACE = 0.7, 0.2, 2
+DEBOUNCE_WAIT, BACKOFF_DELAY = 0.4, 2
+#: The units a second, and the burst, of the task ``metered``.
+METERED_RATE, METERED_BURST = 40, 5
 #: The pools that can end a running job.
 TIME_LIMIT_POOLS = ("prefork", "gevent", "asyncio")
 TERMINATE_POOLS = (*TIME_LIMIT_POOLS, "eventlet")
@@ -77,6 +80,7 @@ class Configuration:
     stock_worker: bool = False
     eta: bool = False
     expiry: bool = False
+    #: Retries, and also unique and debounced jobs, back-offs and costs.
     retry: bool = False
     revoke: bool = False
     chords: bool = False

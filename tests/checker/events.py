@@ -18,11 +18,18 @@ EventKind: TypeAlias = Literal[
     "publish", "stock", "pause", "fault", "stall", "launch", "stop", "died", "exit",
     # Recorded by the runner when an operation has changed a job. The text is the verb.
     "operation",
+    # A call for which an earlier job stands, with the call's number as its attempt, and a run that raised Backoff.
+    "merged", "backoff",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
     "result", "failed", "dead_letter", "leftover",
 ]  # fmt: skip
-#: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, and ``poison`` kills its process.
-Behavior: TypeAlias = Literal["succeed", "fail", "revoke", "overrun", "terminate", "poison"]
+#: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process, and
+#: ``backoff`` raises ``Backoff`` once.
+Behavior: TypeAlias = Literal[
+    "succeed", "fail", "revoke", "overrun", "terminate", "poison", "backoff"
+]
+#: Unique until its start, unique until its end, debounced, and with a rate that has costs.
+KEYED_TASKS = ("unique", "exclusive", "debounced", "metered")
 
 
 class Job(NamedTuple):
@@ -30,7 +37,17 @@ class Job(NamedTuple):
 
     id: str
     #: Only deployed workers know the task ``new``, and none knows ``missing``.
-    task: Literal["plain", "limited", "new", "missing", "pausable"] = "plain"
+    task: Literal[
+        "plain",
+        "limited",
+        "new",
+        "missing",
+        "pausable",
+        "unique",
+        "exclusive",
+        "debounced",
+        "metered",
+    ] = "plain"
     acks: Acks = "late_reject"
     queue: str = JOBS
     #: The tenant or the group.
@@ -45,6 +62,11 @@ class Job(NamedTuple):
     members: tuple[str, ...] = ()
     #: What an operator tries to do with the job. That makes its position in its queue unknown.
     operation: Literal["delete", "move", "run now", "retry", "pause"] | None = None
+    #: The unique key, or the key of the limit of ``metered``.
+    key: str = ""
+    cost: int = 1
+    #: The number of the call that has sent these arguments.
+    call: int = 0
 
 
 class Event(NamedTuple):

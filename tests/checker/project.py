@@ -15,8 +15,10 @@ from typing import Any
 
 from celery import Celery, Task, signals
 
-from celery_strategies import limit
+from celery_strategies import Backoff, limit
+from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY
 from tests.checker.configuration import (
+    BACKOFF_DELAY,
     RETRY_DELAY,
     TERMINATE_POOLS,
     TIME_LIMIT_POOLS,
@@ -24,7 +26,8 @@ from tests.checker.configuration import (
     Limit,
     WorkerSpec,
 )
-from tests.checker.events import EventKind, Job, Journal
+from tests.checker.events import KEYED_TASKS, EventKind, Job, Journal
+from tests.checker.keyed import declare
 
 #: Seconds between two "alive" events of a job that should be ended from outside.
 ALIVE_INTERVAL = 0.2
@@ -47,8 +50,9 @@ def record(kind: EventKind, **fields: Any) -> None:
 def perform(task: Task, job: Job) -> Iterator[float]:
     """Run a job, yielding the seconds to sleep, so that functions and coroutines can share this code."""
     # The token distinguishes two runs of one job in one process.
-    run = {"job": job.id, "attempt": task.request.retries, "text": os.urandom(2).hex()}
-    record("start", **run)
+    # The arguments of a debounced job are those of a later call.
+    run = {"job": task.request.id, "attempt": task.request.retries, "text": os.urandom(2).hex()}
+    record("start", **run, fields={"call": job.call} if job.task == "debounced" else None)
     if job.behavior == "poison" and spec.release != "stock":
         record("died", job=job.id, text="child" if spec.pool == "prefork" else "main")
         os.kill(os.getpid(), signal.SIGKILL)
@@ -60,6 +64,10 @@ def perform(task: Task, job: Job) -> Iterator[float]:
             record("alive", **run)
     record("end", **run)
     task.request.update(completed_run=run)
+    has_backed_off = BACKOFF_SINCE_PROPERTY in task.request.properties
+    if job.behavior == "backoff" and not has_backed_off and spec.release != "stock":
+        record("backoff", **run)
+        raise Backoff(BACKOFF_DELAY)
     if task.request.retries < job.retries:
         raise task.retry(countdown=RETRY_DELAY)
     if job.behavior == "fail":
@@ -88,14 +96,16 @@ def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
         reject_on_worker_lost=acks == "late_reject",
         rate_limit=f"{rule.rate}/s" if rule and rule.scope == "worker" else None,
     )(function)
+    if name in KEYED_TASKS:
+        declare(name, task)
     if rule and rule.scope in ("task", "key"):
         key = (lambda job, **_: Job(*job).tenant or "none") if rule.scope == "key" else None
         limit(**rule.get_rule(), name="shared", key=key)(task)
 
 
 for mode in options["acks"]:
-    register_task("plain", mode)
-    register_task("pausable", mode)
+    for task_name in ("plain", "pausable", *KEYED_TASKS):
+        register_task(task_name, mode)
     register_task("limited", mode, options["limit"] and Limit(*options["limit"]))
     if spec.release in ("new", "stock"):
         register_task("new", mode)

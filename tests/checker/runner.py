@@ -15,6 +15,7 @@ from tests.checker.cluster import Cluster
 from tests.checker.configuration import Configuration
 from tests.checker.events import EventKind
 from tests.checker.faults import Injector
+from tests.checker.keyed import KeyedProducer
 from tests.checker.operator import Operator
 from tests.checker.workload import TIMEOUT, Workload
 
@@ -47,6 +48,7 @@ def run_seed(config: Configuration, folder: Path) -> None:
 
 def _run_faults(workload: Workload) -> None:
     config, injector, operator = workload.config, Injector(workload), Operator(workload)
+    producer = KeyedProducer(workload)
     if "redis_flush" in config.faults:
         injector.flush_redis()
     workload.run_backlog()
@@ -57,6 +59,8 @@ def _run_faults(workload: Workload) -> None:
         if kind != "redis_flush":
             if config.pauses:
                 operator.act()
+            if config.retry:
+                producer.publish_burst()
             injector.inject(kind)
             workload.run(injector.rng.choice([0.1, 0.5, 1.5]))
     # A job that this does not find in time is reported as lost.
@@ -142,5 +146,9 @@ def _record_final_state(workload: Workload) -> None:
     prefix = cluster.app.conf.broker_transport_options.get("global_keyprefix", "")
     for key in client.keys("*"):
         is_permanent = re.fullmatch(PERMANENT_KEYS, key.removeprefix(prefix))
-        if not key.startswith(prefix) or (client.ttl(key) == -1 and not is_permanent):
+        if (
+            not key.startswith(prefix)
+            or ":unique" in key
+            or (client.ttl(key) == -1 and not is_permanent)
+        ):
             journal.record("leftover", text=key)

@@ -325,3 +325,41 @@ def test_a_deleted_job_does_not_run(has_run):
     history = Builder().publish("a", result="SUCCESS" if has_run else "DELETED", operation="delete")
     history.add(0.1, "operation", "a", text="delete")
     expect(history.run("a", 0.2, 0.3) if has_run else history, "operation", unless=not has_run)
+
+
+@pytest.mark.parametrize("called_at", [0.05, 0.15])
+def test_a_call_is_not_dropped_for_a_job_that_has_started(called_at):
+    history = Builder().publish("a", task="unique").run("a", 0.1, 0.2).add(called_at, "merged", "a")
+    expect(history, "merged call", unless=called_at < 0.1)
+
+
+@pytest.mark.parametrize(("start", "call"), [(0.7, 2), (0.7, 1), (0.5, 2)])
+def test_a_debounced_job_waits_and_has_the_last_arguments(start, call):
+    history = Builder().publish("a", task="debounced").add(0.2, "merged", "a", attempt=2)
+    expect(
+        history.run("a", start, 1, fields={"call": call}),
+        "merged call",
+        unless=(start, call) == (0.7, 2),
+    )
+
+
+@pytest.mark.parametrize("key", ["a", "b"])
+def test_jobs_that_are_unique_until_their_end_do_not_overlap(key):
+    history = (
+        Builder().publish("a", task="exclusive", key="a").publish("b", task="exclusive", key=key)
+    )
+    expect(history.run("a", 0, 1).run("b", 0.5, 1), "unique overlap", unless=key == "b")
+
+
+@pytest.mark.parametrize("start", [1.5, 2.5])
+def test_no_job_starts_during_a_backoff(start):
+    history = (
+        Builder().publish("a", task="metered", behavior="backoff").publish("b", task="metered")
+    )
+    history.run("a", 0, 0.1).add(0.1, "backoff", "a", pid=1).run("a", 2.2, 2.3)
+    expect(history.run("b", start, start + 0.1), "backoff", unless=start > 2.1)
+
+
+@pytest.mark.parametrize("cost", [1, 12])
+def test_costs_count_toward_a_rate(cost):
+    expect(Builder().run_many(20, 1, 0.05, task="metered", cost=cost), "G5 cost", unless=cost == 1)

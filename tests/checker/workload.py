@@ -176,7 +176,7 @@ class Workload:
 
     def publish(self, job: Job, **options: Any) -> Job:
         """Publish a job, with options that the checks do not know about, and return it."""
-        self._send(self._build_signature(job).set(**options), job)
+        self._send(self.build_signature(job).set(**options), job)
         return job
 
     def publish_chord(self, member: Job) -> None:
@@ -185,19 +185,24 @@ class Workload:
         body = self.draw_job(members=tuple(job.id for job in header))
         if self.config.sharing and not body.tenant:
             body = body._replace(tenant="chord")  # It would inherit that of the last member.
-        signatures = [self._build_signature(job) for job in header]
+        signatures = [self.build_signature(job) for job in header]
         self._send(
-            chord(signatures, self._build_signature(body), app=self.cluster.app), *header, body
+            chord(signatures, self.build_signature(body), app=self.cluster.app), *header, body
         )
 
     def _send(self, signature: Signature, *jobs: Job) -> None:
         since = time.time()
         signature.apply_async()
+        self.record_publish(since, *jobs)
+
+    def record_publish(self, since: float, *jobs: Job) -> None:
+        """Record jobs whose publishing began at a time."""
         for job in jobs:
             self.jobs[job.id] = job
             self.cluster.journal.record("publish", since, job=job.id, fields=job._asdict())
 
-    def _build_signature(self, job: Job) -> Signature:
+    def build_signature(self, job: Job) -> Signature:
+        """Return the signature that publishes a job."""
         app: Any = self.cluster.app
         headers: dict[str, object] = {}
         if job.tenant and self.config.sharing == "groups":

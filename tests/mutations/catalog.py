@@ -59,9 +59,23 @@ MUTATIONS = {
         "broker/lua/lib/limits.lua", "queues.wake_workers(queue) -- The whole queue was blocked."
     ),
     "unstarted-job-uses-rate": Mutation(
-        "broker/lua/lib/settlement.lua", "release(limit_id, not started)", "release(limit_id)"
+        "broker/lua/lib/settlement.lua",
+        "release(limit_id, not started and",
+        "release(limit_id, false and",
     ),
-    "due-job-joins-backlog": Mutation("broker/lua/promote_scheduled.lua", "due = true, "),
+    "due-job-joins-backlog": Mutation("broker/lua/lib/classifier.lua", "due = true, "),
+    "scan-miscounts-backlog": Mutation(
+        "broker/lua/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
+    ),
+    "dead-letter-keeps-unique-key": Mutation(
+        "broker/lua/lib/dead_letters.lua", "unique.finish(reservation)"
+    ),
+    "old-job-frees-newer-key": Mutation(
+        "broker/lua/lib/unique.lua", "'token') == token", "'token')"
+    ),
+    "burst-builds-up-in-backoff": Mutation(
+        "broker/lua/lib/limits.lua", "backoff_until + interval_ms * (burst - 1)", "backoff_until"
+    ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/lib/wait_lists.lua",
         "to_step(fair_share.get_cost(queue, priority, tenant))",

@@ -10,7 +10,7 @@ from celery import Celery, Task
 from celery_strategies import ImproperlyConfigured, LimitError, limit, limits_concurrency
 from celery_strategies.broker.models import TaskLimit
 from celery_strategies.publishing.limits import get_job_limits, has_limits
-from celery_strategies.settings import LimitRule, load_settings
+from celery_strategies.settings import LimitRule, load_settings, parse_limit_rule
 
 
 @pytest.fixture
@@ -25,6 +25,9 @@ def app() -> Celery:
         ({"to": 0}, "limit: to = 0: must be an integer of at least 1"),
         ({"to": True}, "limit: to = True: must be an integer of at least 1"),
         ({"rate": "10 a second"}, "limit: rate = '10 a second': must be a rate such as '10/s'"),
+        ({"rate": "10/0s"}, "limit: rate = '10/0s': must be a rate such as '10/s'"),
+        ({"to": 1, "cost": 5}, "limit: cost = 5: requires a rate"),
+        ({"rate": "1/s", "cost": -1}, "limit: cost = -1: must be a callable, or a number from 0"),
         ({"rate": "0/s"}, "limit: rate = '0/s': must be a rate such as '10/s'"),
         ({"to": 1, "burst": 5}, "limit: burst = 5: requires a rate"),
         ({"to": 1, "key": "acme"}, "limit: key = 'acme': must be a callable"),
@@ -141,3 +144,21 @@ def test_celery_rate_limit_becomes_a_per_worker_limit(app: Celery) -> None:
     assert get_job_limits(send, {}, (), {}) == [TaskLimit("send", LimitRule(2)), rate]
     app.conf.worker_disable_rate_limits = True
     assert get_job_limits(send, {}, (), {}) == [TaskLimit("send", LimitRule(2))]
+
+
+@pytest.mark.parametrize(
+    ("rate", "interval_ms"), [("1000/d", 86_400), ("100/10s", 100), ("3/1.5m", 30_000)]
+)
+def test_a_rate_can_have_any_period(rate, interval_ms):
+    assert parse_limit_rule("limit", {"rate": rate}).interval_ms == interval_ms
+
+
+@pytest.mark.parametrize("cost", [None, -1, "5", float("nan")])
+def test_an_invalid_cost_of_a_job_is_an_error(app, cost):
+    @app.task(name="costly", shared=False)
+    @limit(rate="1/s", cost=lambda value: value)
+    def task(value): ...
+
+    assert get_job_limits(task, {}, (2.5,), {})[0].cost == 2.5
+    with pytest.raises(LimitError, match="cannot compute the cost for task costly"):
+        get_job_limits(task, {}, (cost,), {})

@@ -8,10 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from celery_strategies import unique
 from celery_strategies.admin import Control, collect_snapshot, simulate_strategy
 from celery_strategies.admin.snapshot import INDEFINITELY
+from celery_strategies.broker.models import LimitId, TaskLimit
 from celery_strategies.broker.stats import encode_outcome
-from celery_strategies.settings import STRATEGIES
+from celery_strategies.settings import STRATEGIES, LimitRule
 from celery_strategies.web import columns
 from celery_strategies.web.attention import find_problems
 from celery_strategies.web.views import jobs
@@ -263,3 +265,24 @@ def test_the_simulator_explains_each_fetch(client, strategy):
     expected = " .*".join(f"{fetch.queue}: {fetch.reason}" for fetch in fetches)
     text = client.read(f"simulator?strategy={strategy}&alerts=1&reports=3&exports=2")
     assert re.search(expected, text)
+
+
+def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worker):
+    @app.task(name="sync", shared=False)
+    @unique(until="end")
+    def task(): ...
+
+    job_id, _ = (task.delay().id for _ in range(2))
+    web1 = fake_worker()
+    reservation = web1.fetch()
+    assert web1.acquire(reservation, TaskLimit("api", LimitRule(None, 1, 100), cost=40))
+    outcome = encode_outcome("backoff", "sync", 1)
+    store.back_off(reservation.tag, reservation.message, 600, [LimitId.for_task("api")], outcome)
+    assert "api is closed because a job has raised Backoff" in client.read()
+    assert re.match(
+        "api backing off until .* weighted: 40 units used", client.read_rows("limits")[0]
+    )
+    assert re.search("Merged calls 1 .* Back-offs 1 ", client.read("task?name=sync"))
+    assert "It is unique until its end, and has suppressed 1 duplicate" in client.read(
+        f"job?id={job_id}"
+    )

@@ -3,7 +3,7 @@
 -- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
 --   models.py), task id
 -- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
--- Safe to repeat: a limit that the reservation already holds is not acquired again.
+-- Safe to repeat: a job that was admitted is admitted again.
 local call = require('commands').call
 local clock = require('clock')
 local costs = require('costs')
@@ -20,8 +20,8 @@ local QUEUE_TTL_MS = 60000
 local reservation, requests, job_id = reservations.find(ARGV[2]), cjson.decode(ARGV[3]), ARGV[4]
 if not reservation then
   return 0
-elseif reservation.limit_expiry or reservation.costs then
-  return 1 -- A repeated call. The job may be running, and may have outlasted a limit's duration.
+elseif reservation.admitted then
+  return 1 -- A repeated call. The job may be running, and its limits may have closed or expired since.
 end
 local queue, priority = reservation.queue, reservation.priority
 local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
@@ -119,7 +119,8 @@ if #to_acquire > 0 or next(expiry) then
   reservation.limit_expiry, reservation.costs = next(expiry) and expiry or nil, next(charged) and charged or nil
   -- If the job is requeued, it goes before the jobs that wait for this limit.
   reservation.subqueue = ids.throttled_subqueue(tenant, throttled_by or to_acquire[1].id)
-  reservations.save(reservation)
 end
+reservation.admitted = true
+reservations.save(reservation)
 limits.finish()
 return 1

@@ -7,6 +7,7 @@ local clock = require('clock')
 local commands = require('commands')
 local keys = require('keys')
 local queues = require('queues')
+local scans = require('scans')
 local scheduled = require('scheduled')
 local stats = require('stats')
 local unique = require('unique')
@@ -28,7 +29,16 @@ local is_reserved = token and unique.is_reserved(key, holder_queue)
 local function has_left_list()
   local next_message = commands.call_list('LINDEX', list, -1)
   local sent_at = next_message and tonumber(next_message:sub(-1000):match('"sent_at": ?([%d.]+)'))
-  return not next_message or 1000 * (sent_at or 0) > listed_at + CLOCK_TOLERANCE_MS
+  if next_message and 1000 * (sent_at or 0) <= listed_at + CLOCK_TOLERANCE_MS then
+    return false
+  end
+  for priority = 0, 9 do
+    local kombu_list, scanned = scans.get_lists(holder_queue, 'kombu', priority)
+    if kombu_list == list then
+      return call('EXISTS', scanned) == 0 -- An operator's scan moves messages there.
+    end
+  end
+  return true
 end
 
 -- Return whether a job holds the key that is running, or that a worker is still going to run.

@@ -1,8 +1,10 @@
 -- Move a batch of classified and scheduled messages back to Kombu's lists for stock workers: throttled and paused jobs
 -- first, since they are the oldest, and the others in fair share order.
 -- The caller first removes the tenant header and the limits from the queue's options.
+-- When all are moved, free their unique keys, which a stock worker may not do.
 -- ARGV: prefix, queue, batch size
--- Returns: the number of messages moved, or nil if a strategies worker still consumes the queue
+-- Returns: the number of messages moved, or minus that of the keys freed, or nil if a strategies worker still
+--   consumes the queue
 -- Errors: WRONGTYPE if a foreign key has the name of one of Kombu's lists
 -- Safe to repeat: call it until it returns 0.
 local budget = require('budget')
@@ -26,12 +28,6 @@ for priority = 0, 9 do
   end
 end
 
--- Add a message to the back of Kombu's list, and free its unique key, which a stock worker may not do.
-local function hand_over(priority, message)
-  subqueues.push_to_kombu(queue, priority, message)
-  unique.release(unique.get_marker(message))
-end
-
 -- Return a blocked subqueue of a priority if there is one, else charge and return the tenant whose turn it is, else
 -- nil.
 local function select_subqueue(priority)
@@ -53,7 +49,7 @@ for priority = 0, 9 do
     end
     local message = subqueues.pop(queue, priority, subqueue)
     if message then
-      hand_over(priority, message)
+      subqueues.push_to_kombu(queue, priority, message)
       budget.spend(message)
       moved = moved + 1
     end
@@ -63,4 +59,8 @@ for priority = 0, 9 do
   end
 end
 limits.finish()
-return moved + scheduled.drain(queue, math.huge, batch_size - moved, hand_over)
+moved = moved
+  + scheduled.drain(queue, math.huge, batch_size - moved, function(priority, message)
+    subqueues.push_to_kombu(queue, priority, message)
+  end)
+return moved > 0 and moved or -unique.release_queued(queue, batch_size)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
-from tests.checker.events import Job
+from tests.checker.events import KEYED_TASKS, Job
 from tests.checker.history import (
     LOG_DELAY,
     NETWORK_FAULTS,
@@ -36,6 +36,7 @@ def check_no_loss(history: History) -> Iterator[Violation]:
             continue
         # Celery stores RETRY after publishing the retry, and so can overwrite the retry's own result.
         has_ended = any(each.attempt == job.retries for each in history.select("end", job.id))
+        has_ended &= len(history.select("end", job.id)) > len(history.select("backoff", job.id))
         if state == "RETRY" and (has_ended or history.select("errback", job.id)):
             continue
         if job.members and not runs:
@@ -67,8 +68,11 @@ def check_results(history: History) -> Iterator[Violation]:
         was_interrupted = _may_miscount_chord(history, job) or any(
             len(run.losses) >= needed_losses for run in runs
         )
-        if result.startswith("FAILURE") and not (
-            was_interrupted or history.select("errback", job.id)
+        has_errback = job.task not in KEYED_TASKS
+        if (
+            has_errback
+            and result.startswith("FAILURE")
+            and not (was_interrupted or history.select("errback", job.id))
         ):
             yield Violation(
                 "G1 errback", f"{job.id} failed without its errback", (job.id, *job.members)
@@ -231,6 +235,7 @@ def check_no_double_run(history: History) -> Iterator[Violation]:
                 _is_requeued(run) for run in runs if run is not runs[-1] or run.lost_lease
             )
             allowed += job.operation == "retry" and len(history.select("operation", job.id))
+            allowed += len(history.select("backoff", job.id))
             if len(runs) > allowed and not history.may_be_duplicate(runs[0]):
                 yield Violation(
                     "G2 double run", f"{job.id} ran {len(runs)} times", (job.id, runs[0].worker)

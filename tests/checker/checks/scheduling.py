@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import NamedTuple
 
 from tests.checker.configuration import JOBS, LEDGER, RETRY_DELAY, WEIGHTS
-from tests.checker.events import Job
+from tests.checker.events import KEYED_TASKS, Job
 from tests.checker.history import HANDOVER, HEARTBEAT, History, Loss, Run, Violation, get_span
 from tests.checker.spans import Span, advance, find_overlaps, measure, subtract
 
@@ -202,7 +202,12 @@ def find_disruptions(history: History) -> list[Span]:
 def find_waits(history: History) -> Iterator[Wait]:
     """Yield the waits that have a known beginning."""
     for job in history.jobs.values():
-        if job.members or job.operation or job.task == "new" or history.is_stock(job):
+        if (
+            job.members
+            or job.operation
+            or job.task in ("new", *KEYED_TASKS)
+            or history.is_stock(job)
+        ):
             continue
         due_at = history.published[job.id].end + job.countdown
         for run in history.runs_by_job[job.id]:

@@ -3,6 +3,7 @@
 --   tag, queue, priority
 --   subqueue       where the message waited; absent if it came straight from Kombu's list
 --   limits         ids of the limits that count the job as running
+--   admitted       true once the job has acquired its task limits
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   costs          for limits with a cost: the units that the start has used up
 --   unique         the marker of a message that holds a unique key

@@ -1,0 +1,72 @@
+"""Declare and publish unique and debounced jobs, and jobs that have costs and back off."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from typing import TYPE_CHECKING, Any
+
+from celery_strategies import debounce, limit, unique
+from tests.checker.configuration import DEBOUNCE_WAIT, JOBS, METERED_BURST, METERED_RATE
+from tests.checker.events import KEYED_TASKS, Job
+
+if TYPE_CHECKING:
+    from tests.checker.workload import Workload
+
+
+def declare(name: str, task: Any) -> None:
+    """Apply the decorator of one of ``KEYED_TASKS``, in a worker or in the producer."""
+
+    def get_key(job: list[Any], **_: object) -> str:
+        return Job(*job).key
+
+    def get_cost(job: list[Any], **_: object) -> int:
+        return Job(*job).cost
+
+    decorators = {
+        "unique": unique(key=get_key),
+        "exclusive": unique(until="end", key=get_key),
+        "debounced": debounce(DEBOUNCE_WAIT, key=get_key),
+        "metered": limit(
+            rate=f"{METERED_RATE}/s",
+            burst=METERED_BURST,
+            name="metered",
+            key=get_key,
+            cost=get_cost,
+        ),
+    }
+    decorators[name](task)
+
+
+class KeyedProducer:
+    """Publish bursts of calls over two keys."""
+
+    def __init__(self, workload: Workload) -> None:
+        self.workload, self.acks = workload, workload.draw_job().acks
+        self._calls = itertools.count(1)
+        for name in KEYED_TASKS:
+            task = workload.cluster.app.task(name=f"{name}.{self.acks}", lazy=False, shared=False)
+            declare(name, task(lambda job, **_: None))
+
+    def publish_burst(self) -> None:
+        """Call each task a few times."""
+        workload, rng = self.workload, self.workload.rng
+        for name in rng.sample(KEYED_TASKS * 3, 3 * len(KEYED_TASKS)):
+            job = workload.draw_job(task=name, acks=self.acks, queue=JOBS, tenant=None)
+            job = job._replace(key=rng.choice("aab"), call=next(self._calls))
+            if name == "metered":
+                behavior = "backoff" if job.key == "a" and rng.random() < 0.2 else "succeed"
+                workload.publish(job._replace(cost=rng.choice([1, 4, 12]), behavior=behavior))
+                continue
+            if name == "exclusive":
+                job = job._replace(
+                    duration=0.3,
+                    retries=rng.choice([0, 1]),
+                    behavior=rng.choice(["succeed", "fail"]),
+                )
+            # A call with an errback is never dropped.
+            signature, since = workload.build_signature(job).set(link_error=None), time.time()
+            if (survivor := signature.apply_async().id) == job.id:
+                workload.record_publish(since, job)
+            else:
+                workload.cluster.journal.record("merged", since, job=survivor, attempt=job.call)

@@ -1,0 +1,328 @@
+"""Which calls of unique and debounced tasks are published, and how their keys end. No worker runs here."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+from celery import chain, chord, group
+from kombu import Exchange, Queue
+
+from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, publish, unique
+from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot
+from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.broker.models import FailureCause, RequeueReason
+from tests.admin import conftest as admin_fixtures
+
+store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
+
+
+@pytest.fixture
+def declare(app):
+    """Return a new task with a decorator."""
+
+    def declare(decorator, name="sync", **options):
+        def sync(account, region="eu", **extra): ...
+
+        return app.task(name=name, shared=False, lazy=False, **options)(decorator(sync))
+
+    return declare
+
+
+@pytest.fixture
+def jobs(app, store):
+    return Jobs(app, store)
+
+
+@pytest.fixture
+def web1(fake_worker):
+    return fake_worker()
+
+
+def get_unique_keys(redis):
+    return redis.client.keys("*:unique*")
+
+
+def test_equal_arguments_make_a_duplicate_however_they_are_passed(declare, redis):
+    sync = declare(unique())
+    first = sync.delay("acme", a=1, b=2)
+    same = [
+        sync.delay(account="acme", b=2, a=1),
+        sync.delay("acme", "eu", a=1, b=2),
+        sync.s("acme", a=1, b=2).delay(),
+    ]
+    other = [
+        sync.delay("acme"),
+        sync.delay("acme", "us", a=1, b=2),
+        declare(unique(), "other").delay("acme", a=1, b=2),
+    ]
+    assert {result.id for result in same} == {first.id}
+    assert len({result.id for result in (first, *other)}) == redis.client.llen("jobs") == 4
+
+
+def test_the_key_includes_the_tenant_but_not_the_queue(app, declare):
+    app.conf.strategies_fair_share = True
+    sync = declare(unique())
+    calls = [("acme", "jobs"), ("acme", "other"), ("bolt", "jobs")]
+    first, same, other = (
+        sync.apply_async([1], headers={"fair_key": tenant}, queue=queue).id
+        for tenant, queue in calls
+    )
+    assert first == same != other
+
+
+def test_a_key_function_selects_and_exempts(declare):
+    sync = declare(unique(key=lambda account, *_: account or None))
+    assert sync.delay("acme", "eu").id == sync.delay("acme", "us").id
+    assert sync.delay("").id != sync.delay("").id
+
+
+def test_the_decorator_also_goes_above_a_lazy_task_and_applies_to_send_task(app):
+    @unique()
+    @app.task(name="above", bind=True, autoretry_for=(KeyError,), shared=False)
+    def above(self, account): ...
+
+    assert above.delay("acme").id == app.send_task("above", (), {"account": "acme"}).id
+
+
+def test_racing_producers_leave_one_job_for_each_key(declare, redis):
+    sync = declare(unique())
+    with ThreadPoolExecutor(8) as executor:
+        ids = list(executor.map(lambda number: sync.delay(number % 100).id, range(2000)))
+    queued = [json.loads(raw)["headers"]["id"] for raw in redis.client.lrange("jobs", 0, -1)]
+    assert (len(queued), set(queued)) == (100, set(ids))
+    assert ids == ids[:100] * 20
+
+
+def test_a_publish_is_one_command_and_a_duplicate_sends_no_event(app, declare, redis):
+    app.conf.task_send_sent_event = True
+    sync = declare(unique())
+    sync.delay("connects")
+    with redis.client.monitor() as monitor:
+        sync.delay("acme")
+        sync.delay("acme")
+        redis.client.echo("end")
+        commands = iter(monitor.next_command, None)
+        sent = []
+        while not sent or sent[-1] != "ECHO":
+            if (command := next(commands))["client_type"] != "lua":
+                sent.append(command["command"].split()[0])
+    assert [name for name in sent if name in ("EVALSHA", "PUBLISH", "LPUSH", "GET", "EXISTS")] == [
+        "EVALSHA",
+        "PUBLISH",
+        "EVALSHA",
+    ]
+
+
+def test_a_unique_job_has_the_priority_and_key_names_of_any_other(app, declare, redis):
+    app.conf.strategies_priority_levels = 10
+    app.conf.broker_transport_options = {"global_keyprefix": "app:", "sep": ":"}
+    sync = declare(unique())
+    sync.apply_async([1], priority=4)
+    asyncio.run(publish(sync.s(2).set(priority=4), app.tasks["work"].s("a").set(priority=4)))
+    assert redis.client.llen("app:jobs:4") == 3
+    assert all(key.startswith("app:") for key in redis.client.keys("*"))
+
+
+def test_each_queue_of_a_topic_exchange_gets_one_copy(app, declare, redis):
+    exchange = Exchange("topics", "topic")
+    with app.connection() as connection:
+        for name in "ab":
+            Queue(name, exchange, "#")(connection.default_channel).declare()
+    sync = declare(unique())
+    for _ in range(2):
+        sync.apply_async([1], exchange="topics", routing_key="x", declare=[exchange])
+    assert [redis.client.llen(name) for name in "ab"] == [1, 1]
+
+
+def test_a_batch_keeps_its_order_and_returns_the_survivors(app, declare, redis):
+    sync, work = declare(unique()), app.tasks["work"]
+    earlier = sync.delay("old")
+    results = asyncio.run(
+        publish(work.s("a"), sync.s("new"), sync.s("old"), work.s("b"), sync.s("new"))
+    )
+    queued = [
+        json.loads(raw)["headers"]["id"] for raw in reversed(redis.client.lrange("jobs", 0, -1))
+    ]
+    assert [result.id for result in results] == [
+        queued[1],
+        queued[2],
+        earlier.id,
+        queued[3],
+        queued[2],
+    ]
+
+
+@pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
+def test_no_step_of_a_canvas_is_dropped_or_delayed(app, declare, redis, decorator):
+    sync = declare(decorator)
+    sync.delay(1)
+    before, step = redis.client.llen("jobs"), lambda: sync.si(1)
+    chain(step(), step()).delay()
+    group(step(), step()).delay()
+    chord([step(), step()], step()).delay()
+    step().apply_async(link_error=step())
+    assert redis.client.llen("jobs") - before == 6
+
+
+def end_by_revoke(jobs, web1, redis, job_id):
+    jobs.store.add_revoked([job_id], 60, 10)
+
+
+def end_by_rollback(jobs, web1, redis, job_id):
+    jobs.store.unregister("web1")
+    Control(jobs.app, jobs.store).roll_back("jobs")
+
+
+def end_by_lost_worker(jobs, web1, redis, job_id):
+    jobs.run_now(JobSelector())
+    jobs.store.ack_early(web1.fetch().tag)
+    jobs.store.unregister("web1")
+
+
+def end_by_dead_letter(jobs, web1, redis, job_id):
+    jobs.run_now(JobSelector())
+    jobs.store.dead_letter(web1.fetch().tag, "a reason", FailureCause.INVALID)
+
+
+def end_by_move_and_purge(jobs, web1, redis, job_id):
+    jobs.move(JobSelector(), "other", create=True)
+    Control(jobs.app, jobs.store).purge("other")
+
+
+ENDINGS = {
+    "delete": lambda jobs, *_: jobs.delete(JobSelector()),
+    "purge": lambda jobs, *_: jobs.app.control.purge(),
+    "move and purge": end_by_move_and_purge,
+    "revoke": end_by_revoke,
+    "rollback": end_by_rollback,
+    "lost worker": end_by_lost_worker,
+    "dead letter": end_by_dead_letter,
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize(
+    "decorator", [unique(until="end"), debounce(60)], ids=["unique", "debounce"]
+)
+def test_a_key_ends_with_its_job(declare, jobs, web1, redis, decorator, ending):
+    sync = declare(decorator)
+    first = sync.delay(1).id
+    ENDINGS[ending](jobs, web1, redis, first)
+    assert ending == "revoke" or get_unique_keys(redis) == []
+    second = sync.delay(1).id
+    assert first != second == sync.delay(1).id
+
+
+def test_an_expired_job_neither_holds_its_key_nor_frees_that_of_a_newer_one(declare, web1):
+    sync = declare(unique(until="end"))
+    old, new = sync.apply_async([1], expires=-1).id, sync.delay(1).id
+    web1.store.ack(web1.fetch().tag, started=False)
+    assert old != new == sync.delay(1).id
+
+
+def test_a_running_job_keeps_its_key_through_a_purge_and_a_requeue(app, declare, web1):
+    sync = declare(unique(until="end"))
+    first, reservation = sync.delay(1).id, web1.fetch()
+    app.control.purge()
+    assert sync.delay(1).id == first
+    web1.store.requeue(reservation.tag, RequeueReason.CRASHED)
+    assert sync.delay(1).id == first
+
+
+def test_a_stored_result_ends_a_job_that_is_not_acked_yet(app, declare, web1):
+    sync = declare(unique(until="end"), ignore_result=False)
+    first, reservation = sync.delay(1).id, web1.fetch()
+    assert sync.delay(1).id == first
+    app.backend.mark_as_done(first, None)
+    second = sync.delay(1).id
+    web1.store.ack(reservation.tag)
+    assert first != second == sync.delay(1).id
+
+
+@pytest.mark.parametrize("has_backlog", [False, True])
+def test_a_consumer_without_the_package_does_not_block_a_key(app, declare, redis, has_backlog):
+    sync = declare(unique())
+    first = sync.delay(1).id
+    if has_backlog:
+        app.send_task("work", sent_at=time.time() + 120)
+    redis.client.rpop("jobs")
+    assert sync.delay(1).id != first
+
+
+def test_a_full_redis_refuses_a_unique_job(app, declare, start_redis):
+    app.conf.update(broker_url=start_redis().url, task_publish_retry=False)
+    sync = declare(unique())
+    sync.delay(1)
+    with app.connection() as connection:
+        connection.default_channel.client.config_set("maxmemory", 1)
+    with pytest.raises(Exception, match="maxmemory"):
+        sync.delay(2)
+
+
+def test_debounced_calls_share_a_job_that_shows_the_last_arguments(
+    app, declare, jobs, command, store
+):
+    sync = declare(debounce(timedelta(minutes=10), key=lambda account, *_: account))
+    first, *others = (sync.delay("acme", region).id for region in ("eu", "us", "asia"))
+    [job] = jobs.list().jobs
+    assert (job.id, job.state, job.arguments) == (first, "scheduled", "('acme', 'asia') {}")
+    assert set(others) == {first}
+    assert "in 10 min. It is debounced, and has the arguments of the last of 3 calls" in command(
+        f"explain {first}"
+    )
+    assert collect_snapshot(app, store).get_queue("jobs").unique_keys == 1
+    samples = {
+        sample.name: sample.value
+        for family in MetricsCollector(app, 5).collect()
+        for sample in family.samples
+    }
+    assert (
+        samples["celery_strategies_merged_calls_total"],
+        samples["celery_strategies_unique_keys"],
+    ) == (2, 1)
+
+
+def test_a_rollback_hands_over_the_last_arguments(declare, jobs, redis):
+    sync = declare(debounce(60, key=lambda *_: 1))
+    first, _ = sync.delay("old").id, sync.delay("new")
+    Control(jobs.app, jobs.store).roll_back("jobs")
+    headers = json.loads(redis.client.lindex("jobs", 0))["headers"]
+    assert (headers["id"], headers["root_id"], headers["argsrepr"]) == (first, first, "('new',)")
+
+
+@pytest.mark.parametrize(
+    ("define", "message"),
+    [
+        (lambda: unique(until="ever"), "unique: until = 'ever': must be 'start' or 'end'"),
+        (lambda: unique(key="account"), "unique: key = 'account': must be a callable"),
+        (lambda: debounce(0), "debounce: wait = 0: must be a number of seconds above 0"),
+        (lambda: debounce("5s"), "debounce: wait = '5s': must be a number"),
+        (lambda: debounce(5, max_wait=2), "debounce: max_wait = 2: must not be less than wait"),
+        (lambda: unique()(debounce(1)(lambda: None)), "can have only one @unique or @debounce"),
+    ],
+)
+def test_a_wrong_value_fails_at_definition(define, message):
+    with pytest.raises(ImproperlyConfigured, match=message):
+        define()
+
+
+def test_a_call_that_cannot_be_compared_or_replaced_is_refused(declare, redis):
+    with pytest.raises(UniqueKeyError, match="cannot compute the key of task sync"):
+        declare(unique(), serializer="pickle").delay(object())
+    with pytest.raises(UniqueKeyError, match="countdown = 5: not possible"):
+        declare(debounce(1), "other").apply_async([1], countdown=5)
+    assert redis.client.llen("jobs") == 0
+
+
+@pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
+def test_every_eager_call_runs_at_once(app, declare, decorator):
+    app.conf.task_always_eager = True
+    sync = declare(decorator)
+    results = [sync.delay(1), sync.delay(1)]
+    assert [result.state for result in results] == ["SUCCESS"] * 2
+    assert results[0].id != results[1].id

@@ -1,0 +1,92 @@
+"""Unique and debounced tasks, and tasks that call an API with a rate limit. Producers register them too."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import redis
+
+from celery_strategies import Backoff, debounce, limit, unique
+from tests.support import project
+
+
+def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a branch.
+    client = redis.Redis.from_url(log_url)
+
+    def task(name, **options):
+        return app.task(name=name, shared=False, lazy=False, ignore_result=False, **options)
+
+    def write(entry):
+        return client.rpush(project.LOG, entry)
+
+    def wait_for_gate():
+        while not Path("gate").exists():
+            time.sleep(0.01)
+
+    @task("until_start")
+    @unique()
+    def until_start(name):
+        write(name)
+        wait_for_gate()
+
+    @task("until_end", bind=True)
+    @unique(until="end")
+    def until_end(self, ending):
+        write(f"{ending} {self.request.retries}")
+        if ending == "retry" and not self.request.retries:
+            raise self.retry(countdown=0.1)
+        wait_for_gate()
+        if ending == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        if ending == "fail":
+            raise ValueError
+        time.sleep(60 if ending in ("time limit", "terminate") else 0)
+
+    @task("step")
+    @unique()
+    async def step(*_):
+        return write("step")
+
+    @task("draft")
+    @debounce(2, key=lambda text: 1)
+    async def draft(text):
+        write(f"{text} {time.time()}")
+        await asyncio.to_thread(wait_for_gate)
+        write(f"{text} done")
+        return text
+
+    @task("bounded")
+    @debounce(1, max_wait=1.5, key=lambda text: 1)
+    def bounded(text):
+        return write(text)
+
+    @task("call_api", bind=True, autoretry_for=(Exception,), max_retries=0)
+    @limit(rate="20/s", burst=10, key=lambda url, account: account)
+    def call_api(self, url, account):
+        try:
+            urlopen(f"{url}/{account}/{self.request.id}").close()
+        except HTTPError as error:
+            with error:
+                raise Backoff(error.headers["Retry-After"]) from None
+        return self.request.retries
+
+    @task("refused", max_backoff=1)
+    async def refused(name):
+        write(name)
+        raise Backoff(0.3)
+
+    @task("complete")
+    @limit(rate="100/s", burst=20, cost=lambda name, tokens: tokens)
+    def complete(name, tokens):
+        write(f"{name} {tokens} {time.time()}")
+
+
+if "TEST_PROJECT" in os.environ:
+    app = project.app
+    register_tasks(app, app.conf.result_backend)
