@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import cache
-from typing import Any, TypeAlias
+from typing import TypeAlias, cast
 
 from celery.exceptions import Retry
 
@@ -53,7 +53,8 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
         """
         slot = get_current_slot()
         is_handled = slot is not None and slot.may_back_off() and _parse_delay(delay) <= MAX_DELAY
-        return super().__new__(_add_retry_base(cls) if is_handled else cls)
+        base: type = cls
+        return super().__new__(_add_retry_base(base) if is_handled else cls)
 
     def __init__(self, delay: Delay, limit: str | None = None) -> None:
         #: In seconds.
@@ -68,13 +69,11 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
 
 
 @cache
-def _add_retry_base(cls: Any) -> type[Backoff]:
+def _add_retry_base(cls: type) -> type[Backoff]:
     """Return a subclass of ``Backoff``, or of an app's own subclass, that is also a ``Retry``."""
-    return (
-        cls
-        if issubclass(cls, Retry)
-        else type(cls.__name__, (cls, Retry), {"__module__": cls.__module__})
-    )
+    if issubclass(cls, Retry):
+        return cast("type[Backoff]", cls)
+    return type(cls.__name__, (cls, Retry), {"__module__": cls.__module__})
 
 
 def _parse_delay(delay: object) -> float:

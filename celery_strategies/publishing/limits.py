@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from functools import partial
 from numbers import Real
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, TypeAlias
 
 from celery import Task
 from celery.utils.time import rate as parse_rate
@@ -227,8 +227,9 @@ def _build_decorator(
 
 def _is_valid_cost(cost: object) -> bool:
     """Return whether a value meets ``COST_RULE``."""
-    is_number = isinstance(cost, Real | Decimal) and type(cost) is not bool
-    return is_number and 0 <= float(cast("float", cost)) <= MAX_COST
+    if isinstance(cost, bool) or not isinstance(cost, Real | Decimal):
+        return False
+    return 0 <= float(cost) <= MAX_COST
 
 
 def _get_cost(

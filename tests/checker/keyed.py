@@ -45,8 +45,16 @@ class KeyedProducer:
         self.workload, self.acks = workload, workload.draw_job().acks
         self._calls = itertools.count(1)
         for name in KEYED_TASKS:
-            task = workload.cluster.app.task(name=f"{name}.{self.acks}", lazy=False, shared=False)
-            declare(name, task(lambda job, **_: None))
+            self._register(name)
+
+    def _register(self, name: str) -> None:
+        """Give the producer's app a task with the same declaration as the workers' task."""
+
+        @self.workload.cluster.app.task(name=f"{name}.{self.acks}", lazy=False, shared=False)
+        def task(job: list[Any], **_: object) -> None:
+            raise NotImplementedError
+
+        declare(name, task)
 
     def publish_burst(self) -> None:
         """Call each task a few times."""
@@ -55,8 +63,9 @@ class KeyedProducer:
             job = workload.draw_job(task=name, acks=self.acks, queue=JOBS, tenant=None)
             job = job._replace(key=rng.choice("aab"), call=next(self._calls))
             if name == "metered":
-                behavior = "backoff" if job.key == "a" and rng.random() < 0.2 else "succeed"
-                workload.publish(job._replace(cost=rng.choice([1, 4, 12]), behavior=behavior))
+                if job.key == "a" and rng.random() < 0.2:
+                    job = job._replace(behavior="backoff")
+                workload.publish(job._replace(cost=rng.choice([1, 4, 12])))
                 continue
             if name == "exclusive":
                 job = job._replace(

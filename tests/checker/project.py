@@ -64,7 +64,7 @@ def perform(task: Task, job: Job) -> Iterator[float]:
             record("alive", **run)
     record("end", **run)
     task.request.update(completed_run=run)
-    has_backed_off = BACKOFF_SINCE_PROPERTY in task.request.properties
+    has_backed_off = BACKOFF_SINCE_PROPERTY in (task.request.properties or {})
     if job.behavior == "backoff" and not has_backed_off and spec.release != "stock":
         record("backoff", **run)
         raise Backoff(BACKOFF_DELAY)
