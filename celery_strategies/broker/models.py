@@ -253,6 +253,8 @@ class QueueOptions:
 #: The header of a retry that holds the ``sequence_id`` of the job that has published it. A retry that arrives in that
 #: sequence goes to its front. In any other, it is a new job.
 SEQUENCE_HEADER = "x-strategies-sequence"
+#: The header that numbers the jobs of a debounce key in the order of their calls. A retry inherits it.
+GENERATION_HEADER = "x-strategies-generation"
 #: The message property with the Unix time at which a job first raised ``Backoff``.
 BACKOFF_SINCE_PROPERTY = "backoff_since"
 

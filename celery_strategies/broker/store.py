@@ -123,6 +123,10 @@ class Store(QueueOperations):
         """Free the unique key of a job that is about to start. Return False if the reservation has ended instead."""
         return bool(self.run_script("start_unique", tag.encode(), time.time() * 1000))
 
+    def start_generation(self, key: str, generation: int) -> bool:
+        """Record that a debounced job starts. Return False if a later job of its unique key has started instead."""
+        return bool(self.run_script("start_generation", key, generation))
+
     def back_off(
         self,
         tag: DeliveryTag,

@@ -10,14 +10,19 @@ from email.utils import parsedate_to_datetime
 from functools import cache
 from typing import TypeAlias, cast
 
+from celery import Task
 from celery.exceptions import Retry
 
-from celery_strategies.pools.running import get_current_slot
+from celery_strategies.errors import invalid_setting
+from celery_strategies.pools.running import get_current_slot, is_in_eager_call
 
 #: In seconds. A job that asks for a longer delay fails.
 MAX_DELAY = 86_400
 #: In seconds. Keeps a job from calling an API in a tight loop.
 MIN_DELAY = 0.1
+
+#: Seconds after a job's first ``Backoff`` from which another one fails the job.
+DEFAULT_MAX_BACKOFF = 3600
 
 Delay: TypeAlias = float | str | timedelta | datetime
 
@@ -46,26 +51,30 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
         ```
     """
 
-    def __new__(cls, delay: Delay, limit: str | None = None) -> Backoff:  # noqa: PYI034
-        """Return a subclass of Celery's ``Retry`` if a slot will put the job back.
-
-        Celery acks a job that raises ``Retry``, and ``autoretry_for`` lets it pass. Elsewhere that would lose the job.
-        """
-        slot = get_current_slot()
-        is_handled = slot is not None and slot.may_back_off() and _parse_delay(delay) <= MAX_DELAY
-        base: type = cls
-        return super().__new__(_add_retry_base(base) if is_handled else cls)
-
     def __init__(self, delay: Delay, limit: str | None = None) -> None:
         #: In seconds.
         self.delay = _parse_delay(delay)
         self.limit = limit
-        if isinstance(self, Retry):
-            Retry.__init__(self, str(self))
+        slot = None if is_in_eager_call() else get_current_slot()
+        if slot is not None and slot.may_back_off() and self.delay <= MAX_DELAY:
+            # Celery acks a job that raises Retry, and autoretry_for lets it pass. That would lose the job unless a
+            # slot puts it back.
+            base: type = type(self)
+            self.__class__ = _add_retry_base(base)
+            Retry.__init__(cast("Retry", self), str(self))
         self.args = self.delay, limit
 
     def __str__(self) -> str:
         return f"back off for {self.delay:g} s"
+
+
+def get_max_backoff(task: Task) -> float:
+    """Return a task's ``max_backoff`` in seconds. Raise ImproperlyConfigured for an invalid one."""
+    value = getattr(task, "max_backoff", DEFAULT_MAX_BACKOFF)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
+        rule = "must be a number of seconds of at least 0"
+        raise invalid_setting(f"{task.name}: max_backoff", value, rule)
+    return value
 
 
 @cache

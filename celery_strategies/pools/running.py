@@ -3,28 +3,39 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from celery_strategies.upstream import task_stack
 
 if TYPE_CHECKING:
     from celery_strategies.pools.tasks import TaskSlot
 
-#: The slots of this process that are running a job, by task id as a string.
-running_slots: dict[str, TaskSlot] = {}
+#: The slots of this process that are running a job, by ``get_attempt``.
+running_slots: dict[tuple[str, str], TaskSlot] = {}
 
 
-def get_current_slot() -> TaskSlot | None:
-    """Return the slot of the job in whose code the caller runs, if any."""
+def get_attempt(request: Any) -> tuple[str, str]:
+    """Identify a run by the dict or the context of its request. A retry, with the same task id, may run beside it."""
+    return str(request.get("id")), str((request.get("properties") or {}).get("delivery_tag"))
+
+
+def get_current_slot(task_id: object = None) -> TaskSlot | None:
+    """Return the slot of the job in whose code the caller runs, if any, and if the job has the given id."""
     # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
     for task in task_stack.stack:
-        return running_slots.get(str(task.request_stack.stack[0].id))
+        attempt = get_attempt(task.request_stack.stack[0])
+        return running_slots.get(attempt) if task_id is None or str(task_id) == attempt[0] else None
     return None
+
+
+def is_in_eager_call() -> bool:
+    """Return whether the caller runs in ``Task.apply()``, which handles the exceptions that a worker would."""
+    return any(task.request.is_eager for task in task_stack.stack)
 
 
 def note_raised_exception(task_id: object, **_: object) -> None:
     """Tell a job's slot which exception is being handled. This is a receiver of ``task_failure``."""
-    if slot := running_slots.get(str(task_id)):
+    if slot := get_current_slot(task_id):
         slot.raised = sys.exc_info()[1]
 
 

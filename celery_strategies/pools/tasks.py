@@ -16,12 +16,13 @@ from celery.exceptions import Ignore, InvalidTaskError, Reject, Retry
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker.request import Request
-from celery.worker.state import task_ready
+from celery.worker.state import revoked, task_ready
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
+    GENERATION_HEADER,
     SEQUENCE_HEADER,
     Failure,
     FailureCause,
@@ -39,7 +40,7 @@ from celery_strategies.errors import LimitError, truncate_line
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools import upstream
-from celery_strategies.pools.backoff import Backoff
+from celery_strategies.pools.backoff import Backoff, get_max_backoff
 from celery_strategies.pools.failures import (
     capture_exception,
     describe_failure,
@@ -48,7 +49,7 @@ from celery_strategies.pools.failures import (
     should_keep_failed,
     unwrap_exception,
 )
-from celery_strategies.pools.running import running_slots
+from celery_strategies.pools.running import get_attempt, running_slots
 from celery_strategies.settings import LimitRule
 
 if TYPE_CHECKING:
@@ -60,8 +61,6 @@ logger = get_logger(__name__)
 MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
 #: Seconds after which a job for stock workers returns to its queue, and between two such returns of one slot.
 STOCK_OFFER_DELAY, STOCK_OFFER_INTERVAL = 1, 0.01
-#: Seconds after a job's first ``Backoff`` from which another one fails the job.
-DEFAULT_MAX_BACKOFF = 3600
 #: From version 5.7 on, Celery takes the failure path for a rejected job itself.
 REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCause.ERROR
 #: From version 5.7 on, a request turns a task's SystemExit into WorkerLostError itself.
@@ -250,9 +249,27 @@ class TaskSlot(MessageSlot):
         # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
         if (limits or self.reservation.throttled_by) and not self.acquire_limits(limits):
             return False
-        if marker and marker.mode != "end":
-            return self._pass(lambda store: store.start_unique(self.reservation.tag))
+        if not marker or marker.mode == "end":
+            return True
+        if not self._pass(lambda store: store.start_unique(self.reservation.tag)):
+            return False
+        if marker.mode == "debounce":
+            self._revoke_if_superseded(task_name, marker.key)
         return True
+
+    def _revoke_if_superseded(self, task_name: str, key: str) -> None:
+        """Make Celery discard a debounced job if a later one has started, whose work it might otherwise undo."""
+        headers = self.envelope["headers"]
+        generation = headers.get(GENERATION_HEADER)
+        if isinstance(generation, int) and not self.call_with_retry(
+            lambda store: store.start_generation(key, generation)
+        ):
+            logger.info(
+                "Task %s[%s] is discarded, because a later call has started",
+                task_name,
+                headers["id"],
+            )
+            revoked.add(headers["id"])
 
     def _pass(self, operation: Callable[[Store], bool]) -> bool:
         """Run an operation that lets the job start, or else ends its reservation, and return which."""
@@ -264,7 +281,7 @@ class TaskSlot(MessageSlot):
     def may_back_off(self) -> bool:
         """Return whether the current job has been backing off for less than its task's ``max_backoff``."""
         since = self.envelope["properties"].get(BACKOFF_SINCE_PROPERTY)
-        max_backoff = getattr(self.request.task, "max_backoff", DEFAULT_MAX_BACKOFF)
+        max_backoff = get_max_backoff(self.request.task)
         return not isinstance(since, float) or time.time() - since < max_backoff
 
     def _back_off(self, backoff: Backoff) -> None:
@@ -326,13 +343,14 @@ class TaskSlot(MessageSlot):
         if self.pending_ack and request.task.acks_late:
             self.ack_early()  # A custom request class has acked.
         self.runner.flush_events()
-        running_slots[str(request.id)] = self
+        attempt = get_attempt(request.request_dict)
+        running_slots[attempt] = self
         try:
             try:
                 result = self.execute(trace)
             finally:
                 self.state.soft_deadline = self.state.hard_deadline = math.inf
-                running_slots.pop(str(request.id), None)
+                running_slots.pop(attempt, None)
         except BaseException as error:
             is_exit = not isinstance(error, Exception)
             is_lost = is_exit and not HANDLES_EXIT

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import json
 import math
 import time
 import uuid
@@ -22,7 +23,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
 from celery_strategies import upstream
-from celery_strategies.broker.models import UniqueMarker, UniqueMode
+from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
 from celery_strategies.broker.publish import Survivor, UniqueCall, push_unique, release_unique
 from celery_strategies.errors import (
     ImproperlyConfigured,
@@ -196,6 +197,8 @@ class _Publisher:
             map(options.get, ("reply_to", "group_id", "chord", "chain", "link", "link_error"))
         ):
             self._kind = "step"
+        elif task.ignore_result and options.get("ignore_result") is False:
+            self._kind = "step"  # An equal job would store no result for this caller.
         self._is_debounced = declaration.mode == "debounce" and self._kind == "call"
         self._token = uuid.uuid4().hex
         self._survivor_id: str | None = None
@@ -208,6 +211,8 @@ class _Publisher:
         )
         if self._arguments is None:
             return send_task(**options)
+        if not self._task.ignore_result:
+            options["ignore_result"] = False  # Other callers may come to wait for this job.
         if self._is_debounced:
             self._validate_debounced_call()
         producer = options.pop("producer", None) or options.pop("publisher", None)
@@ -229,10 +234,14 @@ class _Publisher:
         """Return the part of the key that depends on the arguments, or None if the call is exempt."""
         try:
             if self._declaration.key is None:
-                return dumps(_name_arguments(self._task, args, kwargs), sort_keys=True)
-            value = self._declaration.key(*args, **kwargs)
-            return None if value is None else dumps(value, sort_keys=True)
+                value: object = _name_arguments(self._task, args, kwargs)
+            else:
+                value = self._declaration.key(*args, **kwargs)
+            # Decoding turns the keys of all dicts into strings, which can be sorted.
+            return None if value is None else json.dumps(json.loads(dumps(value)), sort_keys=True)
         except Exception as error:
+            if self._kind != "call":
+                return None  # It would not be dropped anyway, and an error would fail the job that publishes it.
             reason = truncate_line(repr(error))
             raise UniqueKeyError(
                 f"cannot compute the key of task {self._task.name}: {reason}. "
@@ -279,6 +288,7 @@ class _Publisher:
         if self._is_debounced:
             delay_ms, placeholder = self._declaration.wait_ms, f"id{self._token}"
             envelope["properties"][DUE_AT_PROPERTY] = round(now + delay_ms / 1000, 3)
+            envelope["headers"][GENERATION_HEADER] = f"generation{self._token}"
             for section, name in ID_FIELDS:
                 if str(envelope[section].get(name)) == task_id:
                     envelope[section][name] = placeholder

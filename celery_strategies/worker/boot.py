@@ -25,6 +25,7 @@ from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.events.bus import get_subscription_ranks
+from celery_strategies.pools.backoff import get_max_backoff
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.pools.upstream import look_up_tracer_late
 from celery_strategies.publishing import unique
@@ -61,6 +62,8 @@ def configure_worker(worker: WorkController) -> None:
             return
         validate_platform()
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
+        for task in worker.app.tasks.values():
+            get_max_backoff(task)
         _validate_redis(worker.app, settings)
         if settings.pool == "prefork":
             _validate_start_method(worker)

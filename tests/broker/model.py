@@ -100,6 +100,8 @@ class Limit:
     backoff_until: int = 0
     #: How many units beyond the burst a job with a cost has used.
     debt: float = 0
+    #: The units that waiting jobs have paid in advance.
+    prepaid: float = 0
 
 
 @dataclass
@@ -245,15 +247,34 @@ class Model:
         after_backoff = state.backoff_until + rule.interval_ms * (rule.burst - 1)
         return max(self.now if is_stale else state.next_start, after_backoff)
 
-    def can_afford(self, limit: LimitId, cost: float) -> bool:
-        """Return whether a rate has as many units as a job costs, or its whole burst."""
-        rule = self.get_rule(limit) or LimitRule()
-        missing = rule.burst - max(1, min(cost, rule.burst))
-        return self._get_next_start(limit, rule) - rule.interval_ms * missing <= self.now
+    def _get_prepaid(self, limit: LimitId) -> float:
+        """Return the units paid in advance toward a rate that still fit in its burst."""
+        rule = self.get_rule(limit)
+        if not (rule and rule.interval_ms):
+            return 0
+        used_ms = max(0, self._get_next_start(limit, rule) - self.now + RATE_TOLERANCE_MS)
+        return min(self.limits[limit].prepaid, used_ms / rule.interval_ms)
 
-    def charge(self, limit: LimitId, cost: float) -> None:
+    def _get_credit(self, job: Job, limit: LimitId) -> float:
+        return min(job.prepaid.get(limit, 0), self._get_prepaid(limit))
+
+    def can_afford(self, job: Job, limit: LimitId, cost: float) -> bool:
+        """Return whether a rate and a job's advance have as many units as the job costs, or the whole burst."""
+        rule = self.get_rule(limit) or LimitRule()
+        spare = rule.burst - max(1, min(cost, rule.burst) - self._get_credit(job, limit))
+        return self._get_next_start(limit, rule) - rule.interval_ms * spare <= self.now
+
+    def pay_in_advance(self, job: Job, limit: LimitId, cost: float) -> None:
+        """Charge all but one of the units that a job needs."""
+        advance = min(cost, (self.get_rule(limit) or LimitRule()).burst) - 1
+        missing = advance - self._get_credit(job, limit)
+        self.charge(limit, missing, prepaid=missing)
+        job.prepaid[limit] = advance
+
+    def charge(self, limit: LimitId, cost: float, prepaid: float = 0) -> None:
         rule, state = self.get_rule(limit), self.limits[limit]
         if rule and rule.interval_ms:
+            state.prepaid = self._get_prepaid(limit) + prepaid
             start = max(self.now - RATE_TOLERANCE_MS, self._get_next_start(limit, rule))
             state.next_start = start + cost * rule.interval_ms
             if cost != 1:
@@ -272,8 +293,12 @@ class Model:
     def acquire(self, job: Job, limit: LimitId, cost: float | None = None) -> None:
         if self.get_rule(limit):
             job.acquired.add(limit)
-            job.charged[limit] = 1 if cost is None else max(0, cost - job.prepaid.pop(limit, 0))
-            self.charge(limit, job.charged[limit])
+            credit = 0.0
+            if cost is not None:
+                credit = self._get_credit(job, limit)
+                job.prepaid.pop(limit, None)
+            job.charged[limit] = 1 if cost is None else max(0, cost - credit)
+            self.charge(limit, job.charged[limit], prepaid=-credit)
 
     def refund(self, job: Job, limit: LimitId) -> None:
         job.acquired.remove(limit)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import json
 from collections import Counter
@@ -277,7 +276,7 @@ class Simulation:
             for limit in needed:
                 if limit in job.acquired:
                     model.refund(job, limit)
-                is_paid = limit in job.prepaid or model.can_afford(limit, costs[limit] or 1)
+                is_paid = model.can_afford(job, limit, costs[limit] or 1)
                 assert is_paid, f"{job} cannot afford {limit}"
                 assert model.has_capacity(limit), f"{job} exceeds {limit}"
                 model.acquire(job, limit, costs[limit])
@@ -292,20 +291,19 @@ class Simulation:
         del worker.deliveries[slot]
         model.release(job, started=False)
         model.throttle(job, exhausted)
-        if advance := self._read_new_advance(job, exhausted):
-            assert not model.can_afford(exhausted, costs[exhausted] or 1), f"{job} paid needlessly"
-            model.charge(exhausted, advance)
-            job.prepaid[exhausted] = advance
+        if (cost := costs[exhausted]) and self._was_charged(exhausted):
+            assert not model.can_afford(job, exhausted, cost), f"{job} paid needlessly"
+            model.pay_in_advance(job, exhausted, cost)
             model.requeue_front(job)
         assert has_waiters or not model.has_capacity(exhausted), f"{job} was throttled needlessly"
         self.log("throttle", job)
         return False
 
-    def _read_new_advance(self, job: Job, limit: LimitId) -> float:
-        """Return what a job has just paid in advance toward a limit."""
-        digest = hashlib.sha1(f"{limit.encode()}\n{job.name!a}".encode()).hexdigest()
-        advance = self.store.connection.execute("GET", f"{self.store.keys.root}prepaid:{digest}")
-        return 0 if limit in job.prepaid else float(advance or 0)
+    def _was_charged(self, limit: LimitId) -> bool:
+        """Return whether a script has charged a limit for something that the model has not."""
+        key = f"{self.store.keys.root}limit:{limit.encode()}"
+        next_start = float(self.store.connection.execute("HGET", key, "next_start") or 0)
+        return abs(next_start - self.model.limits[limit].next_start) > 0.01 and next_start > 0
 
     def _settle(self, worker: Worker, slot: int, call: partial[bool]) -> Job:
         """End a reservation with a method of the store, and return its job."""

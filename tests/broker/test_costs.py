@@ -90,3 +90,18 @@ def test_a_job_that_was_fetched_before_a_backoff_does_not_start(fleet: Fleet, ru
     assert not fleet.store.acquire_limits(fleet.slots["b1"].pop_tag(), [limit])
     fleet.store.override_limit(LimitId.for_task("api"), None)  # An operator ends the back-off.
     assert sorted(fleet.drain().split()) == ["a2", "b1"]
+
+
+def test_advances_do_not_add_up_to_more_than_the_burst(fleet: Fleet, run_at, set_clock):
+    queues = [f"queue{number}" for number in range(3)]
+    for number, queue in enumerate(
+        queues
+    ):  # Each large job pays in advance, and is not fetched again.
+        fleet.publish("a*1", queue="first")
+        assert run_at(100 * number, {"a": 10}, "first")
+        fleet.publish(f"{'bcd'[number]}*1", queue=queue)
+        assert run_at(100 * number + 1, dict.fromkeys("bcd", 10), queue) == []
+    starts = [
+        run_at(minute, dict.fromkeys("bcd", 10), " ".join(queues)) for minute in range(400, 421)
+    ]
+    assert [minute for minute, names in enumerate(starts) for _ in names] == [0, 10, 20]

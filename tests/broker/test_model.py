@@ -6,6 +6,7 @@ range of seeds, and ``MODEL_SEEDS=17`` repeats one.
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import re
@@ -421,6 +422,7 @@ class RandomRun(Simulation):
         while self.store.rollback(queue, self.random.randint(1, 5)):
             pass
         self.model.migrate(queue)
+        self._drop_outdated_calls(queue)
         locations = dict(self.store.take_snapshot().messages)
         for job in self.model.select(State.QUEUED, queue) + self.model.select(
             State.SCHEDULED, queue
@@ -429,6 +431,17 @@ class RandomRun(Simulation):
             self.model.free_key(job)
             self.model.publish(job)
         self.wait(1)
+
+    def _drop_outdated_calls(self, queue: str) -> None:
+        """Check that a rollback has handed over the last call of each debounced job, and remove any earlier one."""
+        for job in self.model.get_holders().values():
+            if job.queue == queue and job.marker and job.marker.mode == "debounce":
+                key = self.store.keys.kombu_list(queue, job.priority)
+                listed = self.store.connection.execute("LRANGE", key, 0, -1)
+                last, *earlier = (raw for raw in listed if f'"id": "{job.name}"'.encode() in raw)
+                assert json.loads(last)["headers"]["call"] == job.last_call
+                if earlier:
+                    self.store.connection.execute("LREM", key, 1, earlier[0])
 
     def drain(self) -> None:
         """Clear the overrides, run all remaining jobs, and report all failures."""

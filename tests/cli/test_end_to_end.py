@@ -31,14 +31,14 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, run_cli, send, star
     assert re.search(
         rf"^{worker.name} .* 2 of 2 busy  prefork  priority  jobs$", output, re.MULTILINE
     )
-    assert re.search(r"^whale +2 +0 +0 +2 +1$", run_cli("tenants jobs"), re.MULTILINE)
+    assert re.search(r"^whale +2 +0 +0 +2 +[\d.]+ m?s +1$", run_cli("tenants jobs"), re.MULTILINE)
 
-    assert run_cli("pause jobs whale") == "whale is paused indefinitely\n"
+    assert run_cli("pause jobs whale") == "tenant whale in jobs is paused indefinitely\n"
     assert run_cli("purge jobs whale --force") == "2 jobs deleted\n"
-    assert run_cli("resume jobs whale") == "whale resumed\n"
+    assert run_cli("resume jobs whale") == "tenant whale in jobs resumed\n"
     assert run_cli("weight jobs whale 0.5") == "whale has weight 0.5 in jobs\n"
     assert run_cli("limit jobs whale --to 1") == "whale in jobs: limited to concurrency 1\n"
-    assert re.search(r"^whale +0 +0 +0 +2 +0.5 +1$", run_cli("tenants jobs"), re.MULTILINE)
+    assert re.search(r"^whale +0 +0 +0 +2 +0.0 s +0.5 +1$", run_cli("tenants jobs"), re.MULTILINE)
 
 
 def test_explain_reports_a_rate_limit(app, run_cli, start_worker, log):

@@ -15,7 +15,8 @@ from kombu import Exchange, Queue
 from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, publish, unique
 from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.models import FailureCause, RequeueReason
+from celery_strategies.broker.models import FailureCause, RequeueReason, UniqueMarker
+from celery_strategies.broker.publish import release_unique
 from tests.admin import conftest as admin_fixtures
 
 store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
@@ -326,3 +327,61 @@ def test_every_eager_call_runs_at_once(app, declare, decorator):
     results = [sync.delay(1), sync.delay(1)]
     assert [result.state for result in results] == ["SUCCESS"] * 2
     assert results[0].id != results[1].id
+
+
+@pytest.mark.parametrize("by_rollback", [False, True], ids=["received", "rollback"])
+def test_stock_workers_get_a_call_that_came_after_its_job_was_left_to_them(
+    app, declare, jobs, redis, by_rollback
+):
+    sync = declare(debounce(60, key=lambda *_: 1))
+    sync.delay("old")
+    jobs.run_now(JobSelector())
+    sync.delay("new")
+    if by_rollback:
+        Control(app, jobs.store).roll_back("jobs")
+    else:
+        marker = UniqueMarker.from_envelope(json.loads(redis.client.lindex("jobs", 0)))
+        with app.connection() as connection:
+            release_unique(connection.default_channel, marker)
+    queued = [json.loads(raw)["headers"]["argsrepr"] for raw in redis.client.lrange("jobs", 0, -1)]
+    assert (queued, get_unique_keys(redis)) == (["('new',)", "('old',)"], [])
+
+
+def test_a_step_or_a_retry_without_a_key_is_published(declare, redis):
+    sync = declare(unique(), serializer="pickle")
+    group(sync.s({1})).delay()
+    sync.apply_async([{1}], retries=1)
+    assert redis.client.llen("jobs") == 2
+
+
+def test_arguments_are_compared_as_a_worker_would_receive_them(declare):
+    sync = declare(unique())
+    assert sync.delay({1: "a", "b": 2}).id == sync.delay({"b": 2, "1": "a"}).id
+
+
+def test_a_call_without_an_expiry_is_not_dropped_for_a_job_with_one(declare):
+    sync = declare(unique())
+    first, same = (sync.apply_async([1], expires=60).id for _ in range(2))
+    second = sync.delay(1).id
+    assert first == same != second == sync.apply_async([1], expires=60).id
+
+
+@pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
+def test_no_caller_waits_for_a_result_that_another_has_turned_off(declare, redis, decorator):
+    declare(decorator, ignore_result=False).apply_async([1], ignore_result=True)
+    [entry] = redis.client.lrange("jobs", 0, -1) or redis.client.zrange(
+        "strategies:{jobs}:scheduled", 0, -1
+    )
+    assert '"ignore_result": false' in entry
+    silent = declare(decorator, "silent", ignore_result=True)
+    assert silent.delay(1).id != silent.apply_async([1], ignore_result=False).id
+
+
+def test_a_job_that_stays_in_kombus_list_holds_its_key_for_an_hour(declare, redis):
+    sync = declare(unique())
+    sync.app.send_task("work")
+    first = sync.delay(1).id
+    [key] = redis.client.keys("strategies:unique:*")
+    for minutes, is_dropped in [(59, True), (2, False)]:
+        redis.client.hincrby(key, "listed_at", -60_000 * minutes)
+        assert (sync.delay(1).id == first) == is_dropped

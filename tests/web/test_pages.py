@@ -272,8 +272,8 @@ def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worke
     @unique(until="end")
     def task(): ...
 
-    job_id, _ = (task.delay().id for _ in range(2))
     web1 = fake_worker()
+    job_id, _ = (task.delay().id for _ in range(2))
     reservation = web1.fetch()
     assert web1.acquire(reservation, TaskLimit("api", LimitRule(None, 1, 100), cost=40))
     outcome = encode_outcome("backoff", "sync", 1)

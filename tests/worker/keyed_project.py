@@ -66,6 +66,40 @@ def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a 
     def bounded(text):
         return write(text)
 
+    @task("save", bind=True)
+    @debounce(0.1, key=lambda text: 1)
+    def save(self, text):
+        write(f"{text} {self.request.retries}")
+        if text == "old" and not self.request.retries:
+            raise self.retry(countdown=3600)
+
+    class RateLimitedError(Backoff):
+        def __init__(self, headers):
+            super().__init__(headers["Retry-After"])
+
+    @task("inner")
+    def inner():
+        raise Backoff(0.1)
+
+    @task("outer")
+    def outer():
+        return inner.apply().state
+
+    def wait_for_second_attempt():
+        while client.llen(project.LOG) < 2:
+            time.sleep(0.01)
+
+    @task("overlap", bind=True)
+    def overlap(self):
+        """Back off in a retry that has started before the first attempt has ended."""
+        if (attempt := write("attempt")) == 1:
+            self.retry(countdown=0, throw=False)
+            wait_for_second_attempt()
+        elif attempt == 2:
+            wait_for_gate()
+            raise RateLimitedError({"Retry-After": 0})
+        return attempt
+
     @task("call_api", bind=True, autoretry_for=(Exception,), max_retries=0)
     @limit(rate="20/s", burst=10, key=lambda url, account: account)
     def call_api(self, url, account):

@@ -124,6 +124,41 @@ def test_the_maximum_wait_forces_a_run_while_calls_continue(app, tasks, start_wo
     assert len(log.read()) == len(results)
 
 
+def test_the_retry_of_a_debounced_job_does_not_follow_a_later_call(
+    app, tasks, start_worker, log, command
+):
+    worker = start_worker(project=PROJECT)
+
+    def run_retry():
+        wait_until(lambda: "scheduled" in command("jobs list"), "the retry is scheduled")
+        command("jobs run-now --state scheduled --force")
+
+    alone = tasks["save"].delay("old")
+    log.wait(1)
+    run_retry()
+    assert wait_until_ready(app, alone) == ["SUCCESS"]
+    old = tasks["save"].delay("old")
+    log.wait(3)
+    assert wait_until_ready(app, tasks["save"].delay("new")) == ["SUCCESS"]
+    run_retry()
+    assert wait_until_ready(app, old) == ["REVOKED"]
+    assert log.read() == ["old 0", "old 1", "old 0", "new 0"]
+    worker.wait_for_line(f"Task save[{old.id}] is discarded, because a later call has started")
+
+
+def test_a_backoff_belongs_to_the_attempt_that_raises_it(
+    app, redis, tasks, start_worker, log, open_gate
+):
+    start_worker(project=PROJECT, pool="threads", slots=2)
+    assert tasks["outer"].delay().get(timeout=20) == "FAILURE"
+    result = tasks["overlap"].delay()
+    log.wait(2)
+    wait_until(lambda: redis.client.hlen("unacked") == 1, "the first attempt has ended")
+    open_gate()
+    log.wait(3)
+    wait_until(lambda: app.backend.get_state(result.id) == "SUCCESS", "the third attempt has ended")
+
+
 class Api(ThreadingHTTPServer):
     """Answers 429 to the sixth request of the account ``busy``."""
 
@@ -197,6 +232,12 @@ def test_endless_backoff_ends_in_a_failure_and_closes_a_task_without_limits(
     with connect(app) as store:
         selector = JobSelector(error="Backoff")
         wait_until(lambda: len(Jobs(app, store).list(selector).jobs) == 2, "both jobs are kept")
+
+
+def test_an_invalid_max_backoff_stops_the_worker(start_worker):
+    worker = start_worker(wait=False, task_annotations={"work": {"max_backoff": None}})
+    worker.wait_for_line("work: max_backoff = None: must be a number of seconds")
+    assert worker.wait() != 0
 
 
 def test_a_backoff_outside_our_worker_is_an_ordinary_failure(app, tasks, start_worker, api):

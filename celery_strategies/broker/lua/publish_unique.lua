@@ -18,6 +18,7 @@ local request, message = cjson.decode(ARGV[2]), ARGV[3]
 local key, queue, hash = request.key, request.queue, keys.unique(request.key)
 -- By how much the clocks of Redis and of the producers may differ.
 local CLOCK_TOLERANCE_MS = 60000
+local MAX_LISTED_MS = 3600000
 -- As in stats.py.
 local MAX_TASK_NAME_BYTES = 200
 
@@ -25,12 +26,15 @@ local token, id, holder_queue, list, listed_at, expires_at, deadline =
   unpack(call('HMGET', hash, 'token', 'id', 'queue', 'list', 'listed_at', 'expires_at', 'deadline'))
 local is_reserved = token and unique.is_reserved(key, holder_queue)
 
--- Return whether the holder has certainly left Kombu's list: the list is empty, or its next message is much younger.
+-- Return whether the holder has left Kombu's list: the list is empty, or its next message is much younger. If that
+-- message does not show its age, the holder is presumed to have left after some time.
 local function has_left_list()
   local next_message = commands.call_list('LINDEX', list, -1)
   local sent_at = next_message and tonumber(next_message:sub(-1000):match('"sent_at": ?([%d.]+)'))
-  if next_message and 1000 * (sent_at or 0) <= listed_at + CLOCK_TOLERANCE_MS then
+  if sent_at and 1000 * sent_at <= listed_at + CLOCK_TOLERANCE_MS then
     return false
+  elseif next_message and not sent_at then
+    return clock.now_ms > listed_at + MAX_LISTED_MS
   end
   for priority = 0, 9 do
     local kombu_list, scanned = scans.get_lists(holder_queue, 'kombu', priority)
@@ -46,16 +50,20 @@ local function is_held()
   if not token or is_reserved then
     return token and id ~= request.finished_id
   end
+  if tonumber(expires_at) and not request.expires_at and request.mode == 'start' then
+    return false -- This call must be followed by a run.
+  end
   local has_expired = (tonumber(expires_at) or math.huge) < request.now_ms
   return not (has_expired or call('ZSCORE', keys.revoked, id) or list and has_left_list())
 end
 
--- Return the message with its marker. A debounced message has a placeholder for its task id.
+-- Return the message with its marker. A debounced message has placeholders for its task id and its generation.
 local function build_message(message_token, task_id)
   if request.id_placeholder then
     message = message:gsub('"' .. request.id_placeholder .. '"', function()
       return cjson.encode(task_id)
     end)
+    message = message:gsub('"generation' .. request.token .. '"', call('HGET', hash, 'generation') or '0')
   end
   return message:sub(1, -2) .. ', "unique": "' .. key .. ' ' .. message_token .. ' ' .. request.mode .. '"}'
 end
@@ -82,17 +90,25 @@ if is_taken and request.kind == 'call' then
   return { id, is_reserved and 1 or 0 }
 end
 
-message = build_message(request.token, request.id)
 if request.mode == 'debounce' and request.kind == 'call' then
+  -- Based on the time, so that the numbers also increase after their hash has expired.
+  local generation = math.max(clock.now_ms, (tonumber(call('HGET', keys.generations(key), 'latest')) or 0) + 1)
+  call('HSET', keys.generations(key), 'latest', generation)
+  call('PEXPIRE', keys.generations(key), clock.DAY_MS + math.ceil(request.delay_ms))
   take_key()
   local due_at = request.now_ms + request.delay_ms
+  call('HSET', hash, 'generation', generation)
   call('HSET', hash, 'due_at', due_at, 'deadline', request.max_wait_ms and request.now_ms + request.max_wait_ms or '')
-  scheduled.add({ queue = queue, priority = request.priority, tag = request.token }, message, due_at)
+  scheduled.add(
+    { queue = queue, priority = request.priority, tag = request.token },
+    build_message(request.token, request.id),
+    due_at
+  )
   queues.wake_workers(queue) -- An idle worker then plans the promotion.
   return { request.id, 0 }
 end
 local destination = keys.kombu_list(queue, request.priority)
-redis.call('LPUSH', destination, message)
+redis.call('LPUSH', destination, build_message(request.token, request.id))
 local is_own_retry = request.kind == 'retry' and id == request.id
 if
   request.mode ~= 'debounce' and (is_own_retry and request.mode == 'end' or request.kind ~= 'retry' and not is_taken)

@@ -9,7 +9,7 @@ local unique = require('unique')
 local KEYS_PER_CALL = 500
 
 -- The keys go first, because a key without its job would suppress new jobs.
-if unique.release_queued(ARGV[2], KEYS_PER_CALL) == KEYS_PER_CALL then
+if unique.release_queued(ARGV[2], KEYS_PER_CALL, unique.delete) == KEYS_PER_CALL then
   return -1
 end
 local deleted = backlog.delete_batch(ARGV[2], ARGV[3], tonumber(ARGV[4]))

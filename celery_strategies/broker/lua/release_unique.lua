@@ -4,4 +4,7 @@
 -- Safe to repeat: only the message that holds the key frees it.
 local unique = require('unique')
 
-unique.release(ARGV[2])
+local key = unique.find(ARGV[2])
+if key then
+  unique.hand_over(key)
+end

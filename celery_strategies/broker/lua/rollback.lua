@@ -63,4 +63,4 @@ moved = moved
   + scheduled.drain(queue, math.huge, batch_size - moved, function(priority, message)
     subqueues.push_to_kombu(queue, priority, message)
   end)
-return moved > 0 and moved or -unique.release_queued(queue, batch_size)
+return moved > 0 and moved or -unique.release_queued(queue, batch_size, unique.hand_over)

@@ -15,6 +15,7 @@ local messages = require('messages')
 local queues = require('queues')
 local reservations = require('reservations')
 local settlement = require('settlement')
+local stats = require('stats')
 local unique = require('unique')
 local workers = require('workers')
 
@@ -72,7 +73,8 @@ local function delete_broadcast_queue()
     return false
   end
   call('DEL', keys.state(queue), keys.wakeup(queue), keys.timers(queue), keys.unreported(queue))
-  call('DEL', keys.evictable(queue), keys.stats(queue))
+  call('DEL', keys.evictable(queue))
+  stats.delete(queue)
   if call('EXISTS', keys.dead(queue)) == 1 then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.
   else

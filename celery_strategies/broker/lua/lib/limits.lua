@@ -28,6 +28,7 @@ local STATE_FIELDS = {
   'held_until',
   'backoff_until',
   'debt',
+  'prepaid',
 }
 
 local now = clock.now_ms
@@ -51,13 +52,15 @@ end
 --   saturated     whether the concurrency is used up; nil if there is no concurrency
 --   available_at  the time (ms) from which rate, pause and back-off allow a start
 --   has_rule      whether there is a concurrency or a rate
+--   prepaid       the units that waiting jobs have paid in advance, or nil; see costs.lua
 --   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override ('1' or false)
 -- A queue or tenant limit without a stored rule takes the rule from the options.
 function limits.get_state(limit_id, options)
   local _, queue, tenant = ids.parse_limit(limit_id)
   options = queue and (options or queues.get_options(queue)) or {}
-  local concurrency, interval_ms, burst, override, workers, next_start, paused_until, held_until, backoff_until, debt =
-    unpack(call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS)))
+  local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
+  local concurrency, interval_ms, burst, override, workers, next_start = unpack(stored)
+  local paused_until, held_until, backoff_until, debt, prepaid = unpack(stored, 7)
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not interval_ms then
     local rule = get_configured_rule(options, tenant) or {}
@@ -76,6 +79,7 @@ function limits.get_state(limit_id, options)
   local available_at =
     math.max(next_start - interval_ms * (burst - 1), tonumber(paused_until) or 0, tonumber(held_until) or 0)
   local saturated = concurrency and (tonumber(call('HGET', keys.running, limit_id)) or 0) >= concurrency
+  local used_ms = math.max(0, next_start - now + RATE_TOLERANCE_MS)
   return {
     has_capacity = not saturated and available_at <= now,
     saturated = saturated,
@@ -84,6 +88,7 @@ function limits.get_state(limit_id, options)
     interval_ms = interval_ms,
     next_start = next_start,
     burst = burst,
+    prepaid = prepaid and interval_ms > 0 and math.min(prepaid, used_ms / interval_ms) or nil,
     is_backing_off = backoff_until > now,
     override = override,
   }
@@ -96,6 +101,9 @@ function limits.charge(limit_id, state, cost)
   local next_start = math.max(now - RATE_TOLERANCE_MS, state.next_start) + cost * state.interval_ms
   if state.interval_ms > 0 then
     call('HSET', key, 'next_start', next_start)
+    if state.prepaid then
+      call('HSET', key, 'prepaid', state.prepaid)
+    end
     if cost ~= 1 then
       call('HSET', key, 'debt', math.ceil((next_start - now) / state.interval_ms) + 1)
     end

@@ -39,4 +39,13 @@ function stats.checkpoint(queue)
   end
 end
 
+-- Delete a queue's counters and their checkpoints.
+function stats.delete(queue)
+  local latest = math.floor(clock.now_ms / CHECKPOINT_INTERVAL_MS)
+  call('DEL', keys.stats(queue))
+  for number = latest - WINDOW_MS / CHECKPOINT_INTERVAL_MS - 1, latest do
+    call('DEL', keys.stats(queue, number))
+  end
+end
+
 return stats

@@ -7,6 +7,7 @@
 --   expires_at         when a worker would discard the job (ms)
 --   calls              how many later calls the job stands for
 --   due_at, deadline   when a debounced job may start, and the latest such time (ms on the producers' clocks)
+--   generation         of a debounced job; see start_generation.lua
 --   pending            the message of a debounced job's latest call, until it replaces the queued one
 -- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job.
 local call = require('commands').call
@@ -53,6 +54,16 @@ function unique.release(marker)
   if key then
     unique.delete(key)
   end
+end
+
+-- Free a key whose message is left to stock workers. They cannot replace a debounced message that is in Kombu's list
+-- already, so a later call follows it as a message of its own.
+function unique.hand_over(key)
+  local list, pending = unpack(call('HMGET', keys.unique(key), 'list', 'pending'))
+  if list and pending then
+    call('LPUSH', list, pending)
+  end
+  unique.delete(key)
 end
 
 -- Record that the job of a key waits in a queue, and restart the key's time to live, which begins after `delay_ms`.
@@ -131,15 +142,16 @@ function unique.finish(reservation)
   end
 end
 
--- Free up to `batch_size` keys of a queue's jobs that no slot holds, and return how many there were.
-function unique.release_queued(queue, batch_size)
+-- Pass up to `batch_size` keys of a queue's jobs that no slot holds to `release`, which is unique.delete or
+-- unique.hand_over. Returns how many there were.
+function unique.release_queued(queue, batch_size, release)
   local index = keys.unique_keys(queue)
   local found = call('ZRANGEBYSCORE', index, '-inf', '(' .. RESERVED, 'LIMIT', 0, batch_size)
   for _, key in ipairs(found) do
     call('ZREM', index, key)
     -- The key may have expired, and belong to a job of another queue by now.
     if call('HGET', keys.unique(key), 'queue') == queue then
-      call('DEL', keys.unique(key))
+      release(key)
     end
   end
   return #found
