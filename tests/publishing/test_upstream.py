@@ -49,3 +49,33 @@ def test_captured_messages_match_what_kombu_writes(broker, make_app):
     captured, written = json.loads(raw), json.loads(broker.client.rpop(name))
     del captured["properties"]["delivery_tag"], written["properties"]["delivery_tag"]
     assert captured == written
+
+
+def test_an_overridden_put_gets_the_message_and_its_destination(broker, make_app):
+    destinations = []
+
+    def put(channel, queue, envelope):
+        destinations.append(upstream.get_destination(channel, queue, envelope))
+
+    with make_app().producer_or_acquire() as producer:
+        with upstream.override_put(producer, put, lambda: False):
+            producer.publish("inside", routing_key="jobs", priority=4)
+        assert broker.get_list_lengths() == {}
+        producer.publish("outside", routing_key="jobs", priority=4)
+    [name] = broker.get_list_lengths()
+    assert destinations == [(name, 3)]
+
+
+def test_a_received_message_keeps_its_envelope(make_app):
+    with make_app().connection() as connection:
+        channel = connection.default_channel
+        envelope = {"body": "", "properties": {"delivery_tag": "tag"}, "unique": "marker"}
+        assert upstream.get_envelope(channel.message_to_python(envelope))["unique"] == "marker"
+
+
+def test_a_task_is_looked_up_without_finalizing_its_app(make_app):
+    app = make_app()
+    assert upstream.get_registered_task(app, "celery.chord_unlock") is None
+    assert not app.finalized
+    app.finalize()
+    assert upstream.get_registered_task(app, "celery.chord_unlock") is not None
