@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from celery import Celery
 from celery._state import _task_stack  # type: ignore[attr-defined]
 from celery.app.amqp import AMQP
+from celery.backends.base import DisabledBackend
 from kombu.utils.json import dumps
 
 from celery_strategies.errors import unsupported_broker
@@ -149,3 +150,8 @@ def get_envelope(message: Any) -> dict[str, Any]:
 def get_registered_task(app: Celery, name: str) -> Any:
     """Return a task of an app, or None, without finalizing the app."""
     return vars(app)["_tasks"].get(name)
+
+
+def stores_results(backend: Any) -> bool:
+    """Return whether the states of jobs can be read from a result backend by any process."""
+    return bool(backend.persistent) and not isinstance(backend, DisabledBackend)

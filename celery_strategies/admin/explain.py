@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from celery_strategies.admin.formatting import (
+    format_age,
     format_count,
     format_duration,
     format_pause,
@@ -227,7 +228,7 @@ class _Explainer:
                 yield f"{limit.name} is at its concurrency limit of {limit.concurrency}: {jobs}"
             elif limit.backoff_until_ms:
                 delay = format_duration((limit.backoff_until_ms - self.snapshot.now_ms) / 1000)
-                yield f"{limit.name} is closed for {delay}, because a job has raised Backoff"
+                yield f"{limit.name} is suspended for {delay}, because a job has raised Backoff"
             elif limit.available_at_ms > self.snapshot.now_ms:
                 delay = format_duration((limit.available_at_ms - self.snapshot.now_ms) / 1000)
                 costs = f", as jobs use its {format_rate(limit.interval_ms)} by their costs"
@@ -289,7 +290,7 @@ class _Explainer:
             message = summarize_message(envelope or {})  # The job may have finished meanwhile.
             task = " ".join(filter(None, (message.task, message.task_id))) or "a job"
             worker = job.worker if job.worker_is_alive else f"{job.worker} (dead)"
-            runtime = format_duration((self.snapshot.now_ms - job.started_at_ms) / 1000)
+            runtime = format_age(job.started_at_ms, self.snapshot.now_ms)
             descriptions.append(f"{task} on {worker} for {runtime}")
         return _format_names(descriptions, len(jobs))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from datetime import datetime
 
@@ -12,6 +13,7 @@ from celery_strategies.broker.stats import RUNTIME_BOUNDS
 
 #: Stands for a figure that is unknown, or has nothing to be computed from.
 UNKNOWN = "-"
+SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def format_count(count: int, noun: str = "job") -> str:
@@ -135,3 +137,16 @@ def format_limit_name(limit_id: LimitId) -> str:
             f"the retry delay of {format_tenant(tenant)} in {limit_id.queue} (priority {priority})"
         )
     return " in ".join(filter(None, (limit_id.name, limit_id.queue)))
+
+
+def format_age(time_ms: int | None, now_ms: int) -> str:
+    """Format the time that has passed since *time_ms*."""
+    return UNKNOWN if time_ms is None else format_duration((now_ms - time_ms) / 1000)
+
+
+def parse_duration(text: str) -> float:
+    """Convert a duration such as ``10m`` to seconds. Raise ValueError for any other text."""
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhd])", text.strip())
+    if match is None:
+        raise ValueError(f"{text!r} is not a duration such as 30s, 10m, 2h or 1d")
+    return float(match[1]) * SECONDS_PER_UNIT[match[2]]

@@ -1,4 +1,4 @@
-"""The jobs API: one selector, and the verbs list, show, retry, run now, move and delete."""
+"""List, retry, run, move and delete the jobs that match a selector."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from celery_strategies.broker.browse import (
     parse_envelope,
 )
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.editing import MAX_DISTANCE, Edit, QueueEditor, StoredMessage
+from celery_strategies.broker.editing import MAX_LREM_DEPTH, Edit, QueueEditor, StoredMessage
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, get_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import is_broadcast
@@ -42,7 +42,7 @@ MAX_AUDITED_IDS = 20
 #: Receives the number of jobs that an operation has changed so far.
 ProgressCallback: TypeAlias = Callable[[int], object]
 #: Returns how to change a job, why to skip it, or None if the operation does not concern it.
-Verb: TypeAlias = Callable[[Job, StoredMessage], Edit | str | None]
+EditFunction: TypeAlias = Callable[[Job, StoredMessage], Edit | str | None]
 
 
 class JobNotFoundError(StrategiesError):
@@ -100,7 +100,7 @@ class Jobs:
             jobs=jobs[:limit],
             has_more=limit is not None and len(jobs) > limit,
             timed_out=timed_out,
-            is_unstable=search.may_have_missed_jobs(),
+            may_be_incomplete=search.may_have_missed_jobs(),
             examined=search.examined,
             unknown_age=len(search.unknown_age),
             now_ms=search.now_ms,
@@ -130,7 +130,7 @@ class Jobs:
             return job
         if search.may_have_missed_jobs():
             raise StrategiesError(
-                f"job {job_id} not found, but its queue may be being rearranged. Try again"
+                f"job {job_id} not found, but its queue may be being classified or edited. Try again"
             )
         raise JobNotFoundError(
             f"job {job_id} not found: it has finished, was never published, or went to another broker"
@@ -316,7 +316,7 @@ class _Operation:
 
     def run(
         self,
-        verb: Verb,
+        verb: EditFunction,
         dry_run: bool,
         on_progress: ProgressCallback | None,
         *,
@@ -376,7 +376,7 @@ class _Operation:
                 raise
             finally:
                 with suppress(*REDIS_ERRORS):
-                    editor.hold(None)
+                    editor.release_hold()
 
     def _edit_queued(self, editor: QueueEditor, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
@@ -408,14 +408,14 @@ class _Operation:
                 editor.edit_lists(aside, plan)
 
     def _classify_if_needed(self, editor: QueueEditor, queue: str, has_consumers: bool) -> bool:
-        """Classify a queue's new jobs if they cannot be changed where they are. Return False if they can."""
+        """Classify a queue's new jobs if needed. Return whether Kombu's lists can be skipped."""
         search = self.search
-        # Classifying changes the state of some jobs, and so must not bring any into the selection.
+        # No selected job is in Kombu's lists. Classifying could change the state of others to a selected one.
         if not any(search.iter_kombu_lists(queue)):
             return True
         priorities = get_own_priorities(search.app, search.store, queue)
         lengths = [each.length for each in queries.get_kombu_lists(search.store, queue, priorities)]
-        if not has_consumers and max(lengths, default=0) <= MAX_DISTANCE:
+        if not has_consumers and max(lengths, default=0) <= MAX_LREM_DEPTH:
             return False
         editor.classify(QueueSpec(queue, priorities), sum(lengths))
         return True

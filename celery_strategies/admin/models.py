@@ -48,7 +48,7 @@ class Job:
         id: The task id. A message without one gets an id that is derived from its bytes.
         task: None if the headers name no task, as with task protocol 1.
         queue: The queue name.
-        state: The same in which `status` counts the job.
+        state: The job's state, as `status` counts it.
         tenant: The tenant or group.
         priority: Of the list that holds or held the message. 0 is the highest.
         arguments: As Celery logs them. A producer can redact them with `argsrepr` and `kwargsrepr`.
@@ -60,8 +60,8 @@ class Job:
         started_at_ms: When a running job was fetched.
         failure: Set for a failed job.
         is_revoked: Whether a worker will discard the job because its id is revoked.
-        unique: Set while the job holds a key: until its `start` or its `end`, or as a `debounce`.
-        merged_calls: How many later calls the job stands for.
+        unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
+        merged_calls: How many later calls were merged into the job.
     """
 
     id: str
@@ -207,7 +207,7 @@ class JobPage:
             scheduled ones (earliest first). Then the failed jobs, newest first.
         has_more: Whether more jobs match.
         timed_out: Whether the search has ended early, so that more jobs may match.
-        is_unstable: Whether a backlog was being classified, or scanned by another operation, so that jobs may be
+        may_be_incomplete: Whether a backlog was being classified, or scanned by another operation, so that jobs may be
             missing from the page.
         examined: The number of jobs that the search has looked at.
         unknown_age: The number of jobs that were left out only because their age is unknown.
@@ -217,7 +217,7 @@ class JobPage:
     jobs: list[Job]
     has_more: bool
     timed_out: bool
-    is_unstable: bool
+    may_be_incomplete: bool
     examined: int
     unknown_age: int
     now_ms: int

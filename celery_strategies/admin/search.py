@@ -208,7 +208,8 @@ class Search:
             elif is_selected is None:
                 self.unknown_age.add(get_fingerprint(message.raw))
         jobs = [
-            self._add_unique_key(job) if job.stored.raw.endswith(b'"}') else job for job in jobs
+            self._add_unique_key(job) if UniqueMarker.may_be_in(job.stored.raw) else job
+            for job in jobs
         ]
         revoked = queries.find_revoked(self.store, [job.id for job in jobs])
         return [replace(job, is_revoked=True) if job.id in revoked else job for job in jobs]

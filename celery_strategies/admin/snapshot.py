@@ -175,7 +175,7 @@ class Limit:
     paused_until_ms: int | None
     #: Whether an operator has set the concurrency or the rate.
     is_overridden: bool
-    #: Until when a job's ``Backoff`` has closed the limit.
+    #: Until when a job's ``Backoff`` has suspended the limit.
     backoff_until_ms: int | None
     #: The sum of the costs of the started jobs, if each job has its own cost.
     total_cost: float | None
@@ -284,28 +284,6 @@ class Queue:
     def hidden_from_stock_workers(self) -> int:
         """The number of queued and scheduled jobs outside Kombu's lists."""
         return self.counts.scheduled + sum(subqueue.length for subqueue in self.subqueues)
-
-    @cached_property
-    def next_list_by_tenant(self) -> dict[str | None, JobList]:
-        """The list that holds each tenant's next job, in the order in which the tenants are served."""
-        lists: dict[str | None, JobList] = {}
-        for job_list in sorted(
-            self.job_lists,
-            key=lambda item: (
-                item.priority,
-                item.virtual_finish_time,
-                item.order_in_tenant,
-                item.key,
-            ),
-        ):
-            if job_list.length:
-                lists.setdefault(job_list.tenant, job_list)
-        return lists
-
-    @property
-    def next_list(self) -> JobList | None:
-        """The list that holds the queue's next job, or None if the queue is empty."""
-        return next(iter(self.next_list_by_tenant.values()), None)
 
     @cached_property
     def fair_shares(self) -> dict[str | None, float]:

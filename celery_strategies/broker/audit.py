@@ -24,7 +24,7 @@ class Actor(NamedTuple):
 
     Attributes:
         user: A name. None if it is unknown, as for Celery's remote control.
-        interface: By which means.
+        interface: `python`, `command`, `dashboard` or `remote control`.
     """
 
     user: str | None

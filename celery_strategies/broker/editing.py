@@ -27,7 +27,7 @@ from celery_strategies.broker.queries import JobList
 from celery_strategies.broker.store import Store
 
 #: How far from the front of a list a job can be removed directly. As in ``lua/edit_jobs.lua``.
-MAX_DISTANCE = 1000
+MAX_LREM_DEPTH = 1000
 #: Jobs for each script call.
 EDIT_BATCH_SIZE = 50
 #: Seconds to wait while another caller holds a lease.
@@ -86,10 +86,15 @@ class QueueEditor:
     def hold(self, limit: LimitId | None) -> None:
         """Keep the jobs of a queue or a tenant from starting while this editor works, in place of any held so far."""
         if limit != self._held:
-            if self._held is not None:
-                self._store.run_script("hold", self._held.encode(), 0)
+            self.release_hold()
             self._held, self._renew_at = limit, 0.0
             self._renew_hold()
+
+    def release_hold(self) -> None:
+        """Let the jobs that this editor holds start again."""
+        if self._held is not None:
+            self._store.run_script("hold", self._held.encode(), 0)
+        self._held = None
 
     def _renew_hold(self) -> None:
         """Extend the hold, if there is one, before it ends."""
@@ -98,7 +103,7 @@ class QueueEditor:
             self._store.run_script("hold", self._held.encode(), 1000 * HOLD_SECONDS)
 
     def apply(self, edits: Iterable[Edit]) -> None:
-        """Apply edits in order. A message in a list must be within ``MAX_DISTANCE`` of its front."""
+        """Apply edits in order. A message in a list must be within ``MAX_LREM_DEPTH`` of its front."""
         for batch in _split(edits):
             self._renew_hold()
             arguments = chain.from_iterable(edit.encode() for edit in batch)
@@ -111,9 +116,11 @@ class QueueEditor:
         """
         batches = chain.from_iterable(map(self._reader.iter_list, lists))
         edits = chain.from_iterable(map(plan, batches))
-        if all(job_list.length <= MAX_DISTANCE for job_list in lists):
+        if all(job_list.length <= MAX_LREM_DEPTH for job_list in lists):
             self.apply(list(edits))
-        elif (first := list(islice(edits, EDIT_BATCH_SIZE + 1))) and not _are_all_near(first):
+        elif (first := list(islice(edits, EDIT_BATCH_SIZE + 1))) and not _can_apply_without_scan(
+            first
+        ):
             self.scan(lists[-1], sum(job_list.length for job_list in lists), plan)
         else:
             self.apply(first)
@@ -136,9 +143,9 @@ class QueueEditor:
         if any_list.is_subqueue:
             place = self._queue, any_list.priority, any_list.subqueue
             job_list = any_list._replace(key=self._store.keys.jobs(*place), kind="jobs")
-            self._run_scan_script("rewind_scan", job_list, MAX_DISTANCE)
+            self._run_scan_script("rewind_scan", job_list, MAX_LREM_DEPTH)
             due = any_list._replace(
-                key=self._store.keys.due(*place), kind="due", length=MAX_DISTANCE
+                key=self._store.keys.due(*place), kind="due", length=MAX_LREM_DEPTH
             )
             self.edit_lists([due], plan)
         # Rewinding is free at the end of the list, but producers may be faster than the scan.
@@ -174,10 +181,10 @@ class QueueEditor:
                 return bool(reply == b"done")
 
 
-def _are_all_near(edits: Sequence[Edit]) -> bool:
+def _can_apply_without_scan(edits: Sequence[Edit]) -> bool:
     """Return whether these are all edits of a list, and can be applied without a scan."""
     return len(edits) <= EDIT_BATCH_SIZE and all(
-        isinstance(edit.message, QueuedMessage) and edit.message.jobs_ahead < MAX_DISTANCE // 2
+        isinstance(edit.message, QueuedMessage) and edit.message.jobs_ahead < MAX_LREM_DEPTH // 2
         for edit in edits
     )
 

@@ -190,6 +190,11 @@ class UniqueMarker(NamedTuple):
         """Return the marker as it is in the envelope."""
         return " ".join(self)
 
+    @staticmethod
+    def may_be_in(raw: bytes) -> bool:
+        """Return whether a serialized message ends like one with a marker. Any other ends with two braces."""
+        return raw.endswith(b'"}')
+
     @classmethod
     def from_envelope(cls, envelope: Envelope) -> UniqueMarker | None:
         """Return the marker of a message, if it has a valid one."""

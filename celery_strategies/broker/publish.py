@@ -51,8 +51,8 @@ class UniqueCall(NamedTuple):
         return json.dumps({**fields, "message": None, "priority": str(self.priority)}), self.message
 
 
-class Survivor(NamedTuple):
-    """The job that stands for a call, which is its own unless it was a duplicate."""
+class PublishResult(NamedTuple):
+    """The new job, or the existing job if the call is a duplicate."""
 
     id: str
     #: Whether it is an earlier job that a slot holds.
@@ -61,7 +61,7 @@ class Survivor(NamedTuple):
 
 def push_messages(
     channel: Any, messages_by_list: Mapping[str, Sequence[str | UniqueCall]]
-) -> dict[tuple[str, str], Survivor]:
+) -> dict[tuple[str, str], PublishResult]:
     """Append messages to their lists in a single pipeline.
 
     Args:
@@ -69,7 +69,7 @@ def push_messages(
         messages_by_list: Serialized messages and unique calls, oldest first, by list name without the key prefix.
 
     Returns:
-        The survivor of each unique call, by the call's token and queue.
+        The result of each unique call, by the call's token and queue.
 
     Raises:
         OperationalError: The connection failed. Some messages may have been written.
@@ -91,12 +91,12 @@ def push_messages(
             replies = pipeline.execute()
         except channel.connection_errors as error:
             raise OperationalError(str(error)) from error
-    return {token: _parse_survivor(replies[index]) for index, token in tokens.items()}
+    return {token: _parse_result(replies[index]) for index, token in tokens.items()}
 
 
-def push_unique(channel: Any, call: UniqueCall) -> Survivor:
+def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
     """Publish one unique call in one round trip. Raises the errors of redis-py, on which Kombu tries again."""
-    return _parse_survivor(_run_script(channel, "publish_unique", *call.get_arguments()))
+    return _parse_result(_run_script(channel, "publish_unique", *call.get_arguments()))
 
 
 def release_unique(channel: Any, marker: UniqueMarker) -> None:
@@ -104,9 +104,9 @@ def release_unique(channel: Any, marker: UniqueMarker) -> None:
     _run_script(channel, "release_unique", marker.encode())
 
 
-def _parse_survivor(reply: Sequence[Any]) -> Survivor:
+def _parse_result(reply: Sequence[Any]) -> PublishResult:
     """Parse the reply of ``publish_unique.lua``."""
-    return Survivor(reply[0].decode(), bool(reply[1]))
+    return PublishResult(reply[0].decode(), bool(reply[1]))
 
 
 def _run_script(channel: Any, name: str, *arguments: str) -> Any:

@@ -135,7 +135,7 @@ class Store(QueueOperations):
         target: Sequence[LimitId] | str,
         outcome: bytes = b"",
     ) -> bool:
-        """End a reservation, close limits for all workers, and make the job the first that waits for them.
+        """End a reservation, suspend limits for all workers, and make the job the first that waits for them.
 
         Args:
             tag: The reservation.

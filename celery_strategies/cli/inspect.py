@@ -20,9 +20,9 @@ from celery_strategies.admin import (
 )
 from celery_strategies.admin.formatting import (
     UNKNOWN,
+    format_age,
     format_audit_details,
     format_count,
-    format_duration,
     format_fraction,
     format_latency,
     format_limit_notes,
@@ -134,7 +134,7 @@ def _print_workers(snapshot: Snapshot) -> None:
         return
     rows = []
     for worker in snapshot.workers:
-        age = format_duration((snapshot.now_ms - worker.last_heartbeat_ms) / 1000)
+        age = format_age(worker.last_heartbeat_ms, snapshot.now_ms)
         heartbeat = f"{age} ago" if worker.is_alive else f"{age} ago: dead"
         slots = f"{len(worker.running_jobs)} of {worker.slots} busy"
         rows.append(

@@ -22,6 +22,7 @@ from celery_strategies.admin import (
 )
 from celery_strategies.admin.formatting import (
     UNKNOWN,
+    format_age,
     format_count,
     format_duration,
     format_time,
@@ -66,7 +67,11 @@ SELECTOR_OPTIONS = (
         "--worker", metavar="NAME", help="Only jobs that run or have failed on this worker."
     ),
     click.option("--older-than", type=Duration(), help=f"At least {AGE_HELP}"),
-    click.option("--newer-than", type=Duration(), help="Less than this, likewise."),
+    click.option(
+        "--newer-than",
+        type=Duration(),
+        help="Only jobs younger than this, measured as for --older-than.",
+    ),
 )
 
 
@@ -139,7 +144,9 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
         page = api.list(selector, limit=max_rows or None)
     if as_json:
         rows = [_serialize_job(job) for job in page.jobs]
-        notes = {name: vars(page)[name] for name in ("has_more", "is_unstable", "unknown_age")}
+        notes = {
+            name: vars(page)[name] for name in ("has_more", "may_be_incomplete", "unknown_age")
+        }
         print_json({"jobs": rows, **notes})
         return
     if page.jobs:
@@ -149,15 +156,17 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
         click.echo("No job matches.")
     if page.has_more:
         click.echo("More jobs match: -n 0 prints all.")
-    if page.is_unstable:
-        click.echo("Jobs may be missing, because a queue is being rearranged. Try again shortly.")
+    if page.may_be_incomplete:
+        click.echo(
+            "Jobs may be missing, because a queue is being classified or edited. Try again shortly."
+        )
     if page.unknown_age:
         click.echo(f"Left out {format_count(page.unknown_age)} of unknown age.")
 
 
 def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
     """Return a job's cells for the list."""
-    age = UNKNOWN if job.since_ms is None else format_duration((now_ms - job.since_ms) / 1000)
+    age = format_age(job.since_ms, now_ms)
     note = None
     if job.failure:
         note = truncate_line(f"{job.failure.error}: {job.failure.reason}")

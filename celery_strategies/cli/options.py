@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from typing import Protocol
 
 import click
 from celery import Celery
 
 from celery_strategies.admin import Actor
+from celery_strategies.admin.formatting import parse_duration
 from celery_strategies.settings import validate_name
-
-SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 class CLIContext(Protocol):
@@ -28,10 +26,10 @@ class Duration(click.ParamType):
     def convert(
         self, value: str, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", value)
-        if match is None:
-            self.fail("must be a duration such as 30s, 10m, 2h or 1d", param, ctx)
-        return float(match[1]) * SECONDS_PER_UNIT[match[2]]
+        try:
+            return parse_duration(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 def get_actor() -> Actor:

@@ -1,4 +1,4 @@
-"""The exception with which a task closes its limit on all workers, for example after an HTTP 429."""
+"""The exception with which a task suspends its limit on all workers, for example after an HTTP 429."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ Delay: TypeAlias = float | str | timedelta | datetime
 
 
 class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and Reject.
-    """Raise this in a task to close the job's limit on all workers, and to run the job again first afterwards.
+    """Raise this in a task to suspend the job's limit on all workers, and to run the job again first afterwards.
 
-    The job spends none of its retries. If it has limits with a `key`, those are closed, for its key only. Otherwise all
-    of its limits are, and without any, the whole task is.
+    The job spends none of its retries. If it has limits with a `key`, those are suspended, for its key only.
+    Otherwise all of its limits are, and without any, the whole task is.
 
     The exception fails the job like any other if the job has been backing off for longer than its task's
     `max_backoff` (3,600 seconds by default), if the delay exceeds a day, or outside a `-P strategies` worker.
@@ -39,7 +39,7 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
     Args:
         delay: Seconds, a `timedelta`, an aware `datetime`, or the value of an HTTP `Retry-After` header. At least 0.1 s
             are used.
-        limit: The `name` of the one limit to close.
+        limit: The `name` of the one limit to suspend.
 
     Raises:
         ValueError: The delay is invalid.

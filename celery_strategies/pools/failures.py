@@ -9,7 +9,6 @@ from uuid import UUID
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import Celery, Task, signals, states
 from celery.app.task import Context
-from celery.backends.base import DisabledBackend
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
@@ -21,6 +20,7 @@ from kombu.utils.encoding import safe_repr, safe_str
 from celery_strategies.broker.models import Failure, FailureCause, RaisedError, decode_envelope
 from celery_strategies.consumer.messages import build_message
 from celery_strategies.errors import StrategiesError
+from celery_strategies.upstream import stores_results
 
 #: In characters.
 MAX_REASON_LENGTH, MAX_TRACEBACK_LENGTH = 1000, 16_000
@@ -99,10 +99,9 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
     if request is None:
         return False
     task = app.tasks.get(request.task)
-    is_unwanted = task is not None and failure.started and not should_keep_failed(task)
+    should_delete = task is not None and failure.started and not should_keep_failed(task)
     backend: Any = (task or app).backend
-    is_readable = backend.persistent and not isinstance(backend, DisabledBackend)
-    state = backend.get_state(request.id) if is_readable else states.PENDING
+    state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
     if (
         failure.cause is FailureCause.WORKER_LOST
@@ -110,7 +109,7 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
         and state in states.READY_STATES
     ):
         # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
-        return not request.chord if state == states.SUCCESS else is_unwanted
+        return not request.chord if state == states.SUCCESS else should_delete
     has_dependents = request.errbacks or request.chord or request.chain
     if (
         failure.cause is FailureCause.NOT_REGISTERED
@@ -138,7 +137,7 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
             event_dispatcher.send(
                 "task-failed", uuid=request.id, exception=repr(error), traceback=info.traceback
             )
-    return is_unwanted
+    return should_delete
 
 
 def _build_exception(failure: Failure, task_name: str) -> Exception:

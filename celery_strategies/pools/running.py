@@ -10,11 +10,11 @@ from celery_strategies.upstream import task_stack
 if TYPE_CHECKING:
     from celery_strategies.pools.tasks import TaskSlot
 
-#: The slots of this process that are running a job, by ``get_attempt``.
+#: The slots of this process that are running a job, by ``get_attempt_key``.
 running_slots: dict[tuple[str, str], TaskSlot] = {}
 
 
-def get_attempt(request: Any) -> tuple[str, str]:
+def get_attempt_key(request: Any) -> tuple[str, str]:
     """Identify a run by the dict or the context of its request. A retry, with the same task id, may run beside it."""
     return str(request.get("id")), str((request.get("properties") or {}).get("delivery_tag"))
 
@@ -23,7 +23,7 @@ def get_current_slot(task_id: object = None) -> TaskSlot | None:
     """Return the slot of the job in whose code the caller runs, if any, and if the job has the given id."""
     # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
     for task in task_stack.stack:
-        attempt = get_attempt(task.request_stack.stack[0])
+        attempt = get_attempt_key(task.request_stack.stack[0])
         return running_slots.get(attempt) if task_id is None or str(task_id) == attempt[0] else None
     return None
 

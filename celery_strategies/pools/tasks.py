@@ -49,7 +49,7 @@ from celery_strategies.pools.failures import (
     should_keep_failed,
     unwrap_exception,
 )
-from celery_strategies.pools.running import get_attempt, running_slots
+from celery_strategies.pools.running import get_attempt_key, running_slots
 from celery_strategies.settings import LimitRule
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ class TaskSlot(MessageSlot):
         super().on_idle()
 
     def report_failure(self, failure: Failure) -> bool:
-        """Take Celery's failure path for a dead letter. Return True if the job had in fact succeeded."""
+        """Take Celery's failure path for a dead letter. Return True if the dead letter can be deleted."""
         return report_failure(self.runner.app, failure, self.runner.event_dispatcher)
 
     def receive(self, message: Message) -> None:
@@ -170,7 +170,7 @@ class TaskSlot(MessageSlot):
         """
         if self.schedule_if_not_due(fields):
             return True
-        if (pause := self.get_pause(str(fields["task"]))) and not self.acquire_limits(pause):
+        if (pause := self.get_pause_limits(str(fields["task"]))) and not self.acquire_limits(pause):
             return True
         if fields["task"] in self.context.config.task_names:
             # Only this process lacks the task, as a spawned child may. The job would wait for this very worker.
@@ -215,7 +215,7 @@ class TaskSlot(MessageSlot):
         """Return whether the current job is this worker's copy of a broadcast job."""
         return self.reservation.queue == get_broadcast_queue(self.context.worker_id).name
 
-    def get_pause(self, task_name: str) -> list[TaskLimit]:
+    def get_pause_limits(self, task_name: str) -> list[TaskLimit]:
         """Return the limit that holds back a task's jobs if the task may be paused, else no limit."""
         paused = self.reservation.paused_tasks
         if paused and task_name.encode(errors="replace") in paused:
@@ -237,11 +237,13 @@ class TaskSlot(MessageSlot):
         task_id = self.envelope["headers"].get("id") or self.envelope["properties"].get(
             "correlation_id"
         )
-        return self._pass(lambda store: store.acquire_limits(self.reservation.tag, limits, task_id))
+        return self._try_start(
+            lambda store: store.acquire_limits(self.reservation.tag, limits, task_id)
+        )
 
     def admit(self, task_name: str) -> bool:
         """Acquire the current job's ``limits`` and free its unique key. Return False if it waits in Redis instead."""
-        limits = [*self.get_pause(task_name), *self.limits]
+        limits = [*self.get_pause_limits(task_name), *self.limits]
         marker = UniqueMarker.from_envelope(self.envelope) if "unique" in self.envelope else None
         if marker and marker.mode == "debounce":
             # A call during a run must not start before that run has ended.
@@ -251,7 +253,7 @@ class TaskSlot(MessageSlot):
             return False
         if not marker or marker.mode == "end":
             return True
-        if not self._pass(lambda store: store.start_unique(self.reservation.tag)):
+        if not self._try_start(lambda store: store.start_unique(self.reservation.tag)):
             return False
         if marker.mode == "debounce":
             self._revoke_if_superseded(task_name, marker.key)
@@ -271,7 +273,7 @@ class TaskSlot(MessageSlot):
             )
             revoked.add(headers["id"])
 
-    def _pass(self, operation: Callable[[Store], bool]) -> bool:
+    def _try_start(self, operation: Callable[[Store], bool]) -> bool:
         """Run an operation that lets the job start, or else ends its reservation, and return which."""
         self.released = not self.call_with_retry(operation)
         if self.released:
@@ -285,7 +287,7 @@ class TaskSlot(MessageSlot):
         return not isinstance(since, float) or time.time() - since < max_backoff
 
     def _back_off(self, backoff: Backoff) -> None:
-        """Close the limits that an exception names, and put the current job back as the first that waits for them."""
+        """Suspend the limits that an exception names, and put the current job back as the first that waits for them."""
         task = self.request.task
         # A worker's copy of a broadcast job has a rate_limit of its own.
         own = [
@@ -299,7 +301,7 @@ class TaskSlot(MessageSlot):
             ]
             if not own:
                 logger.error(
-                    "Task %s has no limit %s to back off. Closing the whole task",
+                    "Task %s has no limit %s to back off. Suspending the whole task",
                     task.name,
                     backoff.limit,
                 )
@@ -343,7 +345,7 @@ class TaskSlot(MessageSlot):
         if self.pending_ack and request.task.acks_late:
             self.ack_early()  # A custom request class has acked.
         self.runner.flush_events()
-        attempt = get_attempt(request.request_dict)
+        attempt = get_attempt_key(request.request_dict)
         running_slots[attempt] = self
         try:
             try:
@@ -393,8 +395,8 @@ class TaskSlot(MessageSlot):
         request.on_success(result)
         # Task.retry() raises such a Reject, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
-        is_wanted = REJECT_CAUSE is not FailureCause.REPORTED or should_keep_failed(request.task)
-        if isinstance(reason, Exception) and not self.released and is_wanted:
+        should_keep = REJECT_CAUSE is not FailureCause.REPORTED or should_keep_failed(request.task)
+        if isinstance(reason, Exception) and not self.released and should_keep:
             traceback = describe_failure(value).traceback
             self.dead_letter(f"rejected: {truncate_line(repr(reason))}", REJECT_CAUSE, traceback)
         elif is_retry or error is None or isinstance(error, Ignore):

@@ -11,7 +11,7 @@ from celery.canvas import Signature
 from celery.result import AsyncResult
 
 from celery_strategies.broker.publish import UniqueCall, push_messages
-from celery_strategies.publishing.unique import copy_result, current_batch, resolve
+from celery_strategies.publishing.unique import copy_result, current_batch, resolve_job_id
 from celery_strategies.upstream import capture_messages
 
 
@@ -51,9 +51,11 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
                 results = [signature.apply_async(producer=producer) for signature in signatures]
         finally:
             current_batch.reset(previous)
-        survivors = push_messages(channel, messages)
+        replies = push_messages(channel, messages)
         ids = {
-            call.id: resolve(app.tasks[call.task], channel, call, survivors[call.token, call.queue])
+            call.id: resolve_job_id(
+                app.tasks[call.task], channel, call, replies[call.token, call.queue]
+            )
             for call in chain.from_iterable(messages.values())
             if isinstance(call, UniqueCall)
         }

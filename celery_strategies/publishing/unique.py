@@ -17,14 +17,13 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
 from celery import Celery, Task, states
-from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
 from celery_strategies import upstream
 from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
-from celery_strategies.broker.publish import Survivor, UniqueCall, push_unique, release_unique
+from celery_strategies.broker.publish import PublishResult, UniqueCall, push_unique, release_unique
 from celery_strategies.errors import (
     ImproperlyConfigured,
     UniqueKeyError,
@@ -34,6 +33,7 @@ from celery_strategies.errors import (
 from celery_strategies.publishing.declarations import Target, build_decorator, get_declaration
 from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_PROPERTY
 from celery_strategies.settings import read_settings
+from celery_strategies.upstream import stores_results
 
 if TYPE_CHECKING:
     from celery.worker.request import Request
@@ -159,7 +159,7 @@ def _declare(name: str, declaration: UniqueDeclaration) -> Callable[[Target], Ta
     return build_decorator(name, attach)
 
 
-def is_in_use() -> bool:
+def has_unique_tasks() -> bool:
     """Return whether this process has declared a unique or debounced task."""
     return _extend_send_task.cache_info().currsize > 0
 
@@ -201,10 +201,10 @@ class _Publisher:
             self._kind = "step"  # An equal job would store no result for this caller.
         self._is_debounced = declaration.mode == "debounce" and self._kind == "call"
         self._token = uuid.uuid4().hex
-        self._survivor_id: str | None = None
+        self._existing_id: str | None = None
 
     def publish(self, send_task: Callable[..., Any]) -> Any:
-        """Call Celery's ``send_task``, and return the result of the job that stands for the call."""
+        """Call Celery's ``send_task``, and return the result of the new job, or of the existing one."""
         options = self._options
         self._arguments = self._encode_arguments(
             options.get("args") or (), options.get("kwargs") or {}
@@ -221,11 +221,11 @@ class _Publisher:
         add_to_parent = options.pop("add_to_parent", True)
         with (
             self._app.producer_or_acquire(producer) as producer,
-            upstream.override_put(producer, self._put, lambda: self._survivor_id is not None),
+            upstream.override_put(producer, self._put, lambda: self._existing_id is not None),
         ):
             result = send_task(**options, producer=producer, add_to_parent=False)
-        if self._survivor_id is not None:
-            result = copy_result(result, self._survivor_id)
+        if self._existing_id is not None:
+            result = copy_result(result, self._existing_id)
         if add_to_parent and (parent := self._app.current_worker_task):
             parent.add_trail(result)
         return result
@@ -265,9 +265,9 @@ class _Publisher:
         if (batch := current_batch.get()) is not None:
             batch[list_name].append(call)
         elif (
-            survivor_id := resolve(self._task, channel, call, push_unique(channel, call))
+            job_id := resolve_job_id(self._task, channel, call, push_unique(channel, call))
         ) != call.id:
-            self._survivor_id = survivor_id
+            self._existing_id = job_id
 
     def _build_call(self, queue: str, priority: int, envelope: dict[str, Any]) -> UniqueCall:
         """Describe the call for the script."""
@@ -310,23 +310,21 @@ class _Publisher:
         )
 
 
-def resolve(task: Task, channel: Any, call: UniqueCall, survivor: Survivor) -> str:
-    """Return the id of the job that stands for a call, after publishing the call again if its survivor has ended.
+def resolve_job_id(task: Task, channel: Any, call: UniqueCall, published: PublishResult) -> str:
+    """Return the id of the new or the existing job, after publishing the call again if the existing job has ended.
 
     Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
     """
-    if call.mode == "end" and survivor.is_reserved and _has_result(task, survivor.id):
-        return push_unique(channel, call._replace(finished_id=survivor.id)).id
-    return survivor.id
+    if call.mode == "end" and published.is_reserved and _has_result(task, published.id):
+        return push_unique(channel, call._replace(finished_id=published.id)).id
+    return published.id
 
 
 def _has_result(task: Task, task_id: str) -> bool:
     """Return whether the result backend has a job's final state."""
     backend: Any = task.backend
-    is_readable = (
-        not task.ignore_result and backend.persistent and not isinstance(backend, DisabledBackend)
-    )
-    return bool(is_readable and backend.get_state(task_id) in states.READY_STATES)
+    is_readable = not task.ignore_result and stores_results(backend)
+    return is_readable and backend.get_state(task_id) in states.READY_STATES
 
 
 def copy_result(result: AsyncResult[Any], task_id: str) -> AsyncResult[Any]:
@@ -375,7 +373,6 @@ def release_on_stock_worker(request: Request, **_: object) -> None:
     """Free the key of a job that a stock worker has received. This is a receiver of ``task_received``."""
     message: Any = request.message
     marker = UniqueMarker.from_envelope(upstream.get_envelope(message))
-    if marker is not None and hasattr(
-        message.channel, "pool"
-    ):  # A slot's message has no such channel.
+    # Only Kombu's Redis channel has a pool. A slot frees the key itself.
+    if marker is not None and hasattr(message.channel, "pool"):
         release_unique(message.channel, marker)

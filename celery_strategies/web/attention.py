@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
-from celery_strategies.admin.formatting import format_count, format_pause, format_task
+from celery_strategies.admin.formatting import format_age, format_count, format_pause, format_task
 from celery_strategies.admin.snapshot import Limit
-from celery_strategies.web.rendering import build_url, format_age
+from celery_strategies.web.rendering import build_url
 
 #: The overview names this many failure groups, and this many pauses. One more entry counts the others.
 MAX_FAILURE_GROUPS, MAX_PAUSES = 3, 20
@@ -90,12 +90,14 @@ def _check_failures(snapshot: Snapshot, groups: Sequence[FailureGroup]) -> Itera
 
 
 def _check_backoffs(snapshot: Snapshot) -> Iterator[Problem]:
-    """Report the limits that jobs have closed, in one entry."""
-    if closed := [limit for limit in snapshot.task_limits.values() if limit.backoff_until_ms]:
+    """Report the limits that jobs have suspended, in one entry."""
+    if suspended := [limit for limit in snapshot.task_limits.values() if limit.backoff_until_ms]:
         others = (
-            f", as is true of {format_count(len(closed) - 1, 'more limit')}" if closed[1:] else ""
+            f", as is true of {format_count(len(suspended) - 1, 'more limit')}"
+            if suspended[1:]
+            else ""
         )
-        message = f"{closed[0].name} is closed because a job has raised Backoff{others}"
+        message = f"{suspended[0].name} is suspended because a job has raised Backoff{others}"
         yield Problem("back-off", "warning", message, build_url("limits"))
 
 

@@ -22,7 +22,7 @@ MAX_OVERDUE_SECONDS = 30
 
 
 @dataclass(frozen=True)
-class FailureCount:
+class FailureSummary:
     """The failure groups of each queue, at the time ``now_ms``."""
 
     now_ms: int
@@ -51,18 +51,18 @@ class FailureCache:
         self.app = app
         #: Why the latest count failed, or None if it succeeded.
         self.error: str | None = None
-        self._count: FailureCount | None = None
+        self._count: FailureSummary | None = None
         self._expires_at = 0.0
         self._lock = Lock()
         self._thread: Thread | None = None
 
-    def get(self, snapshot: Snapshot) -> FailureCount | None:
+    def get(self, snapshot: Snapshot) -> FailureSummary | None:
         """Return the latest count, or None until the first has ended."""
         queues = [queue.name for queue in snapshot.queues.values() if queue.counts.failed]
         if not queues:
             self._count, self.error = None, None
             self.expire()
-            return FailureCount(snapshot.now_ms, {})
+            return FailureSummary(snapshot.now_ms, {})
         with self._lock:
             is_counting = self._thread is not None and self._thread.is_alive()
             overdue = time.monotonic() - self._expires_at
@@ -87,7 +87,7 @@ class FailureCache:
             with connect(self.app) as store:
                 jobs = Jobs(self.app, store)
                 groups = {name: jobs.group_failures(JobSelector(queue=name)) for name in queues}
-            self._count, self.error = FailureCount(now_ms, groups), None
+            self._count, self.error = FailureSummary(now_ms, groups), None
         except StrategiesError as error:
             self.error = str(error)
         self._expires_at = time.monotonic() + IDLE_TO_CPU_RATIO * (time.thread_time() - cpu_start)

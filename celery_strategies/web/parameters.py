@@ -9,22 +9,14 @@ from typing import Any, TypeAlias
 from flask import request
 
 from celery_strategies.admin import JobSelector
+from celery_strategies.admin.formatting import parse_duration
 
-SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 #: The URL parameters that select jobs. Those of ``LIST_FILTERS`` can be repeated.
 TEXT_FILTERS = ("queue", "task", "tenant", "error", "reason", "worker")
 AGE_FILTERS = ("older_than", "newer_than")
 LIST_FILTERS = {"state": "states", "id": "ids"}
 
 Filters: TypeAlias = Mapping[str, list[str]]
-
-
-def parse_duration(text: str) -> float:
-    """Convert a duration such as ``10m`` to seconds."""
-    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhd])", text.strip())
-    if match is None:
-        raise ValueError(f"{text!r} is not a duration such as 30s, 10m, 2h or 1d")
-    return float(match[1]) * SECONDS_PER_UNIT[match[2]]
 
 
 def parse_integer(name: str, text: str) -> int:

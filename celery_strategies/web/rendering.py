@@ -26,7 +26,6 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
     environment.filters.update(
         {name: value for name, value in vars(formatting).items() if name.startswith("format_")},
         format_number=format_number,
-        format_age=format_age,
         truncate_line=truncate_line,
         wrap_at_dots=wrap_at_dots,
     )
@@ -77,13 +76,6 @@ def build_element_id(*names: object) -> str:
 def format_number(number: int | None) -> str:
     """Format a count, such as ``1,200``."""
     return formatting.UNKNOWN if number is None else f"{number:,}"
-
-
-def format_age(time_ms: int | None, now_ms: int) -> str:
-    """Format the time that has passed since *time_ms*."""
-    if time_ms is None:
-        return formatting.UNKNOWN
-    return formatting.format_duration((now_ms - time_ms) / 1000)
 
 
 def wrap_at_dots(name: str) -> Markup:

@@ -57,7 +57,7 @@ def configure_worker(worker: WorkController) -> None:
             worker.options.get("consumer_priority"),
         )
         if not _uses_strategies(worker, settings):
-            if unique.is_in_use():
+            if unique.has_unique_tasks():
                 signals.task_received.connect(unique.release_on_stock_worker)
             return
         validate_platform()

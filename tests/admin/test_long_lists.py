@@ -10,11 +10,11 @@ import pytest
 from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot, iter_audit_log
 from celery_strategies.broker.browse import MAX_BATCH_BYTES, MessageReader
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.editing import MAX_DISTANCE
+from celery_strategies.broker.editing import MAX_LREM_DEPTH
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.queries import get_kombu_lists
 
-COUNT = 3 * MAX_DISTANCE
+COUNT = 3 * MAX_LREM_DEPTH
 UNWANTED = JobSelector(queue="jobs", task="unwanted")
 WANTED = [number for number in range(COUNT) if number % 3]
 
@@ -168,5 +168,5 @@ def test_an_operation_changes_no_more_jobs_than_its_dry_run_has_counted(app, sto
 def test_a_list_says_that_it_may_miss_jobs_while_another_operator_scans(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
     jobs, flags = Jobs(app, store), []
-    jobs.delete(UNWANTED, on_progress=lambda _: flags.append(jobs.list().is_unstable))
-    assert (flags[-1], jobs.list().is_unstable) == (True, False)
+    jobs.delete(UNWANTED, on_progress=lambda _: flags.append(jobs.list().may_be_incomplete))
+    assert (flags[-1], jobs.list().may_be_incomplete) == (True, False)

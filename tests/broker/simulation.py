@@ -129,12 +129,12 @@ class Simulation:
             id_placeholder="placeholder" if is_debounced else None,
         )  # fmt: skip
         self.store.loses_next_reply = not job.is_retry and self.random.random() < 0.2
-        survivor = self.store.run_script("publish_unique", *call.get_arguments())[0].decode()
+        job_id = self.store.run_script("publish_unique", *call.get_arguments())[0].decode()
         if holder and not job.is_retry:
-            assert survivor == holder.name.rstrip("r"), f"{job} is a duplicate of {holder}"
+            assert job_id == holder.name.rstrip("r"), f"{job} is a duplicate of {holder}"
             job = holder
         else:
-            assert survivor == call.id, f"{job} was dropped for {survivor}"
+            assert job_id == call.id, f"{job} was dropped for {job_id}"
             model.publish(job)
             if not job.is_retry or (
                 marker.mode == "end" and holder and holder.name.rstrip("r") == call.id
@@ -227,7 +227,7 @@ class Simulation:
         return may_start
 
     def back_off(self, worker: Worker, slot: int, delay_ms: int) -> None:
-        """Close the first limit of a running job."""
+        """Suspend the first limit of a running job."""
         delivery = worker.deliveries[slot]
         limit, message = LimitId.for_task(delivery.job.limits[0].name), delivery.reservation.message
         call = partial(self.store.back_off, message=message, delay=delay_ms / 1000, target=[limit])

@@ -75,7 +75,7 @@ class KeyedProducer:
                 )
             # A call with an errback is never dropped.
             signature, since = workload.build_signature(job).set(link_error=None), time.time()
-            if (survivor := signature.apply_async().id) == job.id:
+            if (job_id := signature.apply_async().id) == job.id:
                 workload.record_publish(since, job)
             else:
-                workload.cluster.journal.record("merged", since, job=survivor, attempt=job.call)
+                workload.cluster.journal.record("merged", since, job=job_id, attempt=job.call)

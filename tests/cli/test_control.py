@@ -120,7 +120,7 @@ def test_an_unknown_name_is_rejected(app, command, line, output):
     ("line", "output"),
     [
         ("puase jobs", "unknown command puase; did you mean pause?"),
-        ("pause jobs --for 10", "must be a duration such as 30s, 10m, 2h or 1d"),
+        ("pause jobs --for 10", "'10' is not a duration such as 30s, 10m, 2h or 1d"),
         ("pause jobs ''", "must not be empty"),
         ("weight jobs acme 0", "To stop a tenant, use `pause`"),
         ("weight jobs acme", "specify either a weight or --reset"),

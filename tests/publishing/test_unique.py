@@ -140,7 +140,7 @@ def test_each_queue_of_a_topic_exchange_gets_one_copy(app, declare, redis):
     assert [redis.client.llen(name) for name in "ab"] == [1, 1]
 
 
-def test_a_batch_keeps_its_order_and_returns_the_survivors(app, declare, redis):
+def test_a_batch_keeps_its_order_and_returns_the_existing_jobs(app, declare, redis):
     sync, work = declare(unique()), app.tasks["work"]
     earlier = sync.delay("old")
     results = asyncio.run(

@@ -278,7 +278,7 @@ def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worke
     assert web1.acquire(reservation, TaskLimit("api", LimitRule(None, 1, 100), cost=40))
     outcome = encode_outcome("backoff", "sync", 1)
     store.back_off(reservation.tag, reservation.message, 600, [LimitId.for_task("api")], outcome)
-    assert "api is closed because a job has raised Backoff" in client.read()
+    assert "api is suspended because a job has raised Backoff" in client.read()
     assert re.match(
         "api backing off until .* weighted: 40 units used", client.read_rows("limits")[0]
     )

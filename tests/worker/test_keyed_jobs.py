@@ -191,7 +191,7 @@ def api():
 
 
 @pytest.mark.slow
-def test_a_429_closes_one_key_on_all_workers_and_fails_no_job(
+def test_a_429_suspends_one_key_on_all_workers_and_fails_no_job(
     app, redis, tasks, start_worker, api, command
 ):
     workers = [
@@ -205,14 +205,14 @@ def test_a_429_closes_one_key_on_all_workers_and_fails_no_job(
     command("resume jobs")
     key = "strategies:limit:task:call_api[busy]"
     opens_at = (
-        int(wait_until(lambda: redis.client.hget(key, "backoff_until"), "the limit is closed"))
+        int(wait_until(lambda: redis.client.hget(key, "backoff_until"), "the limit is suspended"))
         / 1000
     )
     assert set(wait_until_ready(app, *results)) == {"SUCCESS"}
     assert {result.result for result in results} == {0}, "a retry was spent"
     during = [each for each in api.requests if opens_at - Api.RETRY_AFTER < each[0] < opens_at]
     counts = Counter(account for _, account, _ in during)
-    # The other three slots may have started their jobs just before the limit closed.
+    # The other three slots may have started their jobs just before the limit was suspended.
     assert counts["busy"] <= 3 < counts["calm"]
     busy = [(at, job_id) for at, account, job_id in api.requests if account == "busy"]
     after = [each for each in busy if each[0] >= opens_at]
@@ -220,7 +220,7 @@ def test_a_429_closes_one_key_on_all_workers_and_fails_no_job(
     assert all(at >= opens_at + number / 20 - 0.001 for number, (at, _) in enumerate(after))
 
 
-def test_endless_backoff_ends_in_a_failure_and_closes_a_task_without_limits(
+def test_endless_backoff_ends_in_a_failure_and_suspends_a_task_without_limits(
     app, tasks, start_worker, log
 ):
     first, second = tasks["refused"].delay("a"), tasks["refused"].delay("b")

@@ -1,4 +1,4 @@
--- Close limits for some time, and make a running job the first that waits for them. Without limits, close its task.
+-- Suspend limits for some time, and make a running job the first that waits for them. Without limits, suspend its task.
 -- ARGV: prefix, delivery tag, message, delay (ms), outcome (Outcome in stats.py), task name (optional), limit id, ...
 --   With a task name, the one limit is that of the task's pause: see pause.lua.
 -- Returns: 1, or 0 if the reservation had ended

@@ -11,12 +11,12 @@ from typing import NamedTuple
 from flask import Blueprint, Response, request
 
 from celery_strategies.admin import Control, Retention
-from celery_strategies.admin.formatting import format_pause
+from celery_strategies.admin.formatting import format_pause, parse_duration
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import ALL_TENANTS, parse_limit_rule
 from celery_strategies.web.context import get_dashboard
-from celery_strategies.web.parameters import parse_duration, parse_integer
+from celery_strategies.web.parameters import parse_integer
 from celery_strategies.web.rendering import render
 
 blueprint = Blueprint("control", __name__)
@@ -32,7 +32,7 @@ class Target(NamedTuple):
     def describe(self, action: str) -> str:
         """Return the target's name for a message."""
         if self.task is not None:
-            return f"task {self.task}"
+            return f"task limit {self.task}" if action == "limit" else f"task {self.task}"
         if self.tenant == ALL_TENANTS and action == "limit":
             return f"each tenant in {self.queue}"
         return f"tenant {self.tenant} in {self.queue}" if self.tenant else f"queue {self.queue}"

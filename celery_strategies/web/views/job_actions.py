@@ -20,7 +20,7 @@ from celery_strategies.web.rendering import render
 from celery_strategies.web.views.control import render_result
 
 
-class Verb(NamedTuple):
+class JobAction(NamedTuple):
     """How the dashboard presents a method of :class:`~celery_strategies.admin.Jobs`."""
 
     label: str
@@ -31,26 +31,26 @@ class Verb(NamedTuple):
     states: AbstractSet[JobState]
 
 
-VERBS = {
-    "retry": Verb(
+JOB_ACTIONS = {
+    "retry": JobAction(
         "Retry",
         "retried",
         "Each failed job goes to the back of its queue, for one more attempt.",
         {JobState.FAILED},
     ),
-    "run_now": Verb(
+    "run_now": JobAction(
         "Run now",
         "made due",
         "Jobs with an ETA in the future become due. Pauses and limits still apply.",
         {JobState.SCHEDULED, *QUEUED_STATES},
     ),
-    "move": Verb(
+    "move": JobAction(
         "Move",
         "moved",
         "Queued and scheduled jobs go to the back of the other queue.",
         {JobState.SCHEDULED, *QUEUED_STATES},
     ),
-    "delete": Verb(
+    "delete": JobAction(
         "Delete",
         "deleted",
         "This cannot be undone. Running jobs stay.",
@@ -65,7 +65,7 @@ blueprint = Blueprint("job_actions", __name__)
 def confirm() -> Response:
     """Return the dialog. For a move, it first asks for the queue, on which the count depends."""
     verb, selector = _parse_request()
-    context = {"verb": VERBS[verb], "filters": get_filters()}
+    context = {"verb": JOB_ACTIONS[verb], "filters": get_filters()}
     if verb == "move" and "to" not in request.args:
         queues = [each for each in get_snapshot().queues.values() if each.name != selector.queue]
         return render("dialogs/destination.html", queues=queues, **context)
@@ -78,7 +78,7 @@ def apply() -> Response:
     verb, selector = _parse_request()
     result = _run(verb, selector, dry_run=False)
     destination = f" to {request.args['to']}" if verb == "move" else ""
-    lines = [f"{format_count(result.changed)} {VERBS[verb].participle}{destination}"]
+    lines = [f"{format_count(result.changed)} {JOB_ACTIONS[verb].participle}{destination}"]
     lines += [f"{format_count(count)} skipped: {why}" for why, count in result.skipped.items()]
     missing = len(selector.ids or ()) - result.changed - sum(result.skipped.values())
     if missing > 0:
@@ -90,8 +90,8 @@ def _parse_request() -> tuple[str, JobSelector]:
     """Return the verb and the selector in the URL."""
     verb, scope = request.args.get("verb", ""), request.args.get("scope")
     filters = get_filters(keep_empty=True)
-    if verb not in VERBS:
-        raise ValueError(f"verb must be one of {', '.join(VERBS)}")
+    if verb not in JOB_ACTIONS:
+        raise ValueError(f"verb must be one of {', '.join(JOB_ACTIONS)}")
     # A misspelled filter would otherwise widen the selection.
     if unknown := request.args.keys() - {"verb", "scope", "to", *filters}:
         raise ValueError(f"unknown parameter {min(unknown)}")

@@ -21,7 +21,7 @@ from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import Filters, build_selector, get_filters, get_integer
 from celery_strategies.web.rendering import render
 from celery_strategies.web.tables import PAGE_SIZE
-from celery_strategies.web.views.job_actions import VERBS
+from celery_strategies.web.views.job_actions import JOB_ACTIONS
 
 #: Seconds after which a list shows what it has found so far, and offers a longer search.
 LIST_TIMEOUT = 0.7
@@ -44,7 +44,7 @@ def list_jobs() -> Response:
         offset=get_integer("offset"),
         counts=counts,
         total=sum(counts[state.value] for state in states) if counts else None,
-        verbs={name: verb for name, verb in VERBS.items() if verb.states & states},
+        verbs={name: verb for name, verb in JOB_ACTIONS.items() if verb.states & states},
     )
 
 

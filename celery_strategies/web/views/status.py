@@ -1,4 +1,4 @@
-"""The pages that show the cached snapshot, and so cost Redis nothing."""
+"""The pages that show the cached snapshot and the cached failure groups."""
 
 from __future__ import annotations
 
