@@ -184,7 +184,7 @@ def mark_blocked(
 
     if not (options.ordered or options.single_active):
         return job_lists
-    heads = {get_sequence(each): each.throttled_by for each in subqueues if each.throttled_by}
+    heads = {get_sequence(each): each.throttled_by for each in subqueues if each.waits_for}
     heads.pop(None, None)
     return [
         each if each.throttled_by else each._replace(blocked_by=heads.get(get_sequence(each)))

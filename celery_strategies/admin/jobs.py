@@ -179,7 +179,7 @@ class Jobs:
                 return "revoked" if job.is_revoked else "expired"
             if _is_broadcast_queue(job.queue):
                 return "broadcast"
-            replacement = rewrite_message(message.raw, sent_at=time.time())
+            replacement = rewrite_message(message.raw, sent_at=time.time(), has_failed=True)
             return Edit(message, replacement, job.queue, job.priority or 0)
 
         return operation.run(retry, dry_run, on_progress)
@@ -431,9 +431,13 @@ class _Operation:
             if isinstance(decision, Edit):
                 edits.append(decision)
                 self._unchanged_ids.discard(job.id)
-            elif decision is not None:
+            elif decision is not None and not self._was_changed(job):
                 self._skipped[decision].add(get_fingerprint(message.raw))
         return edits
+
+    def _was_changed(self, job: Job) -> bool:
+        """Return whether a job that was selected by its id has been changed, after which it may be seen again."""
+        return job.id in (self.search.selector.ids or ()) and job.id not in self._unchanged_ids
 
     def _count(self, changed: int) -> None:
         """Add to the number of changed jobs, and report the progress."""

@@ -54,8 +54,7 @@ def _could_run(queue: Queue, job_list: JobList, now_ms: int) -> bool:
         queue.limit,
         *([queue.tenants[job_list.tenant].limit] if job_list.is_subqueue else ()),
     ]
-    is_throttled = job_list.throttled_by or job_list.blocked_by
-    return not is_throttled and all(limit.get_capacity(now_ms) for limit in limits)
+    return not job_list.waits_for and all(limit.get_capacity(now_ms) for limit in limits)
 
 
 def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int) -> Latency | None:

@@ -9,7 +9,12 @@ from typing import Any, NamedTuple
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope
+from celery_strategies.broker.models import (
+    BACKOFF_SINCE_PROPERTY,
+    FAILED_BEFORE_PROPERTY,
+    SEQUENCE_HEADER,
+    Envelope,
+)
 from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_HEADER, SENT_AT_PROPERTY
 
 
@@ -76,7 +81,12 @@ def _parse_time(value: Any) -> int | None:
 
 
 def rewrite_message(
-    raw: bytes, *, queue: str | None = None, sent_at: float | None = None, clear_eta: bool = False
+    raw: bytes,
+    *,
+    queue: str | None = None,
+    sent_at: float | None = None,
+    clear_eta: bool = False,
+    has_failed: bool = False,
 ) -> bytes:
     """Return a message with a changed envelope. A message that is not a Kombu envelope is returned as it is.
 
@@ -85,6 +95,7 @@ def rewrite_message(
         queue: The new queue, to which the job's retries then go as well.
         sent_at: The new time of publication, in Unix seconds. The job's earlier waits are then forgotten.
         clear_eta: Whether to remove the ETA from the headers.
+        has_failed: Whether the job is retried after a failure. Like a moved job, it then loses its position.
     """
     try:
         envelope = json.loads(raw)  # Not Kombu's decoder, so that typed values stay as they are.
@@ -95,6 +106,10 @@ def rewrite_message(
             properties[SENT_AT_PROPERTY] = round(sent_at, 3)
             properties.pop(DUE_AT_PROPERTY, None)
             properties.pop(BACKOFF_SINCE_PROPERTY, None)
+        if has_failed:
+            properties[FAILED_BEFORE_PROPERTY] = True
+        if (has_failed or queue is not None) and envelope.get("headers"):
+            envelope["headers"].pop(SEQUENCE_HEADER, None)
         if clear_eta and (envelope["headers"] or {}).get("eta"):
             envelope["headers"]["eta"] = None
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError):

@@ -483,4 +483,4 @@ def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId])
         or (job_list.throttled_by or job_list.blocked_by) in paused
     ):
         return JobState.PAUSED
-    return JobState.THROTTLED if job_list.throttled_by or job_list.blocked_by else JobState.WAITING
+    return JobState.THROTTLED if job_list.waits_for else JobState.WAITING

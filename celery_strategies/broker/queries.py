@@ -66,6 +66,13 @@ class JobList(NamedTuple):
     unblocked_at: float = math.inf
     #: The limit for which an earlier job of the same ordered sequence waits.
     blocked_by: LimitId | None = None
+    #: Whether ``throttled_by`` is the pause or the back-off of a task, and has ended.
+    is_resumed: bool = False
+
+    @property
+    def waits_for(self) -> LimitId | None:
+        """The task limit that holds these jobs back, if any."""
+        return None if self.is_resumed else self.throttled_by or self.blocked_by
 
     @property
     def is_subqueue(self) -> bool:
@@ -357,6 +364,9 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
             finish_times[priority, subqueue] = finish_times.get(
                 (priority, SubqueueId(subqueue.tenant)), math.inf
             )
+    resumed = _find_ended_pauses(
+        store, {subqueue.limit for _, subqueue in throttled if subqueue.limit}
+    )
     return [
         JobList(
             store.keys.jobs(queue, priority, subqueue),
@@ -366,9 +376,21 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
             *subqueue,
             finish_time,
             unblocked_at[priority, subqueue],
+            is_resumed=subqueue.limit in resumed,
         )
         for (priority, subqueue), finish_time in finish_times.items()
     ]
+
+
+def _find_ended_pauses(store: Store, limit_ids: Iterable[LimitId]) -> set[LimitId]:
+    """Return those limits that belong to the pause of a task which is neither paused nor backing off any more."""
+    records = get_limits(store, [each for each in limit_ids if each.paused_task is not None])
+    now_ms = get_time_ms(store) if records else 0
+    return {
+        limit_id
+        for limit_id, record in records.items()
+        if max(record.paused_until_ms, record.backoff_until_ms) <= now_ms
+    }
 
 
 def get_limits(

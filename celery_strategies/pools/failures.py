@@ -17,7 +17,13 @@ from celery.worker.strategy import proto1_to_proto2
 from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_repr, safe_str
 
-from celery_strategies.broker.models import Failure, FailureCause, RaisedError, decode_envelope
+from celery_strategies.broker.models import (
+    FAILED_BEFORE_PROPERTY,
+    Failure,
+    FailureCause,
+    RaisedError,
+    decode_envelope,
+)
 from celery_strategies.consumer.messages import build_message
 from celery_strategies.errors import StrategiesError
 from celery_strategies.upstream import stores_results
@@ -103,9 +109,11 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
+    # After an operator's retry, it may be that of the job's previous run.
+    is_first_report = failure.attempt == 1 and not request.properties.get(FAILED_BEFORE_PROPERTY)
     if (
         failure.cause is FailureCause.WORKER_LOST
-        and (failure.attempt == 1 or state != states.FAILURE)
+        and (is_first_report or state != states.FAILURE)
         and state in states.READY_STATES
     ):
         # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
@@ -165,6 +173,7 @@ def _build_request(app: Celery, raw_message: bytes) -> Context | None:
             reply_to=message.properties.get("reply_to"),
             correlation_id=message.properties.get("correlation_id"),
             delivery_info=message.delivery_info or {},
+            properties=message.properties,
         )
         body = message.decode()
         if "task" not in fields:

@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.pools.coroutines import defer_retry
-from celery_strategies.pools.running import get_current_slot, note_raised_exception
+from celery_strategies.pools.running import find_slot, note_raised_exception
 from celery_strategies.utils import override_item
 
 logger = get_logger(__name__)
@@ -95,7 +95,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
     def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
         """Publish a task. A running job's retry goes through its slot, and in a coroutine is deferred."""
         # Before the publish, after which another slot may run the retry under the same id.
-        slot = get_current_slot(str(options.get("task_id"))) if options.get("retries") else None
+        slot = find_slot(options.get("task_id")) if options.get("retries") else None
         if slot is not None:
             # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
             sequence_id = None if name == "celery.chord_unlock" else slot.reservation.sequence_id

@@ -261,7 +261,12 @@ class TaskRunner(Consumer):
         if content_type:
             # The strategy has already decoded the body, so the tracer need not.
             body, content_type = request.message.payload, None
-        get_slot(request.message).run_task(
+        slot = get_slot(request.message)
+        if slot.is_superseded:  # It would undo the work of the later job.
+            logger.info("Task %s[%s] is discarded, because a later call has started", name, task_id)
+            upstream.discard(request, "superseded")
+            return
+        slot.run_task(
             request,
             partial(target, name, task_id, fields, body, content_type, encoding),
             TimeLimits(soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard),

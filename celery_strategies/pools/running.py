@@ -19,13 +19,21 @@ def get_attempt_key(request: Any) -> tuple[str, str]:
     return str(request.get("id")), str((request.get("properties") or {}).get("delivery_tag"))
 
 
-def get_current_slot(task_id: object = None) -> TaskSlot | None:
-    """Return the slot of the job in whose code the caller runs, if any, and if the job has the given id."""
+def get_current_slot() -> TaskSlot | None:
+    """Return the slot of the job in whose code the caller runs, if any."""
     # The bottom of the stack is the job itself. Above it are tasks that the job has called directly.
     for task in task_stack.stack:
-        attempt = get_attempt_key(task.request_stack.stack[0])
-        return running_slots.get(attempt) if task_id is None or str(task_id) == attempt[0] else None
+        return running_slots.get(get_attempt_key(task.request_stack.stack[0]))
     return None
+
+
+def find_slot(task_id: object) -> TaskSlot | None:
+    """Return the slot that runs a job. The caller may also be a thread that the job has started."""
+    slot = get_current_slot()
+    if slot is not None and str(slot.request.id) == str(task_id):
+        return slot
+    attempts = reversed(running_slots.copy().items())
+    return next((slot for (job_id, _), slot in attempts if job_id == str(task_id)), None)
 
 
 def is_in_eager_call() -> bool:
@@ -35,7 +43,7 @@ def is_in_eager_call() -> bool:
 
 def note_raised_exception(task_id: object, **_: object) -> None:
     """Tell a job's slot which exception is being handled. This is a receiver of ``task_failure``."""
-    if slot := get_current_slot(task_id):
+    if slot := find_slot(task_id):
         slot.raised = sys.exc_info()[1]
 
 

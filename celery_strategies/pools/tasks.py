@@ -16,7 +16,7 @@ from celery.exceptions import Ignore, InvalidTaskError, Reject, Retry
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker.request import Request
-from celery.worker.state import revoked, task_ready
+from celery.worker.state import task_ready
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
@@ -89,6 +89,8 @@ class TaskSlot(MessageSlot):
     time_limits: TimeLimits
     #: Whether the current job has published a retry.
     has_retried = False
+    #: Whether the current job is debounced, and a later job of its key has started.
+    is_superseded: bool = False
     #: The limits that the current job's task declares for it.
     limits: Sequence[TaskLimit] = ()
     #: The exception of the current job. Celery reports another if this one cannot be pickled.
@@ -128,6 +130,7 @@ class TaskSlot(MessageSlot):
         """
         message.accept = self.runner.accept_content
         self.has_retried, self.raised, self.limits = False, None, ()
+        self.is_superseded = False
         try:
             self.runner.handle_message(message)
         except ConnectionLost:
@@ -256,22 +259,19 @@ class TaskSlot(MessageSlot):
         if not self._try_start(lambda store: store.start_unique(self.reservation.tag)):
             return False
         if marker.mode == "debounce":
-            self._revoke_if_superseded(task_name, marker.key)
+            self._prepare_debounced(marker.key)
         return True
 
-    def _revoke_if_superseded(self, task_name: str, key: str) -> None:
-        """Make Celery discard a debounced job if a later one has started, whose work it might otherwise undo."""
-        headers = self.envelope["headers"]
-        generation = headers.get(GENERATION_HEADER)
-        if isinstance(generation, int) and not self.call_with_retry(
+    def _prepare_debounced(self, key: str) -> None:
+        """Check whether a later job of a debounce key has started, and route the job's retries to its queue."""
+        generation = self.envelope["headers"].get(GENERATION_HEADER)
+        self.is_superseded = isinstance(generation, int) and not self.call_with_retry(
             lambda store: store.start_generation(key, generation)
-        ):
-            logger.info(
-                "Task %s[%s] is discarded, because a later call has started",
-                task_name,
-                headers["id"],
-            )
-            revoked.add(headers["id"])
+        )
+        # The message is that of the last call, which does not know where the job was published or moved to.
+        delivery_info = self.envelope["properties"]["delivery_info"]
+        if not delivery_info.get("exchange"):
+            delivery_info["routing_key"] = self.reservation.queue
 
     def _try_start(self, operation: Callable[[Store], bool]) -> bool:
         """Run an operation that lets the job start, or else ends its reservation, and return which."""

@@ -25,6 +25,12 @@ def is_termination_recorded(request: Request) -> bool:
     return any(getattr(request, name) for name in ("_already_revoked", "_already_cancelled"))
 
 
+def discard(request: Request, reason: str) -> None:
+    """Record a job as revoked and ack it. Unlike a revoke, this does not affect other jobs with the same id."""
+    announce: Any = getattr(request, "_announce_revoked")  # noqa: B009  # The stubs lack it.
+    announce(reason, terminated=False, signum=None, expired=False)
+
+
 def set_context_key(task: Task, get_key: Callable[[], object]) -> None:
     """Make Celery look up the current task and its request by *get_key* rather than by the thread's id."""
     stacks: tuple[Any, ...] = (task_stack, task.request_stack)

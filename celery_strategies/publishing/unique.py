@@ -209,7 +209,9 @@ class _Publisher:
         self._arguments = self._encode_arguments(
             options.get("args") or (), options.get("kwargs") or {}
         )
-        if self._arguments is None:
+        # The scripts cannot see the expiry of protocol 1, which is in the body.
+        has_hidden_expiry = options.get("expires") and self._app.conf.task_protocol == 1
+        if self._arguments is None or (has_hidden_expiry and not self._is_debounced):
             return send_task(**options)
         if not self._task.ignore_result:
             options["ignore_result"] = False  # Other callers may come to wait for this job.

@@ -12,6 +12,7 @@ import pytest
 
 from celery_strategies.admin import Control, Jobs, JobSelector, JobState, collect_snapshot
 from celery_strategies.broker.models import (
+    SEQUENCE_HEADER,
     Placement,
     QueueOptions,
     QueueSpec,
@@ -236,6 +237,51 @@ def test_a_delayed_retry_that_is_run_now_stays_first_in_its_group(
     assert drain(web1) == ""
     assert jobs.run_now(JobSelector()).changed == 1
     assert drain(web1) == "retry second"
+
+
+def publish_retry(app, web1, name, **options):
+    """Publish the retry of a group's next job, as that job would."""
+    reservation = web1.fetch()
+    headers = {"fair_key": "acme", SEQUENCE_HEADER: reservation.sequence_id}
+    app.send_task("work", (name,), task_id=name, retries=1, headers=headers, **options)
+    web1.store.classify_retry(reservation.tag)
+    web1.store.ack(reservation.tag)
+
+
+def test_a_retry_that_no_worker_has_fetched_stays_first_when_it_is_run_now(
+    app, jobs, store, publish, fake_worker
+):
+    store.set_queue_options("jobs", replace(FAIR, ordered=True, tenant_default_limit=LimitRule(1)))
+    publish("first second", tenant="acme")
+    web1 = fake_worker()
+    publish_retry(app, web1, "first", countdown=600)
+    result = jobs.run_now(JobSelector(ids=["first"]))
+    assert (result.changed, result.skipped) == (1, {})
+    assert drain(web1) == "first second"
+
+
+def test_a_job_that_celery_had_retried_joins_the_end_of_its_group(
+    app, jobs, store, publish, fake_worker
+):
+    store.set_queue_options("jobs", replace(FAIR, ordered=True, tenant_default_limit=LimitRule(1)))
+    publish("first second", tenant="acme")
+    web1 = fake_worker()
+    publish_retry(app, web1, "first")
+    store.keep_failed(web1.fetch().tag, RaisedError("ValueError", "bad", ""))
+    jobs.retry(JobSelector())
+    assert drain(web1) == "second first"
+
+
+def test_the_jobs_of_a_resumed_task_are_waiting(app, store, publish, find, fake_worker):
+    publish("a", sent_at=time.time() - 100)
+    Control(app, store).pause_task("work")
+    web1 = fake_worker()
+    assert not web1.acquire(web1.fetch(), TaskLimit("pause of work", LimitRule()))
+    assert find(states=["paused"]) == "a"
+    Control(app, store).resume_task("work")
+    queue = collect_snapshot(app, store).get_queue("jobs")
+    assert (find(states=["waiting"]), queue.counts.waiting) == ("a", 1)
+    assert queue.latency.seconds >= 100
 
 
 @pytest.mark.parametrize(

@@ -264,6 +264,13 @@ class Model:
         spare = rule.burst - max(1, min(cost, rule.burst) - self._get_credit(job, limit))
         return self._get_next_start(limit, rule) - rule.interval_ms * spare <= self.now
 
+    def preempt(self, job: Job, limit: LimitId) -> None:
+        """Cancel all advances toward a limit without capacity, in favour of a job that has paid one."""
+        rule, state = self.get_rule(limit), self.limits[limit]
+        if rule and limit in job.prepaid and not self.has_capacity(limit):
+            refund_ms = self._get_prepaid(limit) * rule.interval_ms
+            state.next_start, state.prepaid = self._get_next_start(limit, rule) - refund_ms, 0
+
     def pay_in_advance(self, job: Job, limit: LimitId, cost: float) -> None:
         """Charge all but one of the units that a job needs."""
         advance = min(cost, (self.get_rule(limit) or LimitRule()).burst) - 1

@@ -276,6 +276,7 @@ class Simulation:
             for limit in needed:
                 if limit in job.acquired:
                     model.refund(job, limit)
+                model.preempt(job, limit)
                 is_paid = model.can_afford(job, limit, costs[limit] or 1)
                 assert is_paid, f"{job} cannot afford {limit}"
                 assert model.has_capacity(limit), f"{job} exceeds {limit}"
@@ -291,13 +292,26 @@ class Simulation:
         del worker.deliveries[slot]
         model.release(job, started=False)
         model.throttle(job, exhausted)
-        if (cost := costs[exhausted]) and self._was_charged(exhausted):
-            assert not model.can_afford(job, exhausted, cost), f"{job} paid needlessly"
-            model.pay_in_advance(job, exhausted, cost)
-            model.requeue_front(job)
+        self._record_advances(job, exhausted, costs)
         assert has_waiters or not model.has_capacity(exhausted), f"{job} was throttled needlessly"
         self.log("throttle", job)
         return False
+
+    def _record_advances(
+        self, job: Job, exhausted: LimitId, costs: dict[LimitId, float | None]
+    ) -> None:
+        """Follow what a throttled job has paid in advance, and check that it had to."""
+        model, has_paid = self.model, bool(job.prepaid)
+        for limit, cost in costs.items():
+            if cost and self._was_charged(limit):
+                model.preempt(job, limit)
+                is_needed = (
+                    has_paid if limit != exhausted else not model.can_afford(job, limit, cost)
+                )
+                assert is_needed, f"{job} paid needlessly"
+                model.pay_in_advance(job, limit, cost)
+                if limit == exhausted:
+                    model.requeue_front(job)
 
     def _was_charged(self, limit: LimitId) -> bool:
         """Return whether a script has charged a limit for something that the model has not."""

@@ -105,3 +105,19 @@ def test_advances_do_not_add_up_to_more_than_the_burst(fleet: Fleet, run_at, set
         run_at(minute, dict.fromkeys("bcd", 10), " ".join(queues)) for minute in range(400, 421)
     ]
     assert [minute for minute, names in enumerate(starts) for _ in names] == [0, 10, 20]
+
+
+def test_small_jobs_do_not_starve_a_job_by_using_its_two_limits_in_turn(fleet: Fleet, set_clock):
+    limits = {name: [get_limit(7)._replace(name=name)] for name in "ab"}
+    limits["c"] = [get_limit(10)._replace(name=name) for name in "ab"]
+    started = []
+    for minute in range(60):
+        set_clock(minute)
+        fleet.heartbeat("worker")
+        fleet.store.promote_scheduled(["jobs"])
+        fleet.publish({0: "a*1", 5: "b*1"}.get(minute % 10, "") + " c*1" * (minute == 6))
+        slot = fleet.slot()
+        while name := slot.fetch():
+            if fleet.store.acquire_limits(slot.held.tag, limits[name[0]], name):
+                started.append(name)
+    assert "c1" in started[:6]

@@ -89,6 +89,7 @@ VOLATILE_FIELDS = frozenset(
         "sw_sys",
         "port",
         "delivery_tag",
+        "sent_at",
         "utcoffset",
     ]
 )

@@ -359,11 +359,18 @@ def test_arguments_are_compared_as_a_worker_would_receive_them(declare):
     assert sync.delay({1: "a", "b": 2}).id == sync.delay({"b": 2, "1": "a"}).id
 
 
-def test_a_call_without_an_expiry_is_not_dropped_for_a_job_with_one(declare):
+@pytest.mark.parametrize("expires", [3600, None])
+def test_a_call_is_not_dropped_for_a_job_that_expires_much_sooner(declare, expires):
     sync = declare(unique())
     first, same = (sync.apply_async([1], expires=60).id for _ in range(2))
-    second = sync.delay(1).id
+    second = sync.apply_async([1], expires=expires).id
     assert first == same != second == sync.apply_async([1], expires=60).id
+
+
+def test_a_job_of_protocol_1_with_an_expiry_takes_no_key(app, declare):
+    app.conf.task_protocol = 1
+    sync = declare(unique())
+    assert sync.apply_async([1], expires=60).id != sync.delay(1).id == sync.delay(1).id
 
 
 @pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])

@@ -98,6 +98,29 @@ def test_a_retry_replaces_the_result_and_continues_a_chain_but_not_a_chord(
     assert jobs.list().jobs == []
 
 
+def test_a_retried_job_whose_worker_dies_runs_its_errback_again(
+    app, jobs, start_worker, log, tmp_path
+):
+    app.send_task("fail_then_hang", link_error=app.signature("note", ("errback",), immutable=True))
+    first = start_worker(project=PROJECT)
+    log.wait(1)
+    wait_for_attempts(jobs, 1)
+    (tmp_path / "fixed").touch()
+    jobs.retry(FAILED)
+    log.wait(2)
+    first.process.kill()
+    start_worker(project=PROJECT)
+    assert log.wait(3) == ["errback", "hanging", "errback"]
+
+
+def test_a_retry_from_a_thread_of_the_task_keeps_its_position(app, start_worker, log):
+    app.conf.strategies_group_mode = "fifo"
+    app.send_task("retry_from_thread", headers={"group_key": "acme"})
+    app.send_task("note", ("second",), headers={"group_key": "acme"})
+    start_worker(project=PROJECT, strategies_group_mode="fifo")
+    assert log.wait(3) == ["try 0", "try 1", "second"]
+
+
 def test_a_moved_job_is_retried_in_its_new_queue_and_a_scheduled_one_runs_now(
     jobs, send, start_worker, log, command
 ):

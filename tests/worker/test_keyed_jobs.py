@@ -127,7 +127,7 @@ def test_the_maximum_wait_forces_a_run_while_calls_continue(app, tasks, start_wo
 def test_the_retry_of_a_debounced_job_does_not_follow_a_later_call(
     app, tasks, start_worker, log, command
 ):
-    worker = start_worker(project=PROJECT)
+    worker = start_worker(project=PROJECT, slots=1)
 
     def run_retry():
         wait_until(lambda: "scheduled" in command("jobs list"), "the retry is scheduled")
@@ -144,6 +144,17 @@ def test_the_retry_of_a_debounced_job_does_not_follow_a_later_call(
     assert wait_until_ready(app, old) == ["REVOKED"]
     assert log.read() == ["old 0", "old 1", "old 0", "new 0"]
     worker.wait_for_line(f"Task save[{old.id}] is discarded, because a later call has started")
+    tasks["save"].apply_async(["same id"], task_id=old.id)
+    assert log.wait(5)[-1] == "same id 0"
+
+
+def test_the_retry_of_a_moved_debounced_job_follows_it(tasks, start_worker, log, command):
+    for text in ("first", "old"):
+        tasks["save"].delay(text)
+    command("jobs move --to other --create --force")
+    start_worker("other", project=PROJECT)
+    log.wait(1)
+    wait_until(lambda: "scheduled" in command("jobs list --queue other"), "the retry is scheduled")
 
 
 def test_a_backoff_belongs_to_the_attempt_that_raises_it(

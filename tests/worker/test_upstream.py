@@ -101,3 +101,9 @@ def test_celerys_loops_report_that_the_consumer_is_ready(loop):
     assert "init_callback" in inspect.getsource(CeleryConsumer.on_ready)
     assert "self.app.tasks" in inspect.getsource(CeleryConsumer.update_strategies)
     assert "self.app.tasks" in inspect.getsource(CeleryConsumer.reset_rate_limits)
+
+
+def test_a_request_can_be_recorded_as_revoked_without_a_revoke():
+    source = inspect.getsource(Request._announce_revoked)
+    assert "(self, reason, terminated, signum, expired)" in source
+    assert "self.acknowledge()" in source

@@ -88,6 +88,9 @@ for _, request in ipairs(requests) do
   requested[request.id] = true
   if not keep_if_held(request) then
     request.state = limits.get_state(request.id)
+    if request.cost and not request.state.has_capacity then
+      costs.preempt(request.id, request.state, job_id, request.cost)
+    end
     if not request.state.has_capacity or has_earlier_waiters(request.id) then
       return give_up(settlement.throttle, request.id)
     end
@@ -95,13 +98,21 @@ for _, request in ipairs(requests) do
   end
   expiry[request.id] = request.duration_ms > 0 and clock.now_ms + request.duration_ms or nil
 end
+local unaffordable, has_paid
 for _, request in ipairs(to_acquire) do
   if request.cost then
-    charged[request.id] = costs.get_remainder(request.id, request.state, job_id, request.cost)
-    if not charged[request.id] then
-      return give_up(settlement.throttle_first, request.id)
+    unaffordable = unaffordable or not costs.can_afford(request.id, request.state, job_id, request.cost) and request
+    has_paid = has_paid or costs.has_advance(request.id, job_id)
+  end
+end
+if unaffordable then
+  -- A job that must wait again pays toward all of its limits, or small jobs could use up each of them in turn.
+  for _, request in ipairs(to_acquire) do
+    if request == unaffordable or request.cost and has_paid then
+      costs.pay_in_advance(request.id, request.state, job_id, request.cost)
     end
   end
+  return give_up(settlement.throttle_first, unaffordable.id)
 end
 
 if throttled_by and not requested[throttled_by] then
@@ -110,10 +121,8 @@ end
 if #to_acquire > 0 or next(expiry) then
   reservation.limits = reservation.limits or {}
   for _, limit in ipairs(to_acquire) do
+    charged[limit.id] = limit.cost and costs.settle(limit.id, limit.state, job_id, limit.cost)
     limits.acquire(limit.id, limit.state, charged[limit.id])
-    if limit.cost then
-      costs.settle(limit.id, job_id, limit.cost)
-    end
     table.insert(reservation.limits, limit.id)
   end
   reservation.limit_expiry, reservation.costs = next(expiry) and expiry or nil, next(charged) and charged or nil

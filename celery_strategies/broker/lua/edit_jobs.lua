@@ -10,6 +10,7 @@ local dead_letters = require('dead_letters')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
+local messages = require('messages')
 local queues = require('queues')
 local subqueues = require('subqueues')
 local unique = require('unique')
@@ -52,8 +53,13 @@ local function run_now(priority, subqueue, message)
     call('HDEL', hash, 'due_at', 'list')
   end
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
+  local options = queues.get_options(queue) or {}
+  local own_tenant, _, retried_in = messages.read_headers(message, options)
   if throttled_by and ids.parse_limit(throttled_by) == 'retry' then
     subqueues.push(queue, priority, tenant, message, { front = true, due = true })
+  elseif retried_in == ids.sequence(queue, priority, own_tenant) and queues.keeps_order(options, own_tenant) then
+    -- No worker has fetched the retry yet, to make it block its sequence.
+    subqueues.push(queue, priority, own_tenant, message, { front = true, due = true })
   else
     -- A queue without consumers may have stock workers, which see only Kombu's lists.
     classifier.enqueue_due(queue, priority, message, call('EXISTS', keys.consumers(queue)) == 0)

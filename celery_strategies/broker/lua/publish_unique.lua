@@ -50,11 +50,10 @@ local function is_held()
   if not token or is_reserved then
     return token and id ~= request.finished_id
   end
-  if tonumber(expires_at) and not request.expires_at and request.mode == 'start' then
-    return false -- This call must be followed by a run.
-  end
-  local has_expired = (tonumber(expires_at) or math.huge) < request.now_ms
-  return not (has_expired or call('ZSCORE', keys.revoked, id) or list and has_left_list())
+  -- A call is not dropped for a job with less than half as much time left. Equal `expires` options still match.
+  local needed_ms = request.mode == 'start' and ((request.expires_at or math.huge) - request.now_ms) / 2 or 0
+  local expires_early = (tonumber(expires_at) or math.huge) - request.now_ms < math.max(0, needed_ms)
+  return not (expires_early or call('ZSCORE', keys.revoked, id) or list and has_left_list())
 end
 
 -- Return the message with its marker. A debounced message has placeholders for its task id and its generation.

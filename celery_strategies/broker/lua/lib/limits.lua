@@ -49,6 +49,7 @@ end
 
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
 --   has_capacity  whether a job may start now
+--   is_blocked    whether anything but the rate is in the way
 --   saturated     whether the concurrency is used up; nil if there is no concurrency
 --   available_at  the time (ms) from which rate, pause and back-off allow a start
 --   has_rule      whether there is a concurrency or a rate
@@ -76,12 +77,13 @@ function limits.get_state(limit_id, options)
   -- No burst builds up during a back-off, so that the jobs then resume at the rate.
   backoff_until = tonumber(backoff_until) or 0
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
-  local available_at =
-    math.max(next_start - interval_ms * (burst - 1), tonumber(paused_until) or 0, tonumber(held_until) or 0)
+  local resumes_at = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, backoff_until)
+  local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local saturated = concurrency and (tonumber(call('HGET', keys.running, limit_id)) or 0) >= concurrency
   local used_ms = math.max(0, next_start - now + RATE_TOLERANCE_MS)
   return {
     has_capacity = not saturated and available_at <= now,
+    is_blocked = saturated or resumes_at > now,
     saturated = saturated,
     available_at = available_at,
     has_rule = (concurrency or interval_ms > 0) and true,
