@@ -240,7 +240,7 @@ def test_a_delayed_retry_that_is_run_now_stays_first_in_its_group(
 
 
 def publish_retry(app, web1, name, **options):
-    """Publish the retry of a group's next job, as that job would."""
+    """Publish the retry of the next job of an ordered sequence, as that job would."""
     reservation = web1.fetch()
     headers = {"fair_key": "acme", SEQUENCE_HEADER: reservation.sequence_id}
     app.send_task("work", (name,), task_id=name, retries=1, headers=headers, **options)
@@ -251,8 +251,8 @@ def publish_retry(app, web1, name, **options):
 def test_a_retry_that_no_worker_has_fetched_stays_first_when_it_is_run_now(
     app, jobs, store, publish, fake_worker
 ):
-    store.set_queue_options("jobs", replace(FAIR, ordered=True, tenant_default_limit=LimitRule(1)))
-    publish("first second", tenant="acme")
+    store.set_queue_options("jobs", QueueOptions(single_active=True))
+    publish("first second")
     web1 = fake_worker()
     publish_retry(app, web1, "first", countdown=600)
     result = jobs.run_now(JobSelector(ids=["first"]))
