@@ -7,16 +7,9 @@ local root = prefix .. 'strategies:'
 local keys = {
   unacked = prefix .. kombu_names.unacked_key,
   unacked_index = prefix .. kombu_names.unacked_index_key,
-  workers = root .. 'workers',
   queues = root .. 'queues',
-  running = root .. 'running',
   revoked = root .. 'revoked',
-  problems = root .. 'problems',
-  clock = root .. 'clock',
-  reconciled = root .. 'reconciled',
   paused_tasks = root .. 'paused_tasks',
-  overrides = root .. 'overrides',
-  retention = root .. 'retention',
 }
 
 -- Return a function that builds the key 'strategies:<kind>:<id>' from an id.
@@ -41,38 +34,50 @@ local function keyed_by_subqueue(kind)
 end
 
 keys.worker = keyed_by_id('worker')
-keys.unknown_since = keyed_by_id('unknown_since')
-keys.limit = keyed_by_id('limit')
-keys.blocked_queues = keyed_by_id('blocked_queues')
-keys.crashes = keyed_by_id('crashes')
-keys.unique = keyed_by_id('unique')
-keys.generations = keyed_by_id('generations')
-keys.prepaid = keyed_by_id('prepaid')
-keys.audit_log = keyed_by_id('audit_log')
-keys.audited = keyed_by_id('audited')
-
-keys.state = keyed_by_queue('state')
-keys.subqueues = keyed_by_queue('subqueues')
-keys.wait_list = keyed_by_queue('wait_list')
-keys.scheduled = keyed_by_queue('scheduled')
-keys.dead = keyed_by_queue('dead')
-keys.consumers = keyed_by_queue('consumers')
-keys.wakeup = keyed_by_queue('wakeup')
-keys.classifier = keyed_by_queue('classifier')
-keys.run_times = keyed_by_queue('run_times')
-keys.timers = keyed_by_queue('timers')
-keys.declarations = keyed_by_queue('declarations')
-keys.unreported = keyed_by_queue('unreported')
-keys.report_attempts = keyed_by_queue('report_attempts')
-keys.evictable = keyed_by_queue('evictable')
 keys.stats = keyed_by_queue('stats')
-keys.unique_keys = keyed_by_queue('unique_keys')
-keys.editor = keyed_by_queue('editor')
 
-keys.jobs = keyed_by_subqueue('jobs')
-keys.due = keyed_by_subqueue('due')
-keys.scanned = keyed_by_subqueue('scanned')
-keys.unblocked = keyed_by_subqueue('unblocked')
+-- Define the keys that a fetch from a plain queue does not need. Defining them in every call slowed that fetch down.
+local function define_other_keys()
+  keys.workers = root .. 'workers'
+  keys.running = root .. 'running'
+  keys.problems = root .. 'problems'
+  keys.clock = root .. 'clock'
+  keys.reconciled = root .. 'reconciled'
+  keys.overrides = root .. 'overrides'
+  keys.retention = root .. 'retention'
+
+  keys.unknown_since = keyed_by_id('unknown_since')
+  keys.limit = keyed_by_id('limit')
+  keys.blocked_queues = keyed_by_id('blocked_queues')
+  keys.crashes = keyed_by_id('crashes')
+  keys.unique = keyed_by_id('unique')
+  keys.generations = keyed_by_id('generations')
+  keys.prepaid = keyed_by_id('prepaid')
+  keys.audit_log = keyed_by_id('audit_log')
+  keys.audited = keyed_by_id('audited')
+
+  keys.state = keyed_by_queue('state')
+  keys.subqueues = keyed_by_queue('subqueues')
+  keys.wait_list = keyed_by_queue('wait_list')
+  keys.scheduled = keyed_by_queue('scheduled')
+  keys.dead = keyed_by_queue('dead')
+  keys.consumers = keyed_by_queue('consumers')
+  keys.wakeup = keyed_by_queue('wakeup')
+  keys.classifier = keyed_by_queue('classifier')
+  keys.run_times = keyed_by_queue('run_times')
+  keys.timers = keyed_by_queue('timers')
+  keys.declarations = keyed_by_queue('declarations')
+  keys.unreported = keyed_by_queue('unreported')
+  keys.report_attempts = keyed_by_queue('report_attempts')
+  keys.evictable = keyed_by_queue('evictable')
+  keys.unique_keys = keyed_by_queue('unique_keys')
+  keys.editor = keyed_by_queue('editor')
+
+  keys.jobs = keyed_by_subqueue('jobs')
+  keys.due = keyed_by_subqueue('due')
+  keys.scanned = keyed_by_subqueue('scanned')
+  keys.unblocked = keyed_by_subqueue('unblocked')
+end
 
 -- Return the name to which a key of the wrong type is moved.
 function keys.displaced(key)
@@ -84,4 +89,10 @@ function keys.kombu_list(queue, priority)
   return prefix .. queue .. (tonumber(priority) == 0 and '' or kombu_names.sep .. priority)
 end
 
-return keys
+return setmetatable(keys, {
+  __index = function(_, name)
+    setmetatable(keys, nil)
+    define_other_keys()
+    return keys[name]
+  end,
+})
