@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -85,7 +84,7 @@ class SlotsStep(bootsteps.StartStopStep):
             # If buffered, the event about a dead child could arrive after the events of the job's next run.
             dispatcher.buffer_group = frozenset()
             # A cold shutdown sends events from a signal handler, which may have interrupted the sending of another.
-            dispatcher.mutex = threading.RLock()
+            dispatcher.mutex = upstream.ReentrantMutex()
         close_idle_connections(consumer.task_consumer.channel, dispatcher and dispatcher.connection)
         self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Literal
 
@@ -37,3 +38,20 @@ def call_after(
         return result
 
     setattr(consumer, method_name, call_both)
+
+
+class ReentrantMutex:
+    """A replacement for an event dispatcher's ``mutex`` that one thread may acquire twice."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+    def locked(self) -> bool:
+        """Return False. Older versions of Celery would otherwise release a lock that they do not hold, on close."""
+        return False
