@@ -123,9 +123,10 @@ class Store(QueueOperations):
         """Free the unique key of a job that is about to start. Return False if the reservation has ended instead."""
         return bool(self.run_script("start_unique", tag.encode(), time.time() * 1000))
 
-    def start_generation(self, key: str, generation: int) -> bool:
-        """Record that a debounced job starts. Return False if a later job of its unique key has started instead."""
-        return bool(self.run_script("start_generation", key, generation))
+    def start_generation(self, key: str, generation: int, task_id: str) -> str | None:
+        """Record that a debounced job starts. If a later job of its key has started, return that job's id instead."""
+        later_id = self.run_script("start_generation", key, generation, task_id)
+        return None if later_id is None else later_id.decode(errors="replace")
 
     def back_off(
         self,

@@ -262,9 +262,13 @@ class TaskRunner(Consumer):
             # The strategy has already decoded the body, so the tracer need not.
             body, content_type = request.message.payload, None
         slot = get_slot(request.message)
-        if slot.is_superseded:  # It would undo the work of the later job.
+        if slot.superseded_by is not None:  # It would undo the work of the later job.
             logger.info("Task %s[%s] is discarded, because a later call has started", name, task_id)
-            upstream.discard(request, "superseded")
+            if slot.superseded_by == str(task_id):  # The result is the later job's.
+                state.task_ready(request)
+                request.acknowledge()
+            else:
+                upstream.discard(request, "superseded")
             return
         slot.run_task(
             request,

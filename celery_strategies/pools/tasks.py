@@ -89,8 +89,8 @@ class TaskSlot(MessageSlot):
     time_limits: TimeLimits
     #: Whether the current job has published a retry.
     has_retried = False
-    #: Whether the current job is debounced, and a later job of its key has started.
-    is_superseded: bool = False
+    #: If the current job is debounced, the task id of any later job of its key that has started.
+    superseded_by: str | None = None
     #: The limits that the current job's task declares for it.
     limits: Sequence[TaskLimit] = ()
     #: The exception of the current job. Celery reports another if this one cannot be pickled.
@@ -130,7 +130,7 @@ class TaskSlot(MessageSlot):
         """
         message.accept = self.runner.accept_content
         self.has_retried, self.raised, self.limits = False, None, ()
-        self.is_superseded = False
+        self.superseded_by = None
         try:
             self.runner.handle_message(message)
         except ConnectionLost:
@@ -264,14 +264,14 @@ class TaskSlot(MessageSlot):
 
     def _prepare_debounced(self, key: str) -> None:
         """Check whether a later job of a debounce key has started, and route the job's retries to its queue."""
-        generation = self.envelope["headers"].get(GENERATION_HEADER)
-        self.is_superseded = isinstance(generation, int) and not self.call_with_retry(
-            lambda store: store.start_generation(key, generation)
-        )
+        headers = self.envelope["headers"]
+        if isinstance(generation := headers.get(GENERATION_HEADER), int):
+            self.superseded_by = self.call_with_retry(
+                lambda store: store.start_generation(key, generation, str(headers.get("id")))
+            )
         # The message is that of the last call, which does not know where the job was published or moved to.
         delivery_info = self.envelope["properties"]["delivery_info"]
-        if not delivery_info.get("exchange"):
-            delivery_info["routing_key"] = self.reservation.queue
+        delivery_info.update(exchange="", routing_key=self.reservation.queue)
 
     def _try_start(self, operation: Callable[[Store], bool]) -> bool:
         """Run an operation that lets the job start, or else ends its reservation, and return which."""

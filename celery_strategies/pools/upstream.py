@@ -26,7 +26,7 @@ def is_termination_recorded(request: Request) -> bool:
 
 
 def discard(request: Request, reason: str) -> None:
-    """Record a job as revoked and ack it. Unlike a revoke, this does not affect other jobs with the same id."""
+    """Record a job as revoked and ack it. Unlike after a revoke, other jobs with the same id still run."""
     announce: Any = getattr(request, "_announce_revoked")  # noqa: B009  # The stubs lack it.
     announce(reason, terminated=False, signum=None, expired=False)
 

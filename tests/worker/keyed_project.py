@@ -72,6 +72,8 @@ def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a 
         write(f"{text} {self.request.retries}")
         if text == "old" and not self.request.retries:
             raise self.retry(countdown=3600)
+        if text == "invalid":
+            raise ValueError
 
     class RateLimitedError(Backoff):
         def __init__(self, headers):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from collections import Counter
@@ -146,6 +147,24 @@ def test_the_retry_of_a_debounced_job_does_not_follow_a_later_call(
     worker.wait_for_line(f"Task save[{old.id}] is discarded, because a later call has started")
     tasks["save"].apply_async(["same id"], task_id=old.id)
     assert log.wait(5)[-1] == "same id 0"
+
+
+def test_a_superseded_job_leaves_the_result_of_a_later_job_with_its_id(
+    app, redis, tasks, start_worker, log, command
+):
+    start_worker(project=PROJECT, slots=1)
+    tasks["save"].apply_async(["old"], task_id="same")
+    log.wait(1)
+    wait_until(lambda: not redis.client.exists("unacked"), "the first attempt has ended")
+    assert wait_until_ready(app, tasks["save"].apply_async(["invalid"], task_id="same")) == [
+        "FAILURE"
+    ]
+    wait_until(lambda: "scheduled" in command("jobs list"), "the retry is scheduled")
+    command("jobs run-now --state scheduled --force")
+    assert wait_until_ready(app, tasks["step"].delay()) == ["SUCCESS"]
+    wait_until(lambda: not redis.client.exists("unacked"), "all jobs have ended")
+    assert json.loads(redis.client.get("celery-task-meta-same"))["status"] == "FAILURE"
+    assert log.read() == ["old 0", "invalid 0", "step"]
 
 
 def test_the_retry_of_a_moved_debounced_job_follows_it(tasks, start_worker, log, command):
