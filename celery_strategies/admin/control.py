@@ -137,13 +137,13 @@ class Control:
         self._audit("pause", task=task, until_ms=until_ms)
 
     def resume_task(self, task: str) -> bool:
-        """End the pause of a task.
+        """End the pause of a task, or a back-off of the whole task.
 
         Args:
             task: The task name.
 
         Returns:
-            Whether there was a pause.
+            Whether there was either.
 
         Raises:
             StrategiesError: The task is unknown, and not paused.
@@ -151,7 +151,8 @@ class Control:
         self._require_task(task)
         self.store.resume_task(task)
         self._audit("resume", task=task)
-        return task in self.snapshot.tasks and self.snapshot.tasks[task].paused_until_ms is not None
+        limit = self.snapshot.task_limits.get(LimitId.for_task_pause(task))
+        return limit is not None and bool(limit.paused_until_ms or limit.backoff_until_ms)
 
     def _require_task(self, task: str) -> None:
         """Raise StrategiesError for an unknown task."""

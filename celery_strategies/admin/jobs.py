@@ -32,7 +32,7 @@ from celery_strategies.broker.editing import MAX_LREM_DEPTH, Edit, QueueEditor, 
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, get_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import is_broadcast
-from celery_strategies.errors import StrategiesError
+from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.settings import validate_name
 
 ALL_JOBS = JobSelector()
@@ -150,6 +150,27 @@ class Jobs:
             counts[key] += 1
             latest.setdefault(key, job)
         return [FailureGroup(*key, count, latest[key]) for key, count in counts.most_common()]
+
+    def find_unknown_names(self, selector: JobSelector) -> Sequence[str]:
+        """Return a sentence for a selector's task and for its worker if the name is not in use, and may be a typo.
+
+        Args:
+            selector: A selector that matches no job.
+        """
+        workers = queries.get_workers(self.store, queries.get_time_ms(self.store))
+        # Task modules may be impossible to import where the command runs.
+        with suppress(Exception):
+            self.app.loader.import_default_modules()
+        tasks = set(self.app.tasks).union(*(worker.task_names for worker in workers))
+        names = {
+            "task": (None if "*" in (selector.task or "") else selector.task, tasks),
+            "worker": (selector.worker, {worker.info.name for worker in workers}),
+        }
+        return [
+            f"No {kind} is named {name}; {suggest_name(name, known)}"
+            for kind, (name, known) in names.items()
+            if name is not None and name not in known
+        ]
 
     def retry(
         self,
@@ -304,7 +325,8 @@ class _Operation:
         self, jobs: Jobs, name: str, selector: JobSelector, states: set[JobState], **details: object
     ) -> None:
         if not (selected_states := selector.get_states() & states):
-            names = ", ".join(state.value for state in JobState if state in states)
+            changeable = states - {JobState.RUNNING}
+            names = ", ".join(state.value for state in JobState if state in changeable)
             raise StrategiesError(f"{name} applies only to jobs that are {names}")
         self.search = Search(jobs.app, jobs.store, replace(selector, states=selected_states))
         self._jobs, self._action = jobs, f"{name} jobs"

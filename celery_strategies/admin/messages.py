@@ -11,7 +11,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
-    FAILED_BEFORE_PROPERTY,
+    OPERATOR_RETRIES_PROPERTY,
     SEQUENCE_HEADER,
     Envelope,
 )
@@ -25,6 +25,7 @@ class MessageSummary(NamedTuple):
     task_id: str | None
     #: ``argsrepr`` and ``kwargsrepr``, which a producer can redact.
     arguments: str | None
+    #: By Celery and by operators.
     retries: int
     eta_ms: int | None
     expires_ms: int | None
@@ -52,7 +53,7 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
     # Task protocol 1 has the id only in the properties, and the task name only in the body.
     task_id = headers.get("id") or properties.get("correlation_id")
     arguments = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if headers.get(name)]
-    sent_at_ms, retries = None, headers.get("retries")
+    sent_at_ms = None
     with suppress(KeyError, TypeError, ValueError, OverflowError):
         sent_at_ms = int(1000 * float(properties.get(SENT_AT_PROPERTY) or headers[SENT_AT_HEADER]))
     due_at_ms = None
@@ -62,13 +63,18 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
         task=str(headers["task"]) if headers.get("task") else None,
         task_id=str(task_id) if task_id else None,
         arguments=" ".join(arguments) or None,
-        retries=retries if isinstance(retries, int) else 0,
+        retries=_get_count(headers, "retries") + _get_count(properties, OPERATOR_RETRIES_PROPERTY),
         eta_ms=_parse_time(headers.get("eta")),
         expires_ms=_parse_time(headers.get("expires")),
         sent_at_ms=sent_at_ms,
         due_at_ms=due_at_ms,
         headers=headers,
     )
+
+
+def _get_count(fields: dict[str, Any], name: str) -> int:
+    """Return an integer field, or 0 if it is absent or invalid."""
+    return value if isinstance(value := fields.get(name), int) else 0
 
 
 def _parse_time(value: Any) -> int | None:
@@ -107,7 +113,9 @@ def rewrite_message(
             properties.pop(DUE_AT_PROPERTY, None)
             properties.pop(BACKOFF_SINCE_PROPERTY, None)
         if has_failed:
-            properties[FAILED_BEFORE_PROPERTY] = True
+            properties[OPERATOR_RETRIES_PROPERTY] = (
+                _get_count(properties, OPERATOR_RETRIES_PROPERTY) + 1
+            )
         if (has_failed or queue is not None) and envelope.get("headers"):
             envelope["headers"].pop(SEQUENCE_HEADER, None)
         if clear_eta and (envelope["headers"] or {}).get("eta"):

@@ -52,7 +52,7 @@ class Job:
         tenant: The tenant or group.
         priority: Of the list that holds or held the message. 0 is the highest.
         arguments: As Celery logs them. A producer can redact them with `argsrepr` and `kwargsrepr`.
-        attempts: How often the job has started, going by Celery's count of retries.
+        attempts: How often the job has started, going by the retries of Celery and of operators.
         sent_at_ms: When the job was published. Only producers that load this package record that.
         eta_ms: Before this time, the job does not start.
         expires_ms: After this time, a worker discards the job.

@@ -262,8 +262,8 @@ SEQUENCE_HEADER = "x-strategies-sequence"
 GENERATION_HEADER = "x-strategies-generation"
 #: The message property with the Unix time at which a job first raised ``Backoff``.
 BACKOFF_SINCE_PROPERTY = "backoff_since"
-#: The message property of a job that an operator has retried, and whose stored failure is that of an earlier attempt.
-FAILED_BEFORE_PROPERTY = "failed_before"
+#: The message property that counts how often operators have retried a job.
+OPERATOR_RETRIES_PROPERTY = "operator_retries"
 
 
 def with_sequence_header(

@@ -76,10 +76,14 @@ SELECTOR_OPTIONS = (
 
 
 class Operation(Protocol):
-    """A method of ``Jobs`` that changes jobs, bound to its selector."""
+    """A method of ``Jobs`` that changes jobs."""
 
     def __call__(
-        self, *, dry_run: bool = ..., on_progress: ProgressCallback | None = ...
+        self,
+        selector: JobSelector,
+        *,
+        dry_run: bool = ...,
+        on_progress: ProgressCallback | None = ...,
     ) -> OperationResult:
         """Run the operation."""
 
@@ -142,6 +146,7 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
     """List jobs: running, then queued and scheduled, then failed."""
     with _open_jobs(context) as api, show_progress("Searching the queues"):
         page = api.list(selector, limit=max_rows or None)
+        hints = [] if page.jobs else api.find_unknown_names(selector)
     if as_json:
         rows = [_serialize_job(job) for job in page.jobs]
         notes = {
@@ -153,7 +158,8 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
         headers = ("id", "task", "queue", "tenant", "state", "age", "")
         print_table(headers, [_format_row(job, page.now_ms) for job in page.jobs])
     else:
-        click.echo("No job matches.")
+        for line in ("No job matches.", *hints):
+            print_line(line)
     if page.has_more:
         click.echo("More jobs match: -n 0 prints all.")
     if page.may_be_incomplete:
@@ -254,7 +260,7 @@ def errors(context: CLIContext, selector: JobSelector, max_rows: int, as_json: b
 def retry(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Give failed jobs one more attempt, at the back of their queues."""
     with _open_jobs(context) as api:
-        _run(partial(api.retry, selector), "Retry {}?", "retried", RunOptions(**options))
+        _run(api, selector, api.retry, "Retry {}?", "retried", RunOptions(**options))
 
 
 @jobs.command("run-now", epilog=format_example("jobs run-now --task proj.remind"))
@@ -263,7 +269,9 @@ def run_now(context: CLIContext, selector: JobSelector, **options: bool) -> None
     """Run scheduled jobs without waiting for their ETA."""
     with _open_jobs(context) as api:
         _run(
-            partial(api.run_now, selector),
+            api,
+            selector,
+            api.run_now,
             "Run {} now?",
             "made due",
             RunOptions(**options),
@@ -279,8 +287,10 @@ def move(
 ) -> None:
     """Move queued and scheduled jobs to the back of another queue."""
     with _open_jobs(context) as api:
-        operation = partial(api.move, selector, to, create=create)
-        _run(operation, f"Move {{}} to {to}?", f"moved to {to}", RunOptions(**options))
+        operation = partial(api.move, to=to, create=create)
+        _run(
+            api, selector, operation, f"Move {{}} to {to}?", f"moved to {to}", RunOptions(**options)
+        )
 
 
 @jobs.command(epilog=format_example("jobs delete --task proj.reindex --state waiting"))
@@ -289,10 +299,17 @@ def delete(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Delete jobs, including failed ones. Running jobs stay."""
     with _open_jobs(context) as api:
         question = "Delete {}? This cannot be undone."
-        _run(partial(api.delete, selector), question, "deleted", RunOptions(**options))
+        _run(api, selector, api.delete, question, "deleted", RunOptions(**options))
 
 
-def _run(operation: Operation, question: str, verb: str, options: RunOptions) -> None:
+def _run(
+    api: Jobs,
+    selector: JobSelector,
+    operation: Operation,
+    question: str,
+    verb: str,
+    options: RunOptions,
+) -> None:
     """Count the jobs, ask for confirmation, run an operation, and print the result.
 
     Raises:
@@ -301,20 +318,22 @@ def _run(operation: Operation, question: str, verb: str, options: RunOptions) ->
     result = None
     if options.dry_run or not options.force:
         with show_progress("Counting the jobs"):
-            result = operation(dry_run=True)
+            result = operation(selector, dry_run=True)
     if result is None or (result.changed and not options.dry_run):
         if result is not None:
             click.confirm(
                 question.replace("{}", format_count(result.changed), 1), abort=True, err=True
             )
         with show_progress_bar(result.changed if result else None) as on_progress:
-            result = operation(on_progress=on_progress)
+            result = operation(selector, on_progress=on_progress)
     if options.as_json:
         print_json({**vars(result), "dry_run": options.dry_run})
     else:
         print_line(f"{format_count(result.changed)} {'would be ' if options.dry_run else ''}{verb}")
         for reason, count in result.skipped.items():
             print_line(f"{format_count(count)} skipped: {reason}")
+        for hint in () if result.changed or result.skipped else api.find_unknown_names(selector):
+            print_line(hint)
     if result.unchanged_ids:
         ids = truncate_line(" ".join(result.unchanged_ids))
         raise StrategiesError(f"not {verb}: {ids}. See `celery strategies jobs show`")

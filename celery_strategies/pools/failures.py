@@ -18,7 +18,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_repr, safe_str
 
 from celery_strategies.broker.models import (
-    FAILED_BEFORE_PROPERTY,
+    OPERATOR_RETRIES_PROPERTY,
     Failure,
     FailureCause,
     RaisedError,
@@ -110,7 +110,7 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
     # After an operator's retry, it may be that of the job's previous run.
-    is_first_report = failure.attempt == 1 and not request.properties.get(FAILED_BEFORE_PROPERTY)
+    is_first_report = failure.attempt == 1 and not request.properties.get(OPERATOR_RETRIES_PROPERTY)
     if (
         failure.cause is FailureCause.WORKER_LOST
         and (is_first_report or state != states.FAILURE)

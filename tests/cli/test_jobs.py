@@ -32,6 +32,26 @@ def get_audit_log(command):
     ]
 
 
+def test_an_unknown_name_is_pointed_out_when_no_job_matches(command, failed):
+    assert "No task is named wrok; did you mean work?" in command("jobs delete --task wrok -f")
+    assert "No worker is named web; did you mean web1?" in command("jobs list --worker web")
+    assert command("jobs list --task add") == "No job matches.\n"
+
+
+def test_the_attempts_include_an_operators_retries(command, failed, store, fake_worker):
+    for _ in range(2):
+        command("jobs retry a -f")
+        store.keep_failed(fake_worker().fetch().tag, RaisedError("KeyError", "again", ""))
+    assert json.loads(command("jobs list a --json"))["jobs"][0]["attempts"] == 3
+
+
+def test_resuming_a_task_says_that_its_backoff_has_ended(command, send, store, fake_worker):
+    send("a")
+    reservation = fake_worker().fetch()
+    store.back_off(reservation.tag, reservation.message, 600, "work")
+    assert command("resume --task work") == "task work resumed\n"
+
+
 def test_failed_jobs_are_listed_grouped_and_shown(command, failed):
     header, *rows, hint = command("jobs list --state failed -n 1").splitlines()
     assert header.split() == ["id", "task", "queue", "tenant", "state", "age"]
@@ -49,7 +69,7 @@ def test_failed_jobs_are_listed_grouped_and_shown(command, failed):
 def test_a_change_needs_confirmation(command, failed, get_audit_log):
     assert command("jobs retry --dry-run") == "2 jobs would be retried\n"
     assert "Delete 2 jobs? This cannot be undone." in command("jobs delete", exit_code=1)
-    assert command("jobs delete --task other") == "0 jobs deleted\n"
+    assert command("jobs delete --task add") == "0 jobs deleted\n"
     assert get_audit_log() == []
     with patch("click.confirm"):
         assert command("jobs retry a") == "1 job retried\n"
