@@ -209,8 +209,9 @@ def rate_limits_by_command(deployment: Deployment) -> Any:
     observed += [get_reply(deployment, "rate_limit", **task, rate_limit="1/s")]
     results = [deployment.send("rated_by_command", notes, number) for number in range(4)]
     results += [deployment.send("note", notes, "unlimited")]
-    # The rate limit must not delay other tasks.
-    observed += [deployment.wait_for_outcome(*results), deployment.db.lindex(notes, -1)]
+    # The rate limit must not delay other tasks. Jobs that two slots fetch at once reach the limit in either order.
+    observed += [deployment.wait_for_outcome(*results)]
+    observed += [deployment.db.lindex(notes, -1) in ("1", "2", "3")]
     return [*observed, get_reply(deployment, "rate_limit", **task, rate_limit=None)]
 
 
