@@ -344,6 +344,13 @@ def test_a_debounced_job_waits_and_has_the_last_arguments(start, call):
 
 
 @pytest.mark.parametrize("key", ["a", "b"])
+def test_a_debounced_job_is_discarded_only_for_a_later_one_of_its_key(key):
+    history = Builder().publish("a", result="REVOKED", task="debounced", key="a", call=1)
+    history.publish("b", task="debounced", key=key, call=2).run("b", 0.6, 1)
+    expect(history, "G1 result", unless=key == "a")
+
+
+@pytest.mark.parametrize("key", ["a", "b"])
 def test_jobs_that_are_unique_until_their_end_do_not_overlap(key):
     history = (
         Builder().publish("a", task="exclusive", key="a").publish("b", task="exclusive", key=key)

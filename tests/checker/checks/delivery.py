@@ -85,6 +85,9 @@ def _is_result_justified(history: History, job: Job) -> bool:
     match history.results[job.id].split():
         case ["SUCCESS"] | ["FAILURE", "PlannedError"] if not job.members or runs:
             return is_complete
+        case ["REVOKED", *_] if job.task == "debounced":
+            later = (run.job for run in history.runs if run.job.call > job.call)
+            return any((other.task, other.key) == (job.task, job.key) for other in later)
         case ["REVOKED", *_]:
             return job.expires is not None or job.behavior in ("revoke", "terminate")
         case ["FAILURE", _] if job.operation == "retry" and history.select("operation", job.id):
