@@ -34,7 +34,7 @@ def publish_old(app):
 
 
 def get_minutes(latency):
-    return latency.seconds // MINUTE
+    return round(latency.seconds) // MINUTE  # A snapshot's time is truncated to milliseconds.
 
 
 def get_samples(app):
