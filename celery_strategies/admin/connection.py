@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from celery import Celery
 
@@ -47,3 +47,11 @@ def connect(app: Celery) -> Iterator[Store]:
         raise StrategiesError(f"Redis refused a command: {cause}") from None
     finally:
         store.close()
+
+
+def import_task_names(app: Celery) -> set[str]:
+    """Return the names of an app's tasks, after importing as many of its task modules as possible."""
+    # The modules may need a worker's environment. Callers also ask the workers for their tasks.
+    with suppress(Exception):
+        app.loader.import_default_modules()
+    return set(app.tasks)

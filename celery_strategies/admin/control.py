@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 
 from celery import Celery
 
 from celery_strategies.admin.collect import collect_snapshot, get_own_priorities
+from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_rate
 from celery_strategies.admin.jobs import Jobs
 from celery_strategies.admin.models import JobSelector
@@ -61,10 +61,7 @@ class Control:
     @cached_property
     def _task_names(self) -> set[str]:
         """The tasks that the app or a worker knows, that have run, or that are paused."""
-        # Task modules may be impossible to import where the command runs.
-        with suppress(Exception):
-            self.app.loader.import_default_modules()
-        return {*self.app.tasks, *self.snapshot.tasks} - {""}
+        return {*import_task_names(self.app), *self.snapshot.tasks} - {""}
 
     def get_queue(self, name: str, tenant: str | None = None) -> Queue:
         """Return a queue, after checking that it can have the given tenant.

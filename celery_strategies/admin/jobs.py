@@ -15,6 +15,7 @@ from typing import TypeAlias
 from celery import Celery
 
 from celery_strategies.admin.collect import get_consumed_priorities, get_own_priorities
+from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
 from celery_strategies.admin.search import Message, Search
@@ -158,10 +159,7 @@ class Jobs:
             selector: A selector that matches no job.
         """
         workers = queries.get_workers(self.store, queries.get_time_ms(self.store))
-        # Task modules may be impossible to import where the command runs.
-        with suppress(Exception):
-            self.app.loader.import_default_modules()
-        tasks = set(self.app.tasks).union(*(worker.task_names for worker in workers))
+        tasks = import_task_names(self.app).union(*(worker.task_names for worker in workers))
         names = {
             "task": (None if "*" in (selector.task or "") else selector.task, tasks),
             "worker": (selector.worker, {worker.info.name for worker in workers}),

@@ -52,7 +52,7 @@ class KeyedProducer:
 
         @self.workload.cluster.app.task(name=f"{name}.{self.acks}", lazy=False, shared=False)
         def task(job: list[Any], **_: object) -> None:
-            raise NotImplementedError
+            """Do nothing: only the workers run jobs."""
 
         declare(name, task)
 

@@ -392,3 +392,18 @@ def test_a_job_that_stays_in_kombus_list_holds_its_key_for_an_hour(declare, redi
     for minutes, is_dropped in [(59, True), (2, False)]:
         redis.client.hincrby(key, "listed_at", -60_000 * minutes)
         assert (sync.delay(1).id == first) == is_dropped
+
+
+@pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
+def test_no_call_to_a_broadcast_queue_is_dropped(declare, redis, decorator):
+    sync, queue = declare(decorator), Queue("all", Exchange("all", "fanout"))
+    first, second = (sync.apply_async([1], queue=queue).id for _ in range(2))
+    assert (first != second, get_unique_keys(redis)) == (True, [])
+
+
+def test_a_debounced_job_keeps_all_its_keys_under_the_key_prefix(app, declare, redis):
+    app.conf.broker_transport_options = {"global_keyprefix": "app:"}
+    sync = declare(debounce(60))
+    assert sync.delay(1).id == sync.delay(1).id
+    assert redis.client.zcard("app:strategies:{jobs}:scheduled") == 1
+    assert all(key.startswith("app:") for key in redis.client.keys("*"))

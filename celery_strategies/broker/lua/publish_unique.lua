@@ -18,6 +18,7 @@ local request, message = cjson.decode(ARGV[2]), ARGV[3]
 local key, queue, hash = request.key, request.queue, keys.unique(request.key)
 -- By how much the clocks of Redis and of the producers may differ.
 local CLOCK_TOLERANCE_MS = 60000
+-- For how long a job in Kombu's list holds its key if nothing shows whether a stock consumer has taken the job.
 local MAX_LISTED_MS = 3600000
 -- As in stats.py.
 local MAX_TASK_NAME_BYTES = 200

@@ -1,7 +1,7 @@
 -- Rates on which each job has its own cost, such as a number of tokens.
 --
 -- A job needs as many units as it costs, or the whole burst if it costs more. If fewer are available, the job pays all
--- but one of them in advance. That closes the limit until they have accrued, so smaller jobs cannot use them up. The
+-- but one of them in advance. That blocks the limit until they have accrued, so smaller jobs cannot use them up. The
 -- job then needs one unit, like any other, and a fetch need not know its cost.
 --
 -- Units that are paid in advance still count toward the burst. The limit's `prepaid` is their sum, and shrinks as

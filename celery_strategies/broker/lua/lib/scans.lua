@@ -1,7 +1,7 @@
 -- Scan a long list to remove jobs from its middle, which Redis cannot do in bounded time.
 --
 -- The jobs that stay move from the front of the list to the back of a second list, which fetches read first. So the
--- order holds at every step, for strategies workers even if a scan is never finished. The second list of a subqueue
+-- order holds at every step, and strategies workers can drain an unfinished scan. The second list of a subqueue
 -- is its `scanned` list. That of Kombu's list is the subqueue of jobs without a tenant.
 local call = require('commands').call
 local ids = require('ids')
