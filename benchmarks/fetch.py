@@ -203,7 +203,7 @@ def run_bulk_operations(store: Store, many: int) -> None:
             store.acquire_limits(held.tag, [limit])
             store.fetch("large", slot, [queue], ack=held.tag)
     store.set_default_limit(LimitId.for_task(limit.name), LimitRule())
-    store.reconcile_running(0)
+    store.reconcile_running()
     store.unregister("large")
     call = store.connection.execute
     for number in range(min(many, 20_000)):

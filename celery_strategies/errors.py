@@ -69,7 +69,7 @@ def unsupported_broker(transport: str) -> ImproperlyConfigured:
     return ImproperlyConfigured(
         f"celery-strategies supports Redis only, but the broker transport is {transport!r}; "
         "pass your app with -A and use a broker_url that starts with redis://, "
-        "rediss:// (for TLS), redis+socket://, valkey:// or sentinel://"
+        "rediss:// (for TLS), redis+socket://, valkey://, sentinel:// or redis-cluster://"
     )
 
 

@@ -3,7 +3,7 @@
 All process-wide changes are made here:
 
 * the ``strategies`` pool alias and the additional options of ``celery worker``;
-* the ``valkey://`` scheme for brokers and result backends;
+* the ``valkey://`` scheme, and those of a cluster, for brokers and result backends;
 * a ``worker_init`` receiver, which sets up workers that use the pool, and in every worker
   undoes a side effect of importing Celery's consumer early (``look_up_tracer_late``);
 * the wrapper around Celery's task sender;
@@ -25,6 +25,7 @@ from celery import concurrency, current_app, signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES, virtual
 
+from celery_strategies.broker.partitions import CLUSTER_SCHEMES
 from celery_strategies.errors import unsupported_broker
 from celery_strategies.publishing.sender import get_used_priorities, wrap_task_sender
 from celery_strategies.settings import POOLS, STRATEGIES
@@ -46,6 +47,9 @@ def install() -> None:
     concurrency.ALIASES[POOL_ALIAS] = POOLS["prefork"]
     for aliases in (TRANSPORT_ALIASES, BACKEND_ALIASES):
         aliases.setdefault("valkey", aliases["redis"])
+    for scheme in CLUSTER_SCHEMES:
+        TRANSPORT_ALIASES[scheme] = "celery_strategies.broker.transport:Transport"
+        BACKEND_ALIASES[scheme] = "celery_strategies.backends.cluster:ClusterBackend"
     TRANSPORT_ALIASES.setdefault("valkeys", _reject_valkeys_scheme)  # type: ignore[arg-type]
     if "celery.bin.worker" in sys.modules:
         add_worker_options()
@@ -83,6 +87,12 @@ def add_worker_options() -> None:
             type=int,
             help="Stay on standby while a worker with a higher priority consumes the queue. "
             "Overrides strategies_consumer_priority.",
+        ),
+        option(
+            ["--partition"],
+            metavar="NAME",
+            help="On a Redis Cluster, the partition of a spread queue that the worker serves. "
+            "Overrides strategies_partition.",
         ),
     ]
 

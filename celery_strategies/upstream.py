@@ -92,19 +92,21 @@ def get_destination(channel: Any, queue: str, envelope: dict[str, Any]) -> tuple
 
 
 @contextmanager
-def capture_messages(channel: Any, messages: defaultdict[str, list[Any]]) -> Iterator[None]:
+def capture_messages(
+    channel: Any, messages: defaultdict[tuple[str, str], list[Any]]
+) -> Iterator[None]:
     """Collect the messages published inside the block instead of sending them.
 
     Unlike ``Producer.batch()``, this does not require Kombu 5.7.
 
     Args:
         channel: A channel of Kombu's Redis transport.
-        messages: Receives the serialized messages by Redis list name, oldest first.
+        messages: Receives the serialized messages by queue and Redis list name, oldest first.
     """
 
     def capture(queue: str, message: dict[str, object], **_: object) -> None:
         """Add a serialized message to the collected ones of its priority list."""
-        messages[get_destination(channel, queue, message)[0]].append(dumps(message))
+        messages[queue, get_destination(channel, queue, message)[0]].append(dumps(message))
 
     with override_item(vars(channel), "_put", capture):
         yield

@@ -17,8 +17,9 @@ from __future__ import annotations
 from celery_strategies.admin.collect import collect_snapshot, find_live_workers
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.control import Control
-from celery_strategies.admin.doctor import Finding, check_jobs, run_checks
+from celery_strategies.admin.doctor import check_jobs, run_checks
 from celery_strategies.admin.explain import Explanation, FetchStep, Reason, explain_job
+from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.jobs import JobNotFoundError, Jobs
 from celery_strategies.admin.models import (
     FailureGroup,

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 
 from celery import Celery
 
 from celery_strategies.admin.formatting import format_limit_name
 from celery_strategies.admin.latency import add_latencies
+from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import (
     Activity,
     JobCounts,
     JobState,
     Limit,
+    Partition,
     Queue,
     RunningJob,
     Snapshot,
@@ -22,13 +25,23 @@ from celery_strategies.admin.snapshot import (
     Worker,
     get_queued_state,
 )
-from celery_strategies.broker import diagnostics, queries
+from celery_strategies.broker import diagnostics, queries, transfers
 from celery_strategies.broker.browse import MessageReader
+from celery_strategies.broker.cluster import CLUSTER_ERRORS, get_slot
+from celery_strategies.broker.connect import get_cluster
+from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.keys import DEFAULT_NAMES
-from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueOptions
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    is_broadcast_queue,
+)
 from celery_strategies.broker.queries import JobList, LimitRecord, QueueRecord, WorkerRecord
 from celery_strategies.broker.stats import Stats, get_stats
 from celery_strategies.broker.store import Store
+from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
 
 
@@ -36,6 +49,7 @@ def collect_snapshot(app: Celery, store: Store) -> Snapshot:
     """Read the state of all workers, queues and limits.
 
     The reads are batched so that they do not block Redis. Counts can therefore be slightly inconsistent under load.
+    On a cluster, an unreachable partition other than the default one is not an error: see ``Snapshot.partitions``.
 
     Args:
         app: Its configured queues are included even if Redis does not know them yet.
@@ -44,28 +58,69 @@ def collect_snapshot(app: Celery, store: Store) -> Snapshot:
     Returns:
         The snapshot, with workers and queues sorted by name.
     """
+    if store.partition_map is None:
+        return _collect_partition(app, store, find_declared_queues(app, store))
+    declared, cluster = find_declared_queues(app, store), get_cluster(app.connection_for_read())
+    partitions: list[Partition] = []
+    for each in queries.get_partition_stores(store):
+        name, primary = str(each.partition), None
+        try:
+            with suppress(*CLUSTER_ERRORS):
+                primary = str(cluster.get_primary(get_slot(each.keys.prefix)))
+            in_transit = transfers.count_in_transit(each)
+            snapshot, error = _collect_partition(app, each, declared), None
+        except ConnectionLost as lost:
+            if not partitions:
+                raise
+            snapshot, error, in_transit = None, truncate_line(str(lost)), 0
+        names = declared.union(snapshot.queues if snapshot else ())
+        own = tuple(sorted(queue for queue in names if is_mapped_here(each, queue)))
+        partition = Partition(name, primary, own, snapshot, error, in_transit)
+        is_in_use = snapshot is None or snapshot.workers or snapshot.queues or in_transit
+        if is_in_use or name in store.partition_map.names:
+            partitions.append(partition)
+    return merge_partitions(partitions)
+
+
+def _collect_partition(app: Celery, store: Store, declared: set[str]) -> Snapshot:
+    """Read a single server, or one partition. A queue that is mapped elsewhere is included only if it is in use."""
     collector = _Collector(app, store)
     options = queries.get_queue_options(store)
-    names = find_queue_names(app, store, options, collector.worker_records)
+    consumed = {name for worker in collector.workers for name in worker.queues}
+    names = {*declared, *options, *consumed}
     names.update(limit_id.queue for limit_id in collector.overrides if limit_id.queue)
+    foreign = {name for name in names - consumed if not is_mapped_here(store, name)}
+    specs = [QueueSpec(name, get_own_priorities(app, store, name)) for name in foreign]
+    names -= foreign - queries.find_used_queues(store, specs)
     queues = {name: collector.collect_queue(name, options.get(name)) for name in sorted(names)}
     task_limits = collector.collect_task_limits()
     return Snapshot(
         now_ms=collector.now_ms,
         workers=collector.workers,
-        queues=queues,
+        queues={
+            name: queue
+            for name, queue in queues.items()
+            if name not in foreign or any(queue.counts[state] for state in JobState)
+        },
         task_limits=task_limits,
         tasks=_build_tasks(collector.worker_records, queues.values(), task_limits),
         retention=queries.get_retention(store),
     )
 
 
-def find_queue_names(
-    app: Celery, store: Store, options: Iterable[str], workers: Iterable[WorkerRecord]
-) -> set[str]:
-    """Return the queues that the app configures, that have stored options or a binding, or that workers consume."""
-    names = {*app.amqp.queues, *options, *queries.get_bound_queues(store)}
-    return names.union(*(worker.info.queues for worker in workers))
+def find_declared_queues(app: Celery, store: Store) -> set[str]:
+    """Return the queues that the app configures or maps to a partition, and those that have a binding."""
+    mapped = store.partition_map.by_queue if store.partition_map else ()
+    return {*app.amqp.queues, *mapped, *queries.get_bound_queues(store)}
+
+
+def is_mapped_here(store: Store, queue: str) -> bool:
+    """Return whether a queue's new jobs arrive in the store's partition. Always true on a single server."""
+    return (
+        store.partition_map is None
+        or store.partition in store.partition_map.get_partitions(queue)
+        or is_broadcast_queue(queue)
+    )
 
 
 def get_consumed_priorities(app: Celery, queue: str) -> tuple[int, ...]:
@@ -135,11 +190,19 @@ def find_live_workers(store: Store, name: str) -> list[Worker]:
     Returns:
         The workers of that name whose lease has not expired.
     """
-    diagnostics.probe_writes(store)
-    records = queries.get_workers(store, queries.get_time_ms(store))
-    return [
-        _build_worker(record) for record in records if record.info.name == name and record.is_alive
-    ]
+    partitions, failure = store.partition_map.names if store.partition_map else [None], None
+    for each in map(store.get_partition, partitions):
+        try:
+            diagnostics.probe_writes(each)
+            records = queries.get_workers(each, queries.get_time_ms(each), name)
+        except ConnectionLost as error:
+            failure = error  # The worker may be in a partition that works.
+            continue
+        if workers := [_build_worker(record) for record in records if record.is_alive]:
+            return workers
+    if failure is not None:
+        raise failure
+    return []
 
 
 def _build_worker(record: WorkerRecord) -> Worker:
@@ -319,15 +382,7 @@ class _Collector:
             )
             for name in names
         ]
-        return sorted(
-            tenants,
-            key=lambda tenant: (
-                not tenant.limit.paused_until_ms,
-                -tenant.backlog,
-                -tenant.running,
-                tenant.name or "",
-            ),
-        )
+        return sorted(tenants, key=lambda tenant: tenant.sort_key)
 
     def _collect_limits(
         self, limit_ids: list[LimitId], options: QueueOptions | None = None

@@ -14,12 +14,14 @@ from celery_strategies.admin.formatting import format_rate
 from celery_strategies.admin.jobs import Jobs
 from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
-from celery_strategies.broker import audit
+from celery_strategies.broker import audit, queries
 from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.models import LimitId, Retention
+from celery_strategies.broker.partitions import DEFAULT_PARTITION
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names
+from celery_strategies.publishing.partitions import validate_override
 from celery_strategies.publishing.tenant import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.settings import ALL_TENANTS, LimitRule, load_settings, validate_name
 
@@ -38,7 +40,8 @@ class Control:
     """Validated changes to queues. Each applies to all workers from their next fetch, and is in the audit log.
 
     Names are checked against a snapshot that is taken on creation, so instances should be short-lived. Every method
-    that takes a queue raises the errors of `get_queue`.
+    that takes a queue raises the errors of `get_queue`. On a cluster, a change is made in one partition after another.
+    If one of them is unreachable, the method raises, and can be called again.
 
     Args:
         app: The Celery app.
@@ -88,6 +91,16 @@ class Control:
                 )
         return queue
 
+    def _get_stores(self, queue: str | None = None) -> list[Store]:
+        """Return the stores of the partitions that have a queue, or of all partitions."""
+        if queue is None or not self.snapshot.partitions:
+            return queries.get_partition_stores(self.store)
+        return [
+            self.store.get_partition(name)
+            for name, partition in self.snapshot.partitions.items()
+            if queue in (partition.snapshot.queues if partition.snapshot else partition.queues)
+        ]
+
     def pause(self, queue: str, tenant: str | None = None, until_ms: int = INDEFINITELY) -> None:
         """Stop starting jobs. Running jobs continue.
 
@@ -97,7 +110,8 @@ class Control:
             until_ms: When to resume automatically, as a Unix time in milliseconds.
         """
         self.get_queue(queue, tenant)
-        self.store.pause(queue, tenant, until_ms)
+        for store in self._get_stores(queue):
+            store.pause(queue, tenant, until_ms)
         self._audit("pause", queue=queue, tenant=tenant, until_ms=until_ms)
 
     def resume(self, queue: str, tenant: str | None = None) -> bool:
@@ -112,7 +126,8 @@ class Control:
         """
         state = self.get_queue(queue, tenant)
         target = state if tenant is None else state.tenants.get(tenant)
-        self.store.resume(queue, tenant)
+        for store in self._get_stores(queue):
+            store.resume(queue, tenant)
         self._audit("resume", queue=queue, tenant=tenant)
         return target is not None and target.limit.paused_until_ms is not None
 
@@ -130,7 +145,8 @@ class Control:
             StrategiesError: Neither the app nor any worker knows the task.
         """
         self._require_task(task)
-        self.store.pause_task(task, until_ms)
+        for store in self._get_stores():
+            store.pause_task(task, until_ms)
         self._audit("pause", task=task, until_ms=until_ms)
 
     def resume_task(self, task: str) -> bool:
@@ -146,7 +162,8 @@ class Control:
             StrategiesError: The task is unknown, and not paused.
         """
         self._require_task(task)
-        self.store.resume_task(task)
+        for store in self._get_stores():
+            store.resume_task(task)
         self._audit("resume", task=task)
         limit = self.snapshot.task_limits.get(LimitId.for_task_pause(task))
         return limit is not None and bool(limit.paused_until_ms or limit.backoff_until_ms)
@@ -169,7 +186,8 @@ class Control:
         """
         validate_weight(weight)
         self.get_queue(queue, tenant)
-        self.store.set_weight(queue, tenant, weight)
+        for store in self._get_stores(queue):
+            store.set_weight(queue, tenant, weight)
         self._audit(
             "set weight", queue=queue, tenant=tenant, weight=weight, reset=weight is None or None
         )
@@ -181,9 +199,12 @@ class Control:
             queue: The queue name.
             tenant: A tenant name, ``"*"`` for each tenant without its own limit, or None for the whole queue.
             rule: The new rule. None restores the configured one.
+
+        Raises:
+            ImproperlyConfigured: The queue is spread over several partitions.
         """
         self.get_queue(queue, None if tenant == ALL_TENANTS else tenant)
-        self.store.override_limit(LimitId.for_selection(queue, tenant), rule)
+        self._override_limit(LimitId.for_selection(queue, tenant), rule)
         self._audit("set limit", queue=queue, tenant=tenant, **_describe_rule(rule))
 
     def set_task_limit(self, name: str, rule: LimitRule | None) -> None:
@@ -205,8 +226,16 @@ class Control:
             known.update(*(get_limit_names(task, configured) for task in self.app.tasks.values()))
         if not known & {name, re.sub(r"\[.+\]$", "[KEY]", name)}:
             raise StrategiesError(f"unknown task limit {name}; {suggest_name(name, known)}")
-        self.store.override_limit(LimitId.for_task(name), rule)
+        self._override_limit(LimitId.for_task(name), rule)
         self._audit("set limit", name=name, **_describe_rule(rule))
+
+    def _override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
+        """Set or clear an override, unless the rule would apply separately in several partitions."""
+        if rule is not None and self.store.partition_map is not None:
+            import_task_names(self.app)  # The routes of the tasks decide.
+            validate_override(self.app, self.store.partition_map, limit)
+        for store in self._get_stores(limit.queue):
+            store.override_limit(limit, rule)
 
     def purge(self, queue: str, tenant: str | None = None) -> int:
         """Delete waiting, scheduled, throttled and paused jobs. Running and failed jobs stay.
@@ -224,7 +253,8 @@ class Control:
                 queue=queue, tenant=tenant, states=[JobState.SCHEDULED, *QUEUED_STATES]
             )
             return Jobs(self.app, self.store, self.actor).delete(selector).changed
-        deleted = self.store.purge(queue, get_own_priorities(self.app, self.store, queue))
+        priorities = get_own_priorities(self.app, self.store, queue)
+        deleted = sum(store.purge(queue, priorities) for store in self._get_stores(queue))
         self._audit("purge", queue=queue, changed=deleted)
         return deleted
 
@@ -240,14 +270,26 @@ class Control:
             The number of jobs moved.
 
         Raises:
-            StrategiesError: A worker with ``-P strategies`` consumes the queue, and would undo the rollback.
+            StrategiesError: A worker with ``-P strategies`` consumes the queue, and would undo the rollback. Or
+                the queue is not in the default partition of a cluster.
         """
         state = self.get_queue(queue)
         if names := ", ".join(worker.name for worker in state.consumers + state.standby):
             raise StrategiesError(f"{queue} still has consumers: stop {names} first")
+        partitions = self.snapshot.partitions.values()
+        if any(
+            queue in (*each.queues, *each.left_behind)
+            for each in partitions
+            if each.name != DEFAULT_PARTITION
+        ):
+            raise StrategiesError(
+                f"stock workers read only the default partition: remove {queue} from the partitions, and run "
+                f"`jobs move --queue {queue} --to {queue}` first"
+            )
         for worker in self.snapshot.workers:
             if not worker.is_alive:
-                self.store.unregister(worker.id, only_if_stale=True)
+                store = self.store.get_partition(self.snapshot.get_partition_name(worker))
+                store.unregister(worker.id, only_if_stale=True)
         options = replace(
             state.options,
             tenant_header=None,
@@ -277,7 +319,8 @@ class Control:
         for name, value in retention._asdict().items():
             if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 10**15:
                 raise ValueError(f"{name} = {value!r}: must be an integer from 0 to 10**15")
-        self.store.set_retention(retention, self.snapshot.queues)
+        for store in self._get_stores():
+            store.set_retention(retention, self.snapshot.queues)
         self._audit("set retention", **retention._asdict())
 
     def _audit(self, action: str, **details: object) -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Collection, Iterator
+from dataclasses import replace
 
 import celery
 import kombu
@@ -13,12 +12,15 @@ from celery import Celery
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
+from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration
-from celery_strategies.admin.repair import repair_indexes
-from celery_strategies.admin.snapshot import Queue, Snapshot
+from celery_strategies.admin.partitions import check_cluster, check_partitions
+from celery_strategies.admin.repair import repair_partition
+from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
 from celery_strategies.broker import diagnostics
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
+from celery_strategies.broker.partitions import DEFAULT_PARTITION
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import build_queue_options
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
@@ -34,35 +36,6 @@ KNOWN_BUGS = (
     ),
     (kombu, (5, 7), "does not notice a silent remote control connection, so revokes can be missed"),
 )
-
-Check = Literal[
-    "settings",
-    "compatibility",
-    "versions",
-    "broker",
-    "server",
-    "memory",
-    "disk",
-    "permissions",
-    "keys",
-    "consumers",
-    "priorities",
-    "fair share",
-    "limits",
-    "starvation",
-    "failed jobs",
-]
-
-
-@dataclass(frozen=True)
-class Finding:
-    """A problem that a check found, and a hint on how to fix it."""
-
-    check: Check
-    message: str
-    hint: str
-    #: True if jobs could be lost or cannot run; False for a warning.
-    is_error: bool = True
 
 
 def run_checks(app: Celery) -> Iterator[Finding]:
@@ -88,12 +61,17 @@ def run_checks(app: Celery) -> Iterator[Finding]:
     yield from _check_versions()
     try:
         with connect(app) as store:
-            yield from _check_server(store)
-            yield from _check_permissions(store)
-            for problem in repair_indexes(store, dry_run=True):
-                yield Finding("keys", problem, "celery strategies repair")
+            if store.partition_map is None:
+                yield from _check_store(store)
             snapshot = collect_snapshot(app, store)
-            yield from _check_consumers(app, snapshot)
+            if store.partition_map is None:
+                yield from _check_consumers(app, snapshot)
+            else:
+                yield from check_cluster(app, settings, store.partition_map, snapshot)
+                yield from check_partitions(snapshot)
+                names = {worker.name for worker in snapshot.workers}
+                for partition in snapshot.partitions.values():
+                    yield from _check_partition(app, store, partition, names)
             yield from _check_priorities(app, settings, snapshot)
             for queue in snapshot.queues.values():
                 yield from _check_queue(settings, queue)
@@ -113,6 +91,31 @@ def _check_versions() -> Iterator[Finding]:
                 f"upgrade to {name} {version}",
                 is_error=False,
             )
+
+
+def _check_store(store: Store) -> Iterator[Finding]:
+    """Check the server, the permissions and the keys of a single server, or of one partition."""
+    yield from _check_server(store)
+    yield from _check_permissions(store)
+    for problem in repair_partition(store, dry_run=True):
+        yield Finding("keys", problem, "celery strategies repair")
+
+
+def _check_partition(
+    app: Celery, store: Store, partition: Partition, own_workers: Collection[str]
+) -> Iterator[Finding]:
+    """Run the checks of a single server on a partition, unless it is unreachable."""
+    if partition.snapshot is None:
+        return
+    findings = list(_check_store(store.get_partition(partition.name)))
+    # Stock workers read only the default partition. check_partitions() reports a partition without any worker.
+    if partition.name == DEFAULT_PARTITION or partition.workers:
+        queues = {name: partition.snapshot.queues[name] for name in partition.queues}
+        findings += _check_consumers(
+            app, replace(partition.snapshot, queues=queues), partition.name, own_workers
+        )
+    for finding in findings:
+        yield replace(finding, message=f"partition {partition.name}: {finding.message}")
 
 
 def _check_server(store: Store) -> Iterator[Finding]:
@@ -146,8 +149,13 @@ def _check_permissions(store: Store) -> Iterator[Finding]:
         yield Finding("permissions", message, "allow HELLO and CLIENT TRACKING", is_error=False)
 
 
-def _check_consumers(app: Celery, snapshot: Snapshot) -> Iterator[Finding]:
-    """Report queues that have jobs but no consumer, or jobs that their stock workers cannot see."""
+def _check_consumers(
+    app: Celery, snapshot: Snapshot, partition: str | None = None, own_workers: Collection[str] = ()
+) -> Iterator[Finding]:
+    """Report queues that have jobs but no consumer, or jobs that their stock workers cannot see.
+
+    On a cluster, *snapshot* is that of *partition*, and *own_workers* has the names of the workers of all partitions.
+    """
     unconsumed = [
         queue
         for queue in snapshot.queues.values()
@@ -156,8 +164,10 @@ def _check_consumers(app: Celery, snapshot: Snapshot) -> Iterator[Finding]:
     ]
     if not unconsumed:
         return
-    replies = app.control.inspect(timeout=1).active_queues() or {}
-    stock_queues = {queue["name"] for queues in replies.values() for queue in queues or ()}
+    stock_queues = (
+        _find_stock_queues(app, own_workers) if partition in (None, DEFAULT_PARTITION) else set()
+    )
+    options = f" --partition {partition}" if partition else ""
     for queue in unconsumed:
         name = queue.name
         if name in stock_queues and queue.hidden_from_stock_workers:
@@ -165,7 +175,20 @@ def _check_consumers(app: Celery, snapshot: Snapshot) -> Iterator[Finding]:
             message = f"only stock workers consume {name}, and they cannot see {hidden}"
             yield Finding("consumers", message, f"celery strategies rollback {name}")
         elif name not in stock_queues and snapshot.count_ready_jobs(queue):
-            yield Finding("consumers", f"no worker consumes {name}", f"start one with -Q {name}")
+            yield Finding(
+                "consumers", f"no worker consumes {name}", f"start one with -Q {name}{options}"
+            )
+
+
+def _find_stock_queues(app: Celery, own_workers: Collection[str]) -> set[str]:
+    """Return the queues of the workers that answer remote control, except for those of *own_workers*."""
+    replies = app.control.inspect(timeout=1).active_queues() or {}
+    return {
+        queue["name"]
+        for worker, queues in replies.items()
+        if worker not in own_workers
+        for queue in queues or ()
+    }
 
 
 def _check_priorities(app: Celery, settings: Settings, snapshot: Snapshot) -> Iterator[Finding]:

@@ -16,7 +16,14 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
-from celery_strategies.admin.snapshot import JobState, Queue, RunningJob, Snapshot, Worker
+from celery_strategies.admin.snapshot import (
+    JobState,
+    Partition,
+    Queue,
+    RunningJob,
+    Snapshot,
+    Worker,
+)
 from celery_strategies.broker.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.queries import LOCK_TTL_MS, JobList
@@ -70,6 +77,9 @@ def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
         snapshot: A recent result of [`collect_snapshot`][celery_strategies.admin.collect_snapshot].
         job: A result of [`Jobs.show`][celery_strategies.admin.Jobs.show].
     """
+    partition = snapshot.partitions.get(job.partition or "")
+    if partition and partition.snapshot:
+        return _explain_in_partition(store.get_partition(partition.name), partition, job)
     description, message = _describe_job(store, snapshot, job) + _describe_key(job), job.stored
     if not isinstance(message, QueuedMessage):
         return Explanation(description, [])
@@ -83,6 +93,20 @@ def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
     reasons = [Reason(step, text) for step in FetchStep for text in _CHECKS[step](explainer)]
     is_next = Reason(FetchStep.SLOTS, "the job is next, and runs in the first free slot")
     return Explanation(description, reasons or [is_next])
+
+
+def _explain_in_partition(store: Store, partition: Partition, job: Job) -> Explanation:
+    """Explain a job by the state of its partition alone, since only that partition's workers can fetch it."""
+    assert partition.snapshot is not None
+    explanation = explain_job(store, partition.snapshot, job)
+    reasons = list(explanation.reasons)
+    if job.queue in partition.left_behind and job.state not in (JobState.RUNNING, JobState.FAILED):
+        message = (
+            f"{job.queue} is no longer mapped to this partition. "
+            f"Run `celery strategies jobs move --queue {job.queue} --to {job.queue}`"
+        )
+        reasons.insert(0, Reason(FetchStep.SLOTS, message))
+    return Explanation(f"(partition {partition.name}) {explanation.description}", reasons)
 
 
 def _describe_job(store: Store, snapshot: Snapshot, job: Job) -> str:

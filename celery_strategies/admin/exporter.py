@@ -15,7 +15,7 @@ from prometheus_client.utils import floatToGoString
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
-from celery_strategies.admin.snapshot import JobState, Latency, Queue, Snapshot
+from celery_strategies.admin.snapshot import JobState, Latency, Partition, Queue, Snapshot
 from celery_strategies.broker.stats import RUNTIME_BOUNDS, OutcomeKind
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 
@@ -66,6 +66,17 @@ METRICS = {
         CounterMetricFamily,
     ),
     "unique_keys": Metric("Jobs that hold a unique or debounce key.", ("queue",)),
+    "partition_up": Metric(
+        "On a cluster, 1 if a partition is reachable. If 0, its queues have no totals.",
+        ("partition",),
+    ),
+    "partition_workers": Metric("Live workers of a partition.", ("partition",)),
+    "partition_backlog": Metric(
+        "Waiting, throttled and paused jobs in one partition.", ("partition", "queue")
+    ),
+    "partition_slots_wanted": Metric(
+        "Running jobs plus jobs that are ready to start, in one partition.", ("partition", "queue")
+    ),
     "task_paused": Metric("1 for each paused task.", ("task",)),
     "tenant_backlog": Metric("Waiting, throttled and paused jobs.", ("queue", "tenant")),
     "limit_running_jobs": Metric("Running jobs that count toward a limit.", ("limit",)),
@@ -115,6 +126,8 @@ class MetricsCollector(Collector):
             return [families["up"]]
         for name, labels, value in self._iter_samples(snapshot):
             families[name].add_metric(labels, value)
+        if not snapshot.partitions:
+            families = {name: each for name, each in families.items() if "partition" not in name}
         return [*families.values(), _build_runtime_histogram(snapshot)]
 
     def _iter_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
@@ -123,8 +136,14 @@ class MetricsCollector(Collector):
         yield "up", (), 1
         yield "workers", (), len(workers)
         yield "slots", (), sum(worker.slots for worker in workers)
+        partitions = snapshot.partitions.values()
+        # A total that lacks a partition would make an autoscaler stop workers, and a counter go back.
+        incomplete = {name for each in partitions if each.snapshot is None for name in each.queues}
         for queue in snapshot.queues.values():
-            yield from self._iter_queue_samples(snapshot, queue)
+            if queue.name not in incomplete:
+                yield from self._iter_queue_samples(snapshot, queue)
+        for partition in partitions:
+            yield from _iter_partition_samples(partition)
         for task in snapshot.tasks.values():
             if task.paused_until_ms:
                 yield "task_paused", (task.name,), 1
@@ -152,8 +171,7 @@ class MetricsCollector(Collector):
         """Yield the samples of one queue and its tenants."""
         for state in JobState:
             yield "jobs", (queue.name, state.value), queue.counts[state]
-        running = sum(job.worker_is_alive for job in queue.running_jobs)
-        yield "slots_wanted", (queue.name,), running + snapshot.count_ready_jobs(queue)
+        yield "slots_wanted", (queue.name,), _count_wanted_slots(snapshot, queue)
         oldest_ms = min((job.started_at_ms for job in queue.running_jobs), default=snapshot.now_ms)
         yield "longest_run_seconds", (queue.name,), (snapshot.now_ms - oldest_ms) / 1000
         yield "consumers", (queue.name,), len(queue.consumers)
@@ -179,6 +197,22 @@ class MetricsCollector(Collector):
         if others := tenants[self.max_series :]:
             backlog = sum(tenant.backlog for tenant in others)
             yield "tenant_backlog", (queue.name, OTHERS), backlog
+
+
+def _count_wanted_slots(snapshot: Snapshot, queue: Queue) -> int:
+    """Return the number of a queue's jobs that run on live workers, or that could start now."""
+    return sum(job.worker_is_alive for job in queue.running_jobs) + snapshot.count_ready_jobs(queue)
+
+
+def _iter_partition_samples(partition: Partition) -> Iterator[_Sample]:
+    """Yield the samples of one partition of a cluster."""
+    name, snapshot = partition.name, partition.snapshot
+    yield "partition_up", (name,), snapshot is not None
+    if snapshot is not None:
+        yield "partition_workers", (name,), len(partition.workers)
+        for queue in snapshot.queues.values():
+            yield "partition_backlog", (name, queue.name), queue.counts.backlog
+            yield "partition_slots_wanted", (name, queue.name), _count_wanted_slots(snapshot, queue)
 
 
 def _build_runtime_histogram(snapshot: Snapshot) -> HistogramMetricFamily:

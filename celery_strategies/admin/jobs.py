@@ -6,7 +6,7 @@ import math
 import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
@@ -14,13 +14,17 @@ from typing import TypeAlias
 
 from celery import Celery
 
-from celery_strategies.admin.collect import get_consumed_priorities, get_own_priorities
+from celery_strategies.admin.collect import (
+    get_consumed_priorities,
+    get_own_priorities,
+    is_mapped_here,
+)
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
-from celery_strategies.admin.search import Message, Search
+from celery_strategies.admin.search import Message, PartitionSearch, Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
-from celery_strategies.broker import audit, queries
+from celery_strategies.broker import audit, queries, transfers
 from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.browse import (
     QueuedMessage,
@@ -30,7 +34,13 @@ from celery_strategies.broker.browse import (
 )
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.editing import MAX_LREM_DEPTH, Edit, QueueEditor, StoredMessage
-from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, get_broadcast_queue
+from celery_strategies.broker.models import (
+    LimitId,
+    QueueOptions,
+    QueueSpec,
+    UniqueMarker,
+    is_broadcast_queue,
+)
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, suggest_name
@@ -158,7 +168,11 @@ class Jobs:
         Args:
             selector: A selector that matches no job.
         """
-        workers = queries.get_workers(self.store, queries.get_time_ms(self.store))
+        workers = [
+            worker
+            for store in queries.get_partition_stores(self.store)
+            for worker in queries.get_workers(store, queries.get_time_ms(store))
+        ]
         tasks = import_task_names(self.app).union(*(worker.task_names for worker in workers))
         names = {
             "task": (None if "*" in (selector.task or "") else selector.task, tasks),
@@ -196,7 +210,7 @@ class Jobs:
         def retry(job: Job, message: StoredMessage) -> Edit | str:
             if job.is_revoked or job.has_expired(now_ms):
                 return "revoked" if job.is_revoked else "expired"
-            if _is_broadcast_queue(job.queue):
+            if is_broadcast_queue(job.queue):
                 return "broadcast"
             replacement = rewrite_message(message.raw, sent_at=time.time(), has_failed=True)
             return Edit(message, replacement, job.queue, job.priority or 0)
@@ -248,6 +262,7 @@ class Jobs:
         """Move queued and scheduled jobs to the back of another queue, where their retries then go as well.
 
         A job keeps its tenant and its ETA. It keeps its priority too, or gets the next higher one that the queue has.
+        On a cluster, the jobs of *to* itself are moved too if they are in a partition to which it is no longer mapped.
 
         Args:
             selector: The jobs to move. Failed and broadcast jobs are not considered, and running ones are skipped.
@@ -264,13 +279,17 @@ class Jobs:
         search, configured = operation.search, self.app.amqp.queues.get(validate_name(to))
         if not create:
             search.require_queue(to)
-        if _is_broadcast_queue(to) or (configured and is_broadcast(configured)):
+        if is_broadcast_queue(to) or (configured and is_broadcast(configured)):
             raise StrategiesError(f"cannot move jobs to {to}, which is a broadcast queue")
-        if selector.queue == to:
+        if selector.queue == to and self.store.partition_map is None:
             raise StrategiesError(f"the jobs are already in {to}")
-        search.queues = [
-            queue for queue in search.queues if queue != to and not _is_broadcast_queue(queue)
-        ]
+        for part in search.parts:
+            in_place = to if is_mapped_here(part.store, to) else None
+            part.queues = [
+                queue
+                for queue in part.queues
+                if queue != in_place and not is_broadcast_queue(queue)
+            ]
         steps = get_consumed_priorities(self.app, to)
 
         def move(job: Job, message: StoredMessage) -> Edit:
@@ -297,11 +316,6 @@ class Jobs:
         return operation.run(
             lambda _, message: Edit(message), dry_run, on_progress, applies_to_all=True
         )
-
-
-def _is_broadcast_queue(name: str) -> bool:
-    """Return whether a queue holds one worker's copies of broadcast messages."""
-    return name.startswith(get_broadcast_queue("").name)
 
 
 def _get_blocked_sequence(
@@ -371,26 +385,39 @@ class _Operation:
 
     def _count_all(self, applies_to_all: bool) -> None:
         """Count the jobs that the verb would change. Queued jobs are read only if their contents matter."""
-        search = self.search
-        if applies_to_all and search.selector.get_conditions().keys() <= {"queue", "states"}:
-            self._changed += sum(map(search.count_queued, search.queues))
-            search.states -= {JobState.SCHEDULED, *QUEUED_STATES}
-        for job in search:
+        if applies_to_all and self.search.selector.get_conditions().keys() <= {"queue", "states"}:
+            for part in self.search.parts:
+                self._changed += sum(map(part.count_queued, part.queues))
+                part.states -= {JobState.SCHEDULED, *QUEUED_STATES}
+        for job in self.search:
             self._changed += len(self._plan([job]))
 
     def _edit_all(self) -> None:
-        """Change the selected jobs of all queues."""
-        search = self.search
-        failed_queues = search.queues if JobState.FAILED in search.states else ()
-        last_failures = {queue: search.reader.get_last_failure_id(queue) for queue in failed_queues}
-        self._plan(search.iter_running())
+        """Change the selected jobs of all partitions, after finishing any move between them that was interrupted."""
+        last_failures = [
+            {
+                queue: part.reader.get_last_failure_id(queue)
+                for queue in (part.queues if JobState.FAILED in part.states else ())
+            }
+            for part in self.search.parts
+        ]
+        self._plan(self.search.iter_running())
+        for part, own_failures in zip(self.search.parts, last_failures, strict=True):
+            if part.store.partition is not None:
+                transfers.deliver_outbox(part.store)
+            self._edit_partition(part, own_failures)
+
+    def _edit_partition(
+        self, search: PartitionSearch, last_failures: Mapping[str, str | None]
+    ) -> None:
+        """Change the selected jobs of all queues in a partition. *last_failures* has the newest failed job of each."""
         for queue in search.queues:
             editor = QueueEditor(search.store, queue, self._count)
             if last_id := last_failures.get(queue):
                 for batch in search.reader.iter_failed(queue, last_id):
                     editor.apply(self._plan(search.select(queue, batch)))
             try:
-                self._edit_queued(editor, queue)
+                self._edit_queued(search, editor, queue)
             except BaseException:
                 search.store.close()  # The interrupted call may have left a reply unread.
                 raise
@@ -398,10 +425,8 @@ class _Operation:
                 with suppress(*REDIS_ERRORS):
                     editor.release_hold()
 
-    def _edit_queued(self, editor: QueueEditor, queue: str) -> None:
+    def _edit_queued(self, search: PartitionSearch, editor: QueueEditor, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
-        search = self.search
-
         options, has_consumers = (
             search.options.get(queue, QueueOptions()),
             search.has_consumers(queue),
@@ -415,7 +440,9 @@ class _Operation:
             return edits
 
         has_tenants = options.tenant_header is not None
-        is_classified = has_tenants and self._classify_if_needed(editor, queue, has_consumers)
+        is_classified = has_tenants and self._classify_if_needed(
+            search, editor, queue, has_consumers
+        )
         for lists in search.iter_subqueues(queue):
             editor.edit_lists(lists, plan)
         for lists in () if is_classified else search.iter_kombu_lists(queue):
@@ -427,9 +454,10 @@ class _Operation:
             if aside := [each for each in lists if each.throttled_by or each.kind == "due"]:
                 editor.edit_lists(aside, plan)
 
-    def _classify_if_needed(self, editor: QueueEditor, queue: str, has_consumers: bool) -> bool:
+    def _classify_if_needed(
+        self, search: PartitionSearch, editor: QueueEditor, queue: str, has_consumers: bool
+    ) -> bool:
         """Classify a queue's new jobs if needed. Return whether Kombu's lists can be skipped."""
-        search = self.search
         # No selected job is in Kombu's lists. Classifying could change the state of others to a selected one.
         if not any(search.iter_kombu_lists(queue)):
             return True
@@ -449,11 +477,25 @@ class _Operation:
                 "running" if isinstance(message, ReservedMessage) else self._verb(job, message)
             )
             if isinstance(decision, Edit):
-                edits.append(decision)
+                edits.append(self._route(job, decision))
                 self._unchanged_ids.discard(job.id)
             elif decision is not None and not self._was_changed(job):
                 self._skipped[decision].add(get_fingerprint(message.raw))
         return edits
+
+    def _route(self, job: Job, edit: Edit) -> Edit:
+        """On a cluster, send an edit's replacement to a partition of its queue, as a producer would."""
+        partition_map = self._jobs.store.partition_map
+        if partition_map is None or edit.queue is None:
+            return edit
+        if edit.queue == job.queue and job.partition in partition_map.get_partitions(job.queue):
+            return edit
+        raw = edit.message.raw
+        marker = (
+            UniqueMarker.from_envelope(parse_envelope(raw)) if UniqueMarker.may_be_in(raw) else None
+        )
+        partition = partition_map.choose(edit.queue, marker.key if marker else None)
+        return edit if partition == job.partition else edit._replace(partition=partition)
 
     def _was_changed(self, job: Job) -> bool:
         """Return whether a job that was selected by its id has been changed, after which it may be seen again."""

@@ -62,6 +62,7 @@ class Job:
         is_revoked: Whether a worker will discard the job because its id is revoked.
         unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
         merged_calls: How many later calls were merged into the job.
+        partition: On a cluster, the partition that has the job.
     """
 
     id: str
@@ -85,6 +86,7 @@ class Job:
     is_revoked: bool = False
     unique: UniqueMode | None = None
     merged_calls: int = 0
+    partition: str | None = None
 
     @property
     def since_ms(self) -> int | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.formatting import format_count
-from celery_strategies.broker import audit, maintenance
+from celery_strategies.broker import audit, maintenance, queries, transfers
 from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import truncate_line
@@ -17,6 +17,8 @@ REINDEX_BATCH_SIZE = 100
 def repair_indexes(store: Store, *, dry_run: bool = False, actor: Actor | None = None) -> list[str]:
     """Rebuild the subqueue indexes, the wait lists, the job counters and the worker registry from the remaining keys.
 
+    On a cluster, also finish the moves between partitions that were interrupted.
+
     Args:
         store: A connection from :func:`~celery_strategies.admin.connect`.
         dry_run: Only report problems. Wait lists and job counters are not checked in this mode.
@@ -26,6 +28,22 @@ def repair_indexes(store: Store, *, dry_run: bool = False, actor: Actor | None =
         One line for each problem found.
     """
     problems = []
+    for each in queries.get_partition_stores(store):
+        label = f"partition {each.partition}: " if each.partition else ""
+        problems += [label + problem for problem in repair_partition(each, dry_run=dry_run)]
+    if problems and not dry_run:
+        details = {"problems": truncate_line("; ".join(problems))}
+        audit.add_entry(store, actor or Actor.for_current_user(), "repair", details)
+    return problems
+
+
+def repair_partition(store: Store, *, dry_run: bool) -> list[str]:
+    """Do the work of :func:`repair_indexes` for one partition, or for a single server."""
+    problems = []
+    if store.partition and (count := transfers.count_in_transit(store)):
+        problems.append(f"{format_count(count)} of an interrupted move")
+        if not dry_run:
+            transfers.deliver_outbox(store)
     for queue, unindexed in sorted(maintenance.find_unindexed_subqueues(store).items()):
         batches = chunks(iter(unindexed), REINDEX_BATCH_SIZE)
         if count := sum(
@@ -42,7 +60,4 @@ def repair_indexes(store: Store, *, dry_run: bool = False, actor: Actor | None =
     if not dry_run:
         for worker_id in worker_ids:
             maintenance.register_as_expired(store, worker_id)
-        if problems:
-            details = {"problems": truncate_line("; ".join(problems))}
-            audit.add_entry(store, actor or Actor.for_current_user(), "repair", details)
     return problems

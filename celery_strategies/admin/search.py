@@ -17,7 +17,7 @@ from celery.utils.functional import chunks
 from kombu import Queue
 
 from celery_strategies.admin.collect import (
-    find_queue_names,
+    find_declared_queues,
     get_own_priorities,
     get_paused_limits,
     mark_blocked,
@@ -62,7 +62,7 @@ Message: TypeAlias = QueuedMessage | ScheduledMessage | ReservedMessage | Failed
 
 
 class Search:
-    """One search. It reads the queues, their options and the workers when it is created.
+    """One search of a single server, or of all partitions of a cluster.
 
     Args:
         app: The Celery app.
@@ -77,71 +77,117 @@ class Search:
     def __init__(
         self, app: Celery, store: Store, selector: JobSelector, timeout: float = math.inf
     ) -> None:
-        self._deadline = time.monotonic() + timeout
-        self.app, self.store, self.selector = app, store, selector
-        self.reader = MessageReader(store)
-        self.states = selector.get_states()
-        self.now_ms = queries.get_time_ms(store)
-        self.options = queries.get_queue_options(store)
-        self.workers = queries.get_workers(store, self.now_ms)
+        self._app, self._store, self.selector = app, store, selector
+        deadline = time.monotonic() + timeout
+        self.parts = [
+            PartitionSearch(app, each, selector, deadline)
+            for each in queries.get_partition_stores(store)
+        ]
+        self.now_ms = self.parts[0].now_ms
         if selector.queue is not None:
             self.require_queue(selector.queue)
-        self.queues = sorted(self.known_queues) if selector.queue is None else [selector.queue]
-        self.paused = get_paused_limits(queries.get_overrides(store), self.now_ms)
+        for part in self.parts:
+            part.queues = sorted(self.known_queues) if selector.queue is None else [selector.queue]
         self._was_rearranging = self._is_rearranging()
-        self.examined = 0
-        #: The fingerprints of the jobs that were left out only because their age is unknown.
-        self.unknown_age: set[str] = set()
-        self._fragments, self._plain_ids = _get_fragments(selector), _get_plain_ids(selector)
-        self._tenant_headers: dict[str, str | None] = {}
 
     @cached_property
     def known_queues(self) -> set[str]:
         """The names of all queues."""
-        return find_queue_names(self.app, self.store, self.options, self.workers)
+        names = find_declared_queues(self._app, self._store)
+        for part in self.parts:
+            names.update(part.options, *(worker.info.queues for worker in part.workers))
+        return names
+
+    @property
+    def examined(self) -> int:
+        """The number of jobs that the search has looked at."""
+        return sum(part.examined for part in self.parts)
+
+    @property
+    def unknown_age(self) -> set[str]:
+        """The fingerprints of the jobs that were left out only because their age is unknown."""
+        return set[str]().union(*(part.unknown_age for part in self.parts))
 
     def require_queue(self, name: str) -> None:
         """Raise StrategiesError for an unknown queue."""
-        if name not in self.options and name not in self.known_queues:
+        if not any(name in part.options for part in self.parts) and name not in self.known_queues:
             raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.known_queues)}")
-
-    def _is_rearranging(self) -> bool:
-        """Return whether queued jobs are selected, and a classifier or another operator is moving them about."""
-        return bool(self.states & QUEUED_STATES) and queries.is_rearranging(self.store, self.queues)
 
     def may_have_missed_jobs(self) -> bool:
         """Return whether jobs may have passed from a list that was not read yet to one that was."""
         return self._was_rearranging or self._is_rearranging()
 
-    def has_consumers(self, queue: str) -> bool:
-        """Return whether a live worker with ``-P strategies`` consumes a queue."""
-        return any(worker.is_alive and queue in worker.info.queues for worker in self.workers)
+    def _is_rearranging(self) -> bool:
+        """Return whether queued jobs are selected, and a classifier or another operator is moving them about."""
+        return any(
+            part.states & QUEUED_STATES and queries.is_rearranging(part.store, part.queues)
+            for part in self.parts
+        )
 
     def __iter__(self) -> Iterator[Job]:
         """Yield the selected jobs in the order that ``JobPage.jobs`` documents."""
         yield from self.iter_running()
-        for queue in self.queues:
-            for lists in chain(self.iter_subqueues(queue), self.iter_kombu_lists(queue)):
-                for batch in chain.from_iterable(map(self.reader.iter_list, lists)):
-                    yield from self.select(queue, batch)
-            for scheduled in self.iter_scheduled(queue):
-                yield from self.select(queue, scheduled)
+        for part in self.parts:
+            yield from part.iter_queued()
         yield from heapq.merge(
-            *map(self._iter_failed, self.queues if JobState.FAILED in self.states else ()),
+            *(
+                part.iter_failed(queue)
+                for part in self.parts
+                if JobState.FAILED in part.states
+                for queue in part.queues
+            ),
             key=lambda job: job.since_ms or 0,
             reverse=True,
         )
 
     def iter_running(self) -> Iterator[Job]:
         """Yield the selected running jobs, oldest first. Those of stock workers are found only by their ids."""
+        jobs = [job for part in self.parts for job in part.find_running()]
+        return iter(sorted(jobs, key=lambda job: job.started_at_ms or math.inf))
+
+
+class PartitionSearch:
+    """The part of a search that reads one partition, or a single server. It reads options and workers when created."""
+
+    def __init__(self, app: Celery, store: Store, selector: JobSelector, deadline: float) -> None:
+        self._deadline = deadline
+        self.app, self.store, self.selector = app, store, selector
+        self.reader = MessageReader(store)
+        self.states = selector.get_states()
+        self.now_ms = queries.get_time_ms(store)
+        self.options = queries.get_queue_options(store)
+        self.workers = queries.get_workers(store, self.now_ms)
+        self.paused = get_paused_limits(queries.get_overrides(store), self.now_ms)
+        #: The queues to search.
+        self.queues: list[str] = []
+        self.examined = 0
+        self.unknown_age: set[str] = set()
+        self._fragments, self._plain_ids = _get_fragments(selector), _get_plain_ids(selector)
+        self._tenant_headers: dict[str, str | None] = {}
+
+    def has_consumers(self, queue: str) -> bool:
+        """Return whether a live worker with ``-P strategies`` consumes a queue."""
+        return any(worker.is_alive and queue in worker.info.queues for worker in self.workers)
+
+    def iter_queued(self) -> Iterator[Job]:
+        """Yield the selected jobs that are queued or scheduled, queue by queue."""
+        for queue in self.queues:
+            for lists in chain(self.iter_subqueues(queue), self.iter_kombu_lists(queue)):
+                for batch in chain.from_iterable(map(self.reader.iter_list, lists)):
+                    yield from self.select(queue, batch)
+            for scheduled in self.iter_scheduled(queue):
+                yield from self.select(queue, scheduled)
+
+    def find_running(self) -> list[Job]:
+        """Return the selected running jobs."""
         jobs: list[Job] = []
         for batch in self.reader.iter_reserved() if JobState.RUNNING in self.states else ():
             messages = [message for message in batch if message.tag or self.selector.ids]
             for queue, group in groupby(messages, lambda message: message.queue):
                 jobs += self.select(queue, list(group))
-        return iter(sorted(jobs, key=lambda job: job.started_at_ms or math.inf))
+        return jobs
 
-    def _iter_failed(self, queue: str) -> Iterator[Job]:
+    def iter_failed(self, queue: str) -> Iterator[Job]:
         """Yield the selected failed jobs of a queue, newest first."""
         for batch in self.reader.iter_failed(queue, newest_first=True):
             yield from self.select(queue, batch)
@@ -289,6 +335,7 @@ class Search:
             sent_at_ms=summary.sent_at_ms,
             expires_ms=summary.expires_ms,
             stored=message,
+            partition=self.store.partition,
             **fields,
         )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
 from typing import NamedTuple
@@ -113,6 +113,12 @@ class JobCounts:
     paused: int
     running: int
     failed: int
+
+    @classmethod
+    def add_up(cls, parts: Iterable[JobCounts]) -> JobCounts:
+        """Return the total of several queues or partitions."""
+        parts = list(parts)
+        return cls(**{state.value: sum(part[state] for part in parts) for state in JobState})
 
     def __getitem__(self, state: JobState) -> int:
         return getattr(self, state.value)
@@ -229,6 +235,11 @@ class Tenant:
         """The number of waiting, throttled and paused jobs."""
         return self.waiting + self.throttled + self.paused
 
+    @property
+    def sort_key(self) -> tuple[object, ...]:
+        """Puts paused tenants first, then those with the most jobs."""
+        return not self.limit.paused_until_ms, -self.backlog, -self.running, self.name or ""
+
 
 @dataclass(frozen=True)
 class Queue:
@@ -308,8 +319,49 @@ class Queue:
 
 
 @dataclass(frozen=True)
+class Partition:
+    """One partition of a cluster."""
+
+    name: str
+    #: ``host:port`` of its shard's primary. None if unknown.
+    primary: str | None
+    #: The known queues whose jobs producers publish here.
+    queues: tuple[str, ...]
+    #: The state of this partition alone. None if it is unreachable.
+    snapshot: Snapshot | None
+    #: Why the partition is unreachable.
+    error: str | None = None
+    #: Jobs that an interrupted operation has removed from their queue, and not yet added to another partition.
+    in_transit: int = 0
+
+    @property
+    def workers(self) -> list[Worker]:
+        """The live workers."""
+        return [each for each in self.snapshot.workers if each.is_alive] if self.snapshot else []
+
+    @property
+    def counts(self) -> JobCounts:
+        """The jobs of all its queues."""
+        return JobCounts.add_up(
+            queue.counts for queue in (self.snapshot.queues.values() if self.snapshot else ())
+        )
+
+    @property
+    def left_behind(self) -> dict[str, int]:
+        """The number of queued and scheduled jobs, for each queue that has any here but is now mapped elsewhere."""
+        return {
+            name: count
+            for name, queue in (self.snapshot.queues.items() if self.snapshot else ())
+            if name not in self.queues and (count := queue.counts.backlog + queue.counts.scheduled)
+        }
+
+
+@dataclass(frozen=True)
 class Snapshot:
-    """The state of all workers, queues and limits at about the time ``now_ms``."""
+    """The state of all workers, queues and limits at about the time ``now_ms``.
+
+    On a cluster, the figures are the totals of all reachable partitions.
+    """
 
     now_ms: int
     workers: list[Worker]
@@ -319,6 +371,8 @@ class Snapshot:
     #: Sorted by name.
     tasks: dict[str, Task]
     retention: Retention
+    #: Empty on a single server. The default partition is first.
+    partitions: dict[str, Partition] = field(default_factory=dict)
 
     @cached_property
     def activity(self) -> Activity:
@@ -348,6 +402,23 @@ class Snapshot:
                 return []
             preferred.update(dict.fromkeys(names))
         return list(preferred)
+
+    def get_partition_name(self, worker: Worker) -> str | None:
+        """Return the partition that a worker serves, or None on a single server.
+
+        Args:
+            worker: A worker of this snapshot.
+        """
+        return self._partitions_by_worker.get(worker.id)
+
+    @cached_property
+    def _partitions_by_worker(self) -> dict[str, str]:
+        """The partition of each worker id."""
+        return {
+            worker.id: name
+            for name, partition in self.partitions.items()
+            for worker in (partition.snapshot.workers if partition.snapshot else ())
+        }
 
     def get_queue(self, name: str) -> Queue:
         """Return the queue with this name.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Sequence
-from typing import Literal
 
 from redis.exceptions import ResponseError
 
@@ -40,16 +39,4 @@ def scan_keys(store: Store, pattern: str, timeout: float = math.inf) -> Iterator
         )
         yield from (key.decode(errors="replace") for key in keys)
         if cursor == b"0" or time.monotonic() > deadline:
-            return
-
-
-def scan_items(
-    store: Store, command: Literal["HSCAN", "ZSCAN"], key: str
-) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the (field, value) pairs of a hash, or the (member, score) pairs of a sorted set. Pairs may repeat."""
-    cursor = b"0"
-    while True:
-        cursor, flat = store.connection.execute(command, key, cursor, "COUNT", BATCH_SIZE)
-        yield from zip(flat[::2], flat[1::2], strict=True)
-        if cursor == b"0":
             return

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Literal
 
 from redis.exceptions import NoScriptError
 
@@ -13,6 +14,8 @@ from celery_strategies.broker.scripts import load_script
 
 #: The number of members of a sorted set that one call reads or writes.
 PAGE_SIZE = 100
+#: The number of elements that one step of a scan reads.
+SCAN_SIZE = 1000
 
 
 class ScriptClient:
@@ -26,12 +29,11 @@ class ScriptClient:
         """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
         script = load_script(name, self.keys.names)
         argv = ["" if argument is None else argument for argument in arguments]
-        command = ("EVALSHA", script.sha1, len(keys), *keys, self.keys.prefix, *argv)
+        rest = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *argv)
         try:
-            return self.connection.execute(*command)
+            return self.connection.execute("EVALSHA", script.sha1, *rest)
         except NoScriptError:
-            self.connection.execute("SCRIPT", "LOAD", script.source)
-            return self.connection.execute(*command)
+            return self.connection.execute("EVAL", script.source, *rest)
 
     def close(self) -> None:
         """Disconnect. The next call reconnects."""
@@ -47,6 +49,17 @@ class ScriptClient:
                 if actual not in (expected, "none"):
                     return f"the key {key} is a {actual}, not a {expected}: rename or delete it"
         return str(error).rstrip(".")
+
+    def scan_items(
+        self, command: Literal["HSCAN", "ZSCAN"], key: str
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the (field, value) pairs of a hash, or the (member, score) pairs of a sorted set. Pairs may repeat."""
+        cursor = b"0"
+        while True:
+            cursor, flat = self.connection.execute(command, key, cursor, "COUNT", SCAN_SIZE)
+            yield from zip(flat[::2], flat[1::2], strict=True)
+            if cursor == b"0":
+                return
 
     def _read_sorted_set(self, key: str) -> list[bytes]:
         """Return the members of a sorted set in order, reading a page at a time. The result is not a snapshot."""

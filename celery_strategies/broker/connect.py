@@ -13,11 +13,18 @@ from redis.connection import AbstractConnection
 from redis.exceptions import AuthenticationError, ClusterCrossSlotError, MovedError, ResponseError
 
 from celery_strategies.broker import upstream
-from celery_strategies.broker.connection import RedisConnection
+from celery_strategies.broker.cluster import Cluster, parse_failover_timeout
+from celery_strategies.broker.connection import ConnectFailed, RedisConnection
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
+from celery_strategies.broker.partitions import (
+    PARTITION_OPTION,
+    get_partition,
+    get_partition_map,
+    is_cluster,
+)
 from celery_strategies.broker.store import Store
-from celery_strategies.errors import invalid_setting, unsupported_broker
+from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
@@ -27,29 +34,35 @@ def validate_broker(connection: Connection) -> None:
     """Check the broker URL, without connecting.
 
     Raises:
-        ImproperlyConfigured: The broker is not Redis.
+        ImproperlyConfigured: The broker is not Redis, or its partitions are invalid.
     """
     name = str(connection.transport_cls)
-    if connection.transport.driver_type != "redis" or "cluster" in name:
+    if connection.transport.driver_type != "redis" or (
+        "cluster" in name and not is_cluster(connection)
+    ):
         raise unsupported_broker(name)
+    get_partition_map(connection)
 
 
 def validate_server(store: Store) -> None:
     """Check that one script can reach all keys.
 
     Raises:
-        ImproperlyConfigured: The server is a cluster that spreads the keys over hash slots.
+        ImproperlyConfigured: The URL's scheme does not match the kind of server, or an option of a cluster is invalid.
         ConnectionLost: Redis is unreachable.
     """
-    [reply] = store.connection.pipeline(("EXISTS", store.keys.unacked, store.keys.workers))
+    try:
+        [reply] = store.connection.pipeline(("EXISTS", store.keys.unacked, store.keys.workers))
+    except ConnectFailed as error:
+        if isinstance(error.__cause__, ImproperlyConfigured):
+            raise error.__cause__ from None
+        raise
     # redis-py 5 has these classes only in its cluster client.
     if isinstance(reply, (ClusterCrossSlotError, MovedError)) or str(reply).startswith(
         ("CROSSSLOT", "MOVED")
     ):
-        raise invalid_setting(
-            "broker_transport_options['global_keyprefix']",
-            store.keys.prefix,
-            "a Redis Cluster must have one shard, and this must be a hash tag such as '{celery}:'",
+        raise ImproperlyConfigured(
+            "the server is a cluster, so broker_url must start with redis-cluster:// or, for TLS, rediss-cluster://"
         )
 
 
@@ -57,27 +70,40 @@ def get_kombu_names(connection: Connection) -> KombuNames:
     """Return the names that a connection's channels use: the transport options, or else the channel's defaults."""
     transport: Any = connection.transport
     options = connection.transport_options or {}
-    return KombuNames._make(
+    names = KombuNames._make(
         str(getattr(transport.Channel, name) if options.get(name) is None else options[name])
         for name in KombuNames._fields
     )
+    if partition_map := get_partition_map(connection):
+        key_prefix = partition_map.get_key_prefix(get_partition(connection))
+        return names._replace(global_keyprefix=key_prefix)
+    return names
 
 
-def split_failover_list(connection: Connection) -> list[Connection]:
-    """Return a connection for each server in a broker URL. A list of Sentinels counts as one server."""
+def split_failover_list(connection: Connection, partition: str | None = None) -> list[Connection]:
+    """Return a connection for each server in a broker URL.
+
+    A list of Sentinels counts as one server. So does a cluster, whose connection is confined to *partition*, by default
+    the default partition.
+    """
     # The user's functions, such as an errback, are for Kombu's own retries, and the sidecar could not load them.
     options = {
         name: value
         for name, value in (connection.transport_options or {}).items()
         if not callable(value)
     }
+    if is_cluster(connection):
+        parse_failover_timeout(options, "broker_transport_options")
+        # Slots and the sidecar have their own retry loops, which must not block.
+        options |= {PARTITION_OPTION: partition, "failover_timeout": 0}
     arguments: dict[str, Any] = {
         **connection.info(),
         "failover_strategy": None,
         "transport_options": options,
     }
     connection = Connection(**arguments)  # Not clone(), which fails for a pooled connection.
-    if not connection.alt or isinstance(connection.transport, SentinelTransport):
+    is_sentinel = isinstance(connection.transport, SentinelTransport)
+    if not connection.alt or is_sentinel or is_cluster(connection):
         return [connection]
     servers = [connection.clone(alternates=None) for _ in connection.alt]
     for server, url in zip(servers, connection.alt, strict=True):
@@ -145,7 +171,20 @@ class Broker:
         timeout: float = REPLY_TIMEOUT,
     ) -> Store:
         """Return a store that connects on first use, with a socket timeout in seconds."""
-        return Store(connection_class(self, timeout), get_kombu_names(self.servers[0]))
+        server = self.servers[0]
+        store = Store(connection_class(self, timeout), get_kombu_names(server))
+        if partition_map := get_partition_map(server):
+
+            def open_partition(partition: str) -> Store:
+                """Return a store with the same options for another partition."""
+                broker = Broker(split_failover_list(server, partition), None, self._get_credentials)
+                other = broker.open_store(connection_class, timeout)
+                other.connection.retry_stale = store.connection.retry_stale
+                other.connection.redirect_timeout = store.connection.redirect_timeout
+                return other
+
+            store.join_cluster(partition_map, get_partition(server), open_partition)
+        return store
 
     def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
         """Open a redis-py connection with Kombu's address, credentials and certificates."""
@@ -232,7 +271,15 @@ def open_store(connection: Connection, timeout: float = REPLY_TIMEOUT) -> Store:
         split_failover_list(connection),
         key=lambda each: _get_address(each) != _get_address(connection),
     )
-    return Broker(servers).open_store(timeout=timeout)
+    store = Broker(servers).open_store(timeout=timeout)
+    store.connection.redirect_timeout = timeout
+    return store
+
+
+def get_cluster(connection: Connection) -> Cluster:
+    """Return the cluster of a Kombu connection that has a cluster's URL scheme, without connecting."""
+    [server] = split_failover_list(connection)
+    return upstream.open_offline_channel(server, EventBuffer()).cluster
 
 
 def close_idle_connections(task_channel: Channel, event_connection: Any) -> None:

@@ -7,6 +7,7 @@ layer below the client: a redis-py connection and its parser.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
@@ -18,6 +19,7 @@ from redis.exceptions import ReadOnlyError as ReadOnlyError
 from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream
+from celery_strategies.broker.cluster import RedirectError, RefusedError
 from celery_strategies.system import wait_readable
 
 Argument: TypeAlias = str | bytes | int | float
@@ -42,9 +44,11 @@ class ConnectionLost(ConnectionError):  # noqa: N818  # Named like Kombu's and C
 
 
 class ConnectFailed(ConnectionLost):
-    """No connection could be opened. The command has not run."""
+    """No connection could be opened, or a cluster has refused the command. The command has not run."""
 
 
+#: Seconds between two attempts while a hash slot is migrating.
+REDIRECT_DELAY = 0.05
 #: What any call to Redis may raise.
 REDIS_ERRORS = (ConnectionLost, ResponseError)
 
@@ -66,6 +70,8 @@ class RedisConnection:
         self._lock = threading.Lock()
         #: Whether to resend once if an open connection turns out to be dead, as a rarely used one often is.
         self.retry_stale = False
+        #: Seconds for which to resend while a cluster redirects the call. Slots and the sidecar retry by themselves.
+        self.redirect_timeout = 0.0
 
     def is_busy(self) -> bool:
         """Return whether a call is in progress, so that another one would wait."""
@@ -96,7 +102,20 @@ class RedisConnection:
             if self.retry_stale and self._raw is not None:
                 with suppress(ConnectionLost):
                     return self._round_trip(commands)
+            if self.redirect_timeout:
+                return self._follow_redirects(commands)
             return self._round_trip(commands)
+
+    def _follow_redirects(self, commands: Sequence[Command]) -> list[Reply]:
+        """Send commands until no redirect comes back, for up to ``redirect_timeout``."""
+        deadline = time.monotonic() + self.redirect_timeout
+        while True:
+            try:
+                return self._round_trip(commands)
+            except ConnectFailed as error:
+                if not isinstance(error.__cause__, RedirectError) or time.monotonic() > deadline:
+                    raise
+            time.sleep(REDIRECT_DELAY)
 
     def send_nowait(self, *commands: Command) -> None:
         """Send commands without waiting for their replies, which the next call discards.
@@ -162,7 +181,8 @@ class RedisConnection:
     def _close_after(self, error: Exception) -> ConnectionLost:
         """Disconnect after an I/O error, and return the exception to raise."""
         self.close()
-        return ConnectionLost(str(error) or type(error).__name__)
+        error_class = ConnectFailed if isinstance(error, RefusedError) else ConnectionLost
+        return error_class(str(error) or type(error).__name__)
 
 
 class TrackingConnection(RedisConnection):

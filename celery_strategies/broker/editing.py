@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
 
-from celery_strategies.broker import queries
+from celery_strategies.broker import queries, transfers
 from celery_strategies.broker.browse import (
     MAX_BATCH_BYTES,
     FailedMessage,
@@ -47,6 +47,8 @@ class Edit(NamedTuple):
     #: The queue at whose back the replacement goes. None treats it as a job of the same queue that has come due.
     queue: str | None = None
     priority: int = 0
+    #: On a cluster, the partition of that queue. None for the one in which the message is.
+    partition: str | None = None
 
     def encode(self) -> tuple[Argument | None, ...]:
         """Return the job's arguments for ``edit_jobs.lua``."""
@@ -58,7 +60,7 @@ class Edit(NamedTuple):
                 source = "scheduled", priority, "", member
             case FailedMessage(priority=priority, entry_id=entry_id):
                 source = "failed", priority, "", entry_id
-        return *source, self.replacement, self.queue, self.priority
+        return *source, self.replacement, self.queue, self.priority, self.partition
 
 
 #: Returns the edits for a batch of messages.
@@ -108,6 +110,8 @@ class QueueEditor:
             self._renew_hold()
             arguments = chain.from_iterable(edit.encode() for edit in batch)
             self._on_applied(self._store.run_script("edit_jobs", self._queue, *arguments))
+            if any(edit.partition for edit in batch):
+                transfers.deliver_outbox(self._store)
 
     def edit_lists(self, lists: Sequence[JobList], plan: Planner) -> None:
         """Plan and apply the edits for one of Kombu's lists, or for the lists of one subqueue in fetch order.

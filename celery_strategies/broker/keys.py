@@ -42,6 +42,10 @@ class Keys:
         self.subscriptions = f"{self.root}subscriptions"
         self.overrides = f"{self.root}overrides"
         self.retention = f"{self.root}retention"
+        self.partitions = f"{self.root}partitions"
+        self.outbox = f"{self.root}outbox"
+        #: Never exists. See ``lua/lib/prelude.lua``.
+        self.nothing = f"{self.root}nothing"
 
     def kombu_list(self, queue: str, priority: int = 0) -> str:
         """Return the key of the list to which Kombu publishes messages of a priority."""
@@ -76,6 +80,10 @@ class Keys:
     def worker(self, worker_id: str) -> str:
         """Return the key of the hash with a worker's description and reservations."""
         return f"{self.root}worker:{worker_id}"
+
+    def worker_ids(self, name: str) -> str:
+        """Return the key of the set of the registered workers that have a node name."""
+        return f"{self.root}worker_ids:{name}"
 
     def parse_worker(self, key: str) -> str:
         """Return the worker id in a result of :meth:`worker`."""
@@ -123,6 +131,14 @@ class Keys:
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of messages that wait for their ETA."""
         return self._queue_key(queue, "scheduled")
+
+    def timers(self, queue: str) -> str:
+        """Return the key of the sorted set of the limits whose rate or pause holds back a queue's jobs."""
+        return self._queue_key(queue, "timers")
+
+    def unreported(self, queue: str) -> str:
+        """Return the key of the sorted set of the dead letters that must still take Celery's failure path."""
+        return self._queue_key(queue, "unreported")
 
     def dead(self, queue: str) -> str:
         """Return the key of a queue's dead letter stream."""

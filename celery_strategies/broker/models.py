@@ -54,6 +54,11 @@ def get_broadcast_queue(worker_id: str) -> QueueSpec:
     return QueueSpec(f"broadcast@{worker_id}", (0,))
 
 
+def is_broadcast_queue(name: str) -> bool:
+    """Return whether a queue is a result of :func:`get_broadcast_queue`."""
+    return name.startswith(get_broadcast_queue("").name)
+
+
 class DeliveryTag(NamedTuple):
     """Identify one delivery of a message to one slot."""
 
@@ -407,14 +412,27 @@ class HeartbeatReply(NamedTuple):
     #: The names, by id, of workers whose lease has expired.
     stale_workers: Mapping[str, str]
     locks: LockState
-    #: Whether the worker's queues have jobs in subqueues.
-    has_classified_jobs: bool
-    #: Whether the worker's queues have dead letters that have not taken Celery's failure path.
-    has_unreported_failures: bool
+    #: Seconds until the next heartbeat. Longer in a large fleet, whose leases are longer by as much.
+    interval: float
+    #: Each of the worker's queues has at least this many consumers, which share its periodic work.
+    peers: int
     #: Log lines about damaged and foreign keys that scripts have recently met.
     problems: list[str]
     #: The queues whose options have changed, and for which the worker must call ``unblock_tenants``.
     queues_to_unblock: list[str]
+
+
+class PendingWork(NamedTuple):
+    """Whether any of a worker's queues has work that no wakeup announces."""
+
+    #: Jobs that wait for their ETA, or for a rate or a pause.
+    has_timers: bool
+    #: Dead letters that have not taken Celery's failure path.
+    has_unreported_failures: bool
+    #: Jobs in subqueues.
+    has_classified_jobs: bool
+    #: Messages in Kombu's lists, in a queue with tenants.
+    has_unclassified_jobs: bool
 
 
 class FailureCause(Enum):

@@ -6,14 +6,16 @@ Every producer imports this module, so it imports redis-py only when it is used.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from itertools import groupby
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.keys import KombuNames
+from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import UniqueMarker, UniqueMode
+from celery_strategies.broker.partitions import PartitionMap
 from celery_strategies.broker.scripts import load_script
 
 #: Messages per LPUSH. Redis is single-threaded, so a larger command would delay other clients.
@@ -59,14 +61,16 @@ class PublishResult(NamedTuple):
     is_reserved: bool
 
 
-def push_messages(
-    channel: Any, messages_by_list: Mapping[str, Sequence[str | UniqueCall]]
-) -> dict[tuple[str, str], PublishResult]:
-    """Append messages to their lists in a single pipeline.
+#: Serialized messages and unique calls, oldest first, by queue and by the list's name without the key prefix.
+Batch: TypeAlias = defaultdict[tuple[str, str], list[str | UniqueCall]]
+
+
+def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishResult]:
+    """Append messages to their lists in a single pipeline, or on a cluster in one for each partition.
 
     Args:
         channel: A channel of Kombu's Redis transport.
-        messages_by_list: Serialized messages and unique calls, oldest first, by list name without the key prefix.
+        batch: The messages.
 
     Returns:
         The result of each unique call, by the call's token and queue.
@@ -74,34 +78,80 @@ def push_messages(
     Raises:
         OperationalError: The connection failed. Some messages may have been written.
     """
-    names, tokens = _get_names(channel), dict[int, tuple[str, str]]()
-    with _get_client(channel).pipeline(transaction=False) as pipeline:
-        for name, messages in messages_by_list.items():
+    by_partition = defaultdict[str | None, Batch](lambda: defaultdict(list))
+    for (queue, name), messages in batch.items():
+        for message in messages:
+            key = message.key if isinstance(message, UniqueCall) else None
+            by_partition[_choose_partition(channel, queue, key)][queue, name].append(message)
+    results = {}
+    try:
+        for partition, part in by_partition.items():
+            results.update(_push_to_partition(channel, partition, part))
+    except channel.connection_errors as error:
+        raise OperationalError(str(error)) from error
+    return results
+
+
+def _push_to_partition(
+    channel: Any, partition: str | None, batch: Batch
+) -> dict[tuple[str, str], PublishResult]:
+    """Do the work of :func:`push_messages` for one partition, or for a single server."""
+    keys, tokens = _get_keys(channel, partition), dict[int, tuple[str, str]]()
+    with get_plain_client(channel, partition).pipeline(transaction=False) as pipeline:
+        for (_, name), messages in batch.items():
             for is_plain, group in groupby(messages, lambda message: isinstance(message, str)):
                 run: list[Any] = list(group)
                 for start in range(0, len(run), BATCH_SIZE) if is_plain else ():
-                    pipeline.lpush(names.global_keyprefix + name, *run[start : start + BATCH_SIZE])
+                    pipeline.lpush(keys.prefix + name, *run[start : start + BATCH_SIZE])
                 for call in () if is_plain else run:
-                    script = load_script("publish_unique", names)
+                    script = load_script("publish_unique", keys.names)
                     if not tokens:  # Loading it after a refusal would break the order.
                         pipeline.script_load(script.source)
                     tokens[len(pipeline)] = call.token, call.queue
-                    pipeline.evalsha(script.sha1, 0, names.global_keyprefix, *call.get_arguments())
-        try:
-            replies = pipeline.execute()
-        except channel.connection_errors as error:
-            raise OperationalError(str(error)) from error
+                    pipeline.evalsha(
+                        script.sha1, 1, keys.nothing, keys.prefix, *call.get_arguments()
+                    )
+        replies = pipeline.execute()
     return {token: _parse_result(replies[index]) for index, token in tokens.items()}
 
 
 def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
     """Publish one unique call in one round trip. Raises the errors of redis-py, on which Kombu tries again."""
-    return _parse_result(_run_script(channel, "publish_unique", *call.get_arguments()))
+    partition = _choose_partition(channel, call.queue, call.key)
+    return _parse_result(_run_script(channel, partition, "publish_unique", *call.get_arguments()))
 
 
 def release_unique(channel: Any, marker: UniqueMarker) -> None:
     """Free the key of a message that a stock worker has received over this channel."""
-    _run_script(channel, "release_unique", marker.encode())
+    _run_script(channel, None, "release_unique", marker.encode())
+
+
+def get_channel_partitions(channel: Any) -> PartitionMap | None:
+    """Return the partitions of a cluster's channel, or None for any other channel."""
+    return getattr(channel, "partition_map", None)
+
+
+def get_plain_client(channel: Any, partition: str | None = None) -> Any:
+    """Return a client on a channel's connections. Kombu's own adds the key prefix to only some commands.
+
+    Args:
+        channel: A channel of Kombu's Redis transport.
+        partition: On a cluster, the partition to reach. By default, the channel's own.
+    """
+    from redis import Redis
+
+    if get_channel_partitions(channel):
+        return channel.get_plain_client(partition or channel.partition)
+    client = vars(channel).get("strategies_client")
+    if client is None or client.connection_pool is not channel.pool:
+        client = vars(channel)["strategies_client"] = Redis(connection_pool=channel.pool)
+    return client
+
+
+def _choose_partition(channel: Any, queue: str, unique_key: str | None) -> str | None:
+    """Return the partition for a new job, or None on a single server."""
+    partition_map = get_channel_partitions(channel)
+    return partition_map.choose(queue, unique_key) if partition_map else None
 
 
 def _parse_result(reply: Sequence[Any]) -> PublishResult:
@@ -109,28 +159,21 @@ def _parse_result(reply: Sequence[Any]) -> PublishResult:
     return PublishResult(reply[0].decode(), bool(reply[1]))
 
 
-def _run_script(channel: Any, name: str, *arguments: str) -> Any:
+def _run_script(channel: Any, partition: str | None, name: str, *arguments: str) -> Any:
     """Run ``lua/<name>.lua`` over one of a channel's connections."""
     from redis.exceptions import NoScriptError
 
-    names, client = _get_names(channel), _get_client(channel)
-    script = load_script(name, names)
+    keys, client = _get_keys(channel, partition), get_plain_client(channel, partition)
+    script = load_script(name, keys.names)
     try:
-        return client.evalsha(script.sha1, 0, names.global_keyprefix, *arguments)
+        return client.evalsha(script.sha1, 1, keys.nothing, keys.prefix, *arguments)
     except NoScriptError:
-        return client.eval(script.source, 0, names.global_keyprefix, *arguments)
+        return client.eval(script.source, 1, keys.nothing, keys.prefix, *arguments)
 
 
-def _get_names(channel: Any) -> KombuNames:
-    """Return how a channel names its keys."""
-    return KombuNames(*(getattr(channel, name) or "" for name in KombuNames._fields))
-
-
-def _get_client(channel: Any) -> Any:
-    """Return a plain client on a channel's pool. Kombu's own adds the key prefix to only some commands."""
-    from redis import Redis
-
-    client = vars(channel).get("strategies_client")
-    if client is None or client.connection_pool is not channel.pool:
-        client = vars(channel)["strategies_client"] = Redis(connection_pool=channel.pool)
-    return client
+def _get_keys(channel: Any, partition: str | None) -> Keys:
+    """Return the names of a channel's keys, or of those in another partition."""
+    names = KombuNames(*(getattr(channel, name) or "" for name in KombuNames._fields))
+    if partition is not None:
+        names = names._replace(global_keyprefix=channel.partition_map.get_key_prefix(partition))
+    return Keys(names)

@@ -7,13 +7,13 @@ from contextlib import closing
 from typing import Any
 
 from kombu.exceptions import OperationalError
-from redis import Redis
 
 from celery_strategies.broker import audit
-from celery_strategies.broker.connect import get_kombu_names, open_store
+from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
-from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.publish import get_channel_partitions, get_plain_client
+from celery_strategies.broker.store import Store
 
 
 def purge_hidden_jobs(
@@ -34,28 +34,29 @@ def purge_hidden_jobs(
         OperationalError: The connection failed.
     """
     connection = channel.connection.client
-    keys = Keys(get_kombu_names(connection))
-    priorities = keys.get_own_priorities(used_priorities)
-    lists = keys.kombu_lists([QueueSpec(queue, priorities)])
-    evidence = [
-        keys.state(queue),
-        keys.scheduled(queue),
-        keys.stats(queue),
-        keys.unique_keys(queue),
-        *lists,
-    ]
-    try:
-        # A plain client, because Kombu's adds the key prefix to only some commands.
-        if not Redis(connection_pool=channel.pool).exists(*evidence):
+    partition_map = get_channel_partitions(channel)
+    with closing(open_store(connection)) as store:
+        priorities = store.keys.get_own_priorities(used_priorities)
+        partitions = partition_map.get_partitions(queue) if partition_map else [None]
+        stores = [store.get_partition(partition) for partition in partitions]
+        if not any(_has_traces(channel, each, QueueSpec(queue, priorities)) for each in stores):
             return 0
-    except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
-        return 0
-    try:
-        with closing(open_store(connection)) as store:
-            deleted = store.purge(queue, priorities)
+        try:
+            deleted = sum(each.purge(queue, priorities) for each in stores)
             if total := already_deleted + deleted:
                 details = {"queue": queue, "changed": total}
                 audit.add_entry(store, audit.Actor.for_current_user(), "purge", details)
-            return deleted
-    except ConnectionLost as error:
-        raise OperationalError(str(error)) from error
+        except ConnectionLost as error:
+            raise OperationalError(str(error)) from error
+    return deleted
+
+
+def _has_traces(channel: Any, store: Store, queue: QueueSpec) -> bool:
+    """Return whether a queue has keys that Kombu's purge has left. Asks over the channel, which is connected."""
+    keys, name = store.keys, queue.name
+    evidence = [keys.state(name), keys.scheduled(name), keys.stats(name), keys.unique_keys(name)]
+    try:
+        client = get_plain_client(channel, store.partition)
+        return bool(client.exists(*evidence, *keys.kombu_lists([queue])))
+    except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
+        return False

@@ -11,12 +11,13 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Literal, NamedTuple, TypeAlias
 
-from celery_strategies.broker.batching import execute_batched, scan_items, scan_keys
+from celery_strategies.broker.batching import execute_batched, scan_keys
 from celery_strategies.broker.connection import Argument
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     LimitId,
     QueueOptions,
+    QueueSpec,
     ReservationRecord,
     Retention,
     SubqueueId,
@@ -142,18 +143,58 @@ def get_time_ms(store: Store) -> int:
     return int(seconds) * 1000 + int(microseconds) // 1000
 
 
-def get_workers(store: Store, now_ms: int) -> list[WorkerRecord]:
-    """Return all registered workers, including dead ones whose jobs are not yet recovered."""
+def get_partition_stores(store: Store) -> list[Store]:
+    """Return a store for each partition that is mapped or that ever was. On a single server, return *store* alone."""
+    if store.partition_map is None:
+        return [store]
+    default, mapped = store.get_partition(), store.partition_map.names
+    recorded = {
+        name.decode() for name in default.connection.execute("SMEMBERS", default.keys.partitions)
+    }
+    return [store.get_partition(name) for name in (*mapped, *sorted(recorded - {*mapped}))]
+
+
+def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
+    """Return those queues that have queued, scheduled or failed jobs, or have had subqueues."""
+    keys = store.keys
+    counts = execute_batched(
+        store,
+        [
+            (
+                "EXISTS",
+                keys.state(name),
+                keys.scheduled(name),
+                keys.dead(name),
+                *keys.kombu_lists([queue]),
+            )
+            for queue in queues
+            for name in [queue.name]
+        ],
+    )
+    return {queue.name for queue, count in zip(queues, counts, strict=True) if count}
+
+
+def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[WorkerRecord]:
+    """Return all registered workers, or those with a node name, including dead ones that are not yet recovered."""
+    keys, execute = store.keys, store.connection.execute
+    if name is None:
+        leases = _read_pairs(store, "ZRANGE", keys.workers, 0, -1, "WITHSCORES")
+    elif members := execute("SMEMBERS", keys.worker_ids(name)):
+        pairs = zip(members, execute("ZMSCORE", keys.workers, *members), strict=True)
+        leases = [(member, score) for member, score in pairs if score]
+    else:
+        leases = []
     workers = []
-    for member, score in _read_pairs(store, "ZRANGE", store.keys.workers, 0, -1, "WITHSCORES"):
+    for member, score in leases:
         worker_id, lease_expiry_ms = member.decode(), float(score)
-        fields = dict(_read_pairs(store, "HGETALL", store.keys.worker(worker_id)))
+        fields = dict(_read_pairs(store, "HGETALL", keys.worker(worker_id)))
         info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
+        lease_ms = float(fields.get(b"lease_ms") or 1000 * info.stale_after)
         workers.append(
             WorkerRecord(
                 id=worker_id,
                 info=info,
-                last_heartbeat_ms=int(lease_expiry_ms - 1000 * info.stale_after),
+                last_heartbeat_ms=int(lease_expiry_ms - lease_ms),
                 is_alive=now_ms < lease_expiry_ms,
                 reservations=_parse_reservations(fields.items()),
                 task_names=_parse_task_names(fields.get(b"tasks", b"[]")),
@@ -164,7 +205,7 @@ def get_workers(store: Store, now_ms: int) -> list[WorkerRecord]:
 
 def get_reservations(store: Store, worker_id: str) -> list[ReservationRecord]:
     """Return the reservations of one worker."""
-    return _parse_reservations(scan_items(store, "HSCAN", store.keys.worker(worker_id)))
+    return _parse_reservations(store.scan_items("HSCAN", store.keys.worker(worker_id)))
 
 
 def _parse_reservations(fields: Iterable[tuple[bytes, bytes]]) -> list[ReservationRecord]:
@@ -187,7 +228,7 @@ def get_retention(store: Store) -> Retention:
 
 def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
     """Return the limits that an operator has overridden or paused. Configured rules are not applied."""
-    members = scan_items(store, "ZSCAN", store.keys.overrides)
+    members = store.scan_items("ZSCAN", store.keys.overrides)
     return get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
 
 
@@ -241,6 +282,7 @@ def get_bound_queues(store: Store) -> set[str]:
 
     The scan ends after ``BINDING_SCAN_TIMEOUT``, so the result may be incomplete.
     """
+    store = store.get_partition()
     tables = [
         key
         for key in scan_keys(store, store.keys.kombu_bindings("*"), BINDING_SCAN_TIMEOUT)
@@ -273,7 +315,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
     )
     state = {
         field.decode(errors="replace"): value.decode()
-        for field, value in scan_items(store, "HSCAN", store.keys.state(queue))
+        for field, value in store.scan_items("HSCAN", store.keys.state(queue))
     }
     weights: dict[str | None, float] = {}
     overrides = {}
@@ -347,7 +389,7 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
     finish_times = {
         (priority, SubqueueId.parse(member.decode(errors="replace"))): float(score)
         for priority in ALL_PRIORITIES
-        for member, score in scan_items(store, "ZSCAN", store.keys.subqueues(queue, priority))
+        for member, score in store.scan_items("ZSCAN", store.keys.subqueues(queue, priority))
     }
     throttled = [(priority, subqueue) for priority, subqueue in finish_times if subqueue.limit]
     unblocked = execute_batched(

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 
 from redis.exceptions import ResponseError
 
 from celery_strategies.broker.client import ScriptClient
-from celery_strategies.broker.connection import Argument
+from celery_strategies.broker.connection import Argument, Command
+from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     Envelope,
     LimitId,
+    PendingWork,
     QueueOptions,
     QueueSpec,
     Retention,
@@ -39,17 +43,21 @@ class QueueOperations(ScriptClient):
         """Change the rule of a task limit, unless an operator has overridden it."""
         self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
 
-    def override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
+    def override_limit(
+        self, limit: LimitId, rule: LimitRule | None, worker_id: str | None = None
+    ) -> None:
         """Set a rule that takes precedence over code and settings. None clears the override.
 
         Clearing restores no stored rule: a task limit has none until a slot next acquires it. For a queue or its
-        tenants, the jobs that are already running are counted at once.
+        tenants, the jobs that are already running are counted at once: those of all workers, or of *worker_id*.
         """
         encoded = json.dumps(serialize_rule(rule or LimitRule()))
         self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
         if limit.queue is not None:
-            while self.reconcile_running(0):  # Jobs that are already running count, too.
-                pass
+            if worker_id is None:
+                self.reconcile_running()
+            else:
+                sum(self.refresh_reservations_in_batches(worker_id))
             if limit.scope == "tenants":
                 self.unblock_tenants(limit.queue)
 
@@ -140,16 +148,72 @@ class QueueOperations(ScriptClient):
             pairs += (priority, subqueue.encode())
         return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
 
-    def reconcile_running(self, interval_ms: int = 10_000) -> int:
-        """Recompute each limit's running count from the reservations, and return how many counts were wrong.
+    def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
+        """Run ``refresh_reservations.lua`` for a worker, yielding the number of corrections in each batch."""
+        return self._run_with_cursor("refresh_reservations", worker_id)
 
-        Does nothing if any worker did so in the last *interval_ms*.
+    def prune_running_in_batches(self, interval_ms: int = 0) -> Iterator[int]:
+        """Stop counting jobs without a reservation toward limits, unless any worker did so in the last *interval_ms*.
+
+        Yields:
+            The number of such jobs in each batch.
         """
-        return self.run_script("reconcile_running", interval_ms)
+        return self._run_with_cursor("prune_running", interval_ms)
+
+    def reconcile_running(self) -> int:
+        """Do now, for all workers, what their sidecars do periodically. Return the number of corrections."""
+        worker_ids = {member.decode() for member, _ in self.scan_items("ZSCAN", self.keys.workers)}
+        corrections = sum(sum(self.refresh_reservations_in_batches(each)) for each in worker_ids)
+        return corrections + sum(self.prune_running_in_batches())
+
+    def _run_with_cursor(self, script: str, argument: Argument) -> Iterator[int]:
+        """Repeat a script that returns a cursor and a count until the cursor is 0, and yield the counts."""
+        cursor = b"0"
+        while True:
+            cursor, count = self.run_script(script, argument, cursor)
+            yield count
+            if cursor == b"0":
+                return
+
+    def find_pending_work(
+        self, queues: Sequence[QueueSpec], with_tenants: Sequence[QueueSpec]
+    ) -> PendingWork:
+        """Check a worker's queues in one round trip. *with_tenants* are those of them whose jobs are classified."""
+        commands = _build_work_checks(self.keys.names, tuple(queues), tuple(with_tenants))
+        counts = self.connection.pipeline(*commands)
+        for count in counts:
+            if isinstance(count, ResponseError):
+                raise count
+        return PendingWork(*map(bool, counts))
+
+    def find_queues_with_messages(self, queues: Sequence[QueueSpec]) -> list[QueueSpec]:
+        """Return those queues that have messages in Kombu's lists."""
+        commands = [("EXISTS", *self.keys.kombu_lists([queue])) for queue in queues]
+        counts = self.connection.pipeline(*commands)
+        return [queue for queue, count in zip(queues, counts, strict=True) if count]
+
+    def has_stock_reservations(self) -> bool:
+        """Return whether Kombu's index has a message whose visibility timeout has begun. Ours begin in the future."""
+        return bool(self.connection.execute("ZCOUNT", self.keys.unacked_index, "-inf", time.time()))
 
     def reconcile_size(self, queue: str) -> int:
         """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""
         return self.run_script("reconcile_size", queue)
+
+
+@lru_cache(maxsize=16)
+def _build_work_checks(
+    names: KombuNames, queues: tuple[QueueSpec, ...], with_tenants: tuple[QueueSpec, ...]
+) -> list[Command]:
+    """Return one ``EXISTS`` for each field of ``PendingWork``."""
+    keys = Keys(names)
+    groups = (
+        [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))],
+        [keys.unreported(name) for name, _ in queues],
+        [keys.subqueues(name, each) for name, priorities in queues for each in priorities],
+        keys.kombu_lists(with_tenants),
+    )
+    return [("EXISTS", *(group or [keys.nothing])) for group in groups]
 
 
 def _get_pause_target(queue: str, tenant: str | None) -> LimitId:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
-from celery_strategies.broker.batching import execute_batched, scan_items
+from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.store import Store
 
 #: As in ``lua/lib/stats.lua``.
@@ -134,7 +134,7 @@ def _read_counters(store: Store, key: str) -> dict[str, int]:
     """Return the fields of a hash that are counters."""
     return {
         name.decode(errors="replace"): int(value)
-        for name, value in scan_items(store, "HSCAN", key)
+        for name, value in store.scan_items("HSCAN", key)
         if value.isdigit()
     }
 

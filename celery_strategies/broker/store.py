@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
 from kombu.utils import json as kombu_json
 
 from celery_strategies.broker.client import PAGE_SIZE
+from celery_strategies.broker.connection import Reply, ResponseError
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
@@ -28,16 +31,21 @@ from celery_strategies.broker.models import (
     RecoveredJobs,
     RequeueReason,
     Reservation,
+    ReservationRecord,
     SubqueueId,
     TaskLimit,
     WorkerInfo,
     get_broadcast_queue,
     serialize_rule,
 )
+from celery_strategies.broker.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.broker.queue_operations import QueueOperations
 from celery_strategies.settings import Strategy
 
 logger = logging.getLogger(__name__)
+
+#: As in ``lua/unregister.lua``.
+UNREGISTER_BATCH_SIZE = 25
 
 
 class Store(QueueOperations):
@@ -50,6 +58,34 @@ class Store(QueueOperations):
         connection: The connection to use.
         names: How Kombu names its keys.
     """
+
+    #: On a cluster, the mapping of its queues, and the partition whose keys this store uses. None on a single server.
+    partition_map: PartitionMap | None = None
+    partition: str | None = None
+
+    # Partitions
+
+    def join_cluster(
+        self, partition_map: PartitionMap, partition: str, open_partition: Callable[[str], Store]
+    ) -> None:
+        """Make this the store of a partition, which opens those of the other partitions with a function."""
+        self.partition_map, self.partition = partition_map, partition
+        self._open_partition = open_partition
+        self._other_partitions: dict[str, Store] = {}
+
+    def get_partition(self, partition: str | None = DEFAULT_PARTITION) -> Store:
+        """Return the store of a partition, by default of the default one. On a single server, return this store."""
+        if self.partition_map is None or partition is None or partition == self.partition:
+            return self
+        if partition not in self._other_partitions:
+            self._other_partitions[partition] = self._open_partition(partition)
+        return self._other_partitions[partition]
+
+    def close(self) -> None:
+        """Disconnect, also from other partitions. The next call reconnects."""
+        super().close()
+        for other in self._other_partitions.values() if self.partition_map else ():
+            other.close()
 
     # Reservations
 
@@ -292,7 +328,7 @@ class Store(QueueOperations):
         task_names: Sequence[str] = (),
         renew_locks: bool = False,
     ) -> HeartbeatReply:
-        """Register a worker, or renew its lease.
+        """Register a worker, or renew its lease. The description is sent, in a second call, only if Redis asks for it.
 
         Args:
             worker_id: Unique for each start of a worker.
@@ -301,20 +337,21 @@ class Store(QueueOperations):
             task_names: The tasks that the worker knows. They are sent only if Redis lacks them.
             renew_locks: Whether to renew the single active consumer locks that the worker holds.
         """
-        arguments = (worker_id, info.encode(), int(renew_locks))
-        declared = [each.encode() for each in options]
-        reply = json.loads(
-            self.run_script("heartbeat", *arguments, None, *declared).decode(errors="replace")
-        )
-        if reply["needs_tasks"] and task_names:
-            self.run_script("heartbeat", *arguments, json.dumps(task_names), *declared)
+        encoded_info, declared = info.encode(), [each.encode() for each in options]
+        digest = hashlib.sha256("".join([encoded_info, *declared]).encode()).hexdigest()[:20]
+        arguments = (worker_id, digest, int(renew_locks))
+        encoded = self.run_script("heartbeat", *arguments)
+        if encoded.startswith(b"describe"):
+            tasks = json.dumps(task_names) if task_names and encoded.endswith(b"tasks") else None
+            encoded = self.run_script("heartbeat", *arguments, encoded_info, tasks, *declared)
+        reply = json.loads(encoded.decode(errors="replace"))
         held = {queue: int(token) for queue, token in reply["held"].items()}
         return HeartbeatReply(
             int(reply["lease_id"]),
             reply["stale_workers"],
             LockState(held, tuple(sorted(reply["standby"]))),
-            reply["has_classified_jobs"],
-            reply["has_unreported_failures"],
+            reply["interval_ms"] / 1000,
+            reply["peers"],
             list(reply["problems"]),
             list(reply["queues_to_unblock"]),
         )
@@ -359,13 +396,39 @@ class Store(QueueOperations):
         progress: Mapping[DeliveryTag, JobProgress] | None = None,
     ) -> Iterator[RecoveredJobs]:
         """Do the work of :meth:`unregister`, yielding the result of each batch."""
-        known = None
-        if progress is not None:
-            known = json.dumps({tag.encode(): state.value for tag, state in progress.items()})
-        while batch := self.run_script(
-            "unregister", worker_id, int(only_if_stale), max_deliveries, known
-        ):
-            yield RecoveredJobs(*batch)
+
+        def run_batch(tags: Sequence[DeliveryTag] | None) -> Reply:
+            """Settle the given reservations, or with None the next ones."""
+            known = encoded_tags = None
+            if progress is not None:
+                reported = progress if tags is None else [tag for tag in tags if tag in progress]
+                known = json.dumps({tag.encode(): progress[tag].value for tag in reported})
+            if tags is not None:
+                encoded_tags = json.dumps([tag.encode() for tag in tags])
+            arguments = (worker_id, int(only_if_stale), max_deliveries, known, encoded_tags)
+            return self.run_script("unregister", *arguments)
+
+        # The script would read and sort all reservations for each batch. Only the last batch is left to it.
+        oldest_first = sorted(self._get_delivery_tags(worker_id), key=lambda tag: tag.fetched_at_us)
+        while len(oldest_first) > UNREGISTER_BATCH_SIZE:
+            if not (reply := run_batch(oldest_first[-UNREGISTER_BATCH_SIZE:])):
+                return
+            requeued, dead_letters, is_complete = reply
+            if is_complete:
+                del oldest_first[-UNREGISTER_BATCH_SIZE:]
+            yield RecoveredJobs(requeued, dead_letters)
+        while reply := run_batch(None):
+            yield RecoveredJobs(*reply[:2])
+
+    def _get_delivery_tags(self, worker_id: str) -> set[DeliveryTag]:
+        """Return the tags of a worker's reservations. The scripts report a key or a field that is invalid."""
+        tags = set()
+        with suppress(ResponseError):
+            for field, value in self.scan_items("HSCAN", self.keys.worker(worker_id)):
+                if field.isdigit():
+                    with suppress(ValueError, KeyError, TypeError):
+                        tags.add(ReservationRecord.parse(value).tag)
+        return tags
 
     def release_locks(self, worker_id: str, queues: Iterable[str]) -> list[str]:
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""
@@ -398,8 +461,11 @@ class Store(QueueOperations):
 
     def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
         """Publish (topic, message) pairs with Pub/Sub, without waiting for a reply. Topics get the key prefix."""
+        prefix = (
+            self.get_partition().keys.prefix
+        )  # Any node of a cluster passes a message on to the others.
         self.connection.send_nowait(
-            *(("PUBLISH", self.keys.prefix + topic, message) for topic, message in events)
+            *(("PUBLISH", prefix + topic, message) for topic, message in events)
         )
 
     def enqueue_broadcast(self, worker_id: str, message: str) -> None:
@@ -427,7 +493,7 @@ class Store(QueueOperations):
         stalled_ms = self.run_script("maintain_queues", *arguments)
         return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
 
-    def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 100) -> int | None:
+    def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 1000) -> int | None:
         """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
 
         Returns:

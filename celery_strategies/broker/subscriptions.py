@@ -8,9 +8,9 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from kombu import Producer
-from redis import Redis
 
 from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.errors import unsupported_broker
 
 
@@ -64,9 +64,7 @@ class SubscriptionStore:
         def attempt() -> object:
             """Run the command once, over the producer's current channel."""
             channel = producer.channel
-            # Use a plain client, because Kombu's client adds the key prefix to only some commands.
-            client = Redis(connection_pool=channel.client.connection_pool)
             key = Keys(KombuNames(channel.global_keyprefix)).subscriptions
-            return client.execute_command(command, key, *arguments)
+            return get_plain_client(channel).execute_command(command, key, *arguments)
 
         return producer.connection.ensure(producer, attempt, **self._retry_policy)()

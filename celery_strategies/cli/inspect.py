@@ -35,10 +35,11 @@ from celery_strategies.admin.formatting import (
     format_throughput,
     format_time,
 )
-from celery_strategies.admin.snapshot import Activity, Queue, Stats, Task
+from celery_strategies.admin.snapshot import Activity, Partition, Queue, Stats, Task
 from celery_strategies.broker.stats import OutcomeKind
 from celery_strategies.cli.options import CLIContext, format_example, json_option, max_rows_option
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table, show_progress
+from celery_strategies.errors import truncate_line
 
 #: How many tasks ``status`` lists, apart from paused ones, and how many paused tenants of a queue it names.
 MAX_STATUS_TASKS, MAX_STATUS_TENANTS = 10, 3
@@ -64,6 +65,7 @@ def status(context: CLIContext, watch: bool, as_json: bool) -> None:
                     click.clear()
                 _print_queues(snapshot)
                 click.echo()
+                _print_partitions(snapshot)
                 _print_active_tasks(snapshot)
                 _print_workers(snapshot)
             if not watch:
@@ -90,7 +92,43 @@ def _print_status_json(snapshot: Snapshot) -> None:
         for queue in snapshot.queues.values()
     }
     all_tasks = {task.name: _serialize_task(task) for task in snapshot.tasks.values()}
-    print_json({"queues": queues, "tasks": all_tasks, "workers": snapshot.workers})
+    status = {"queues": queues, "tasks": all_tasks, "workers": snapshot.workers}
+    partitions = {name: _serialize_partition(each) for name, each in snapshot.partitions.items()}
+    print_json({**status, "partitions": partitions} if partitions else status)
+
+
+def _serialize_partition(partition: Partition) -> dict[str, object]:
+    """Return a partition as JSON data."""
+    snapshot = partition.snapshot
+    return {
+        "primary": partition.primary,
+        "error": partition.error,
+        "workers": [worker.name for worker in partition.workers],
+        "queues": snapshot
+        and {
+            name: {**asdict(queue.counts), "ready": snapshot.count_ready_jobs(queue)}
+            for name, queue in snapshot.queues.items()
+        },
+        "left_behind": partition.left_behind,
+        "in_transit": partition.in_transit,
+    }
+
+
+def _print_partitions(snapshot: Snapshot) -> None:
+    """Print the table of a cluster's partitions."""
+    rows: list[tuple[Cell, ...]] = []
+    for name, partition in snapshot.partitions.items():
+        figures: tuple[Cell, ...] = (UNKNOWN,) * 3
+        note = f"unreachable, and missing from all figures: {partition.error}"
+        if partition.snapshot:
+            figures = partition.counts.backlog, partition.counts.running, len(partition.workers)
+            left_behind = sum(partition.left_behind.values()) + partition.in_transit
+            note = f"{format_count(left_behind)} left behind: see doctor" if left_behind else ""
+        queues = truncate_line(",".join(partition.queues))
+        rows.append((name, partition.primary or UNKNOWN, *figures, queues, note))
+    if rows:
+        print_table(("partition", "primary", "backlog", "running", "workers", "queues", ""), rows)
+        click.echo()
 
 
 def _print_queues(snapshot: Snapshot) -> None:
@@ -132,15 +170,15 @@ def _print_workers(snapshot: Snapshot) -> None:
     if not snapshot.workers:
         click.echo("No worker is running with -P strategies.")
         return
-    rows = []
+    rows: list[tuple[Cell, ...]] = []
     for worker in snapshot.workers:
         age = format_age(worker.last_heartbeat_ms, snapshot.now_ms)
         heartbeat = f"{age} ago" if worker.is_alive else f"{age} ago: dead"
         slots = f"{len(worker.running_jobs)} of {worker.slots} busy"
-        rows.append(
-            (worker.name, heartbeat, slots, worker.pool, worker.strategy, ",".join(worker.queues))
-        )
-    print_table(("worker", "heartbeat", "slots", "pool", "strategy", "queues"), rows)
+        row = (worker.name, heartbeat, slots, worker.pool, worker.strategy, ",".join(worker.queues))
+        rows.append((*row, snapshot.get_partition_name(worker)) if snapshot.partitions else row)
+    headers = ("worker", "heartbeat", "slots", "pool", "strategy", "queues")
+    print_table((*headers, "partition") if snapshot.partitions else headers, rows)
 
 
 def _format_notes(snapshot: Snapshot, queue: Queue) -> str:

@@ -187,7 +187,8 @@ def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
 
 def _serialize_job(job: Job) -> dict[str, object]:
     """Return the public fields of a job."""
-    return {name: value for name, value in vars(job).items() if name != "stored"}
+    hidden = ("stored",) if job.partition else ("stored", "partition")
+    return {name: value for name, value in vars(job).items() if name not in hidden}
 
 
 @jobs.command(epilog=format_example("jobs show TASK_ID"))
@@ -285,7 +286,10 @@ def run_now(context: CLIContext, selector: JobSelector, **options: bool) -> None
 def move(
     context: CLIContext, selector: JobSelector, to: str, create: bool, **options: bool
 ) -> None:
-    """Move queued and scheduled jobs to the back of another queue."""
+    """Move queued and scheduled jobs to the back of another queue.
+
+    On a cluster, moving a queue's jobs to the same queue collects those that a changed mapping has left behind.
+    """
     with _open_jobs(context) as api:
         operation = partial(api.move, to=to, create=create)
         _run(

@@ -15,7 +15,7 @@ from functools import partial
 from kombu import Connection
 from kombu.utils.compat import detect_environment
 
-from celery_strategies.broker.connect import Broker, split_failover_list
+from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.ipc.control_log import AddQueue, RemoveQueue
@@ -45,7 +45,7 @@ class SlotContext(SharedState):
     def __init__(self, config: WorkerConfig, connection: Connection, settings: Settings) -> None:
         """Attach to the worker's shared files, and set up its broker without connecting."""
         super().__init__(config)
-        self.broker = Broker(split_failover_list(connection), self.table.worker)
+        self.broker = Broker(split_failover_list(connection, config.partition), self.table.worker)
         self.settings = settings
 
 
@@ -54,7 +54,7 @@ class WorkerContext(SlotContext):
 
     Args:
         connection: The Kombu connection whose Redis server has the queues.
-        settings: The worker's validated settings.
+        settings: The worker's validated settings. On a cluster, they must name the partition.
         name: The worker's name in ``celery strategies status``.
         max_slots: The largest number of slots that the worker can grow to.
         target_slots: The number of slots that the worker starts with.
@@ -87,7 +87,9 @@ class WorkerContext(SlotContext):
             stale_after=settings.stale_after,
             polling_interval=settings.polling_interval,
         )
-        config = WorkerConfig(uuid.uuid4().hex[:12], info, task_names, max_slots)
+        config = WorkerConfig(
+            uuid.uuid4().hex[:12], info, task_names, max_slots, settings.partition
+        )
         super().__init__(config, connection, settings)
         self.table.worker.target_slots = target_slots
         #: The queues that the worker consumes, in rank order.
@@ -95,6 +97,7 @@ class WorkerContext(SlotContext):
         #: The connection of the main process.
         self.store = self.broker.open_store()
         self.store.connection.retry_stale = True
+        self.store.connection.redirect_timeout = REPLY_TIMEOUT
         self._next_heartbeat = 0.0
         self.sidecar = self._start_sidecar()
         self.supervise_sidecar()
@@ -186,6 +189,7 @@ class WorkerContext(SlotContext):
         try:
             # A cold shutdown calls this from a signal handler, which may have interrupted a call on self.store.
             with closing(self.broker.open_store()) as store:
+                store.connection.redirect_timeout = REPLY_TIMEOUT
                 store.unregister(
                     self.worker_id, progress=self.table.get_all_progress(self.worker_id)
                 )

@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any, cast
 
 from kombu import Connection, Consumer
@@ -24,7 +25,12 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.stats import OutcomeKind, encode_outcome
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import MessageSlot, get_owner
-from celery_strategies.consumer.queues import is_broadcast, resolve_queues, validate_queue_names
+from celery_strategies.consumer.queues import (
+    is_broadcast,
+    resolve_queues,
+    select_partition,
+    validate_queue_names,
+)
 from celery_strategies.errors import invalid_setting, truncate_line
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
@@ -35,6 +41,7 @@ SETTING_ATTRIBUTES = (
     *("strategy", "ranks", "priority_levels", "polling_interval", "consumer_priority"),
     *("fair_share", "fair_share_by", "fair_key_header", "fair_weight_header", "limits"),
     *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
+    "partition",
 )
 
 
@@ -147,6 +154,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         settings = load_settings(
             {f"strategies_{name}": getattr(self, name, None) for name in SETTING_ATTRIBUTES}
         )
+        settings = replace(settings, partition=select_partition((), settings, self.connection))
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
@@ -174,7 +182,7 @@ class StrategyConsumerMixin(ConsumerMixin):
             After each fetch.
 
         Raises:
-            ImproperlyConfigured: A queue is bound to a fanout exchange.
+            ImproperlyConfigured: A queue is bound to a fanout exchange, or is not in the consumer's partition.
         """
         slot = self._slot
         assert slot is not None, "call run(), not consume()"
@@ -186,6 +194,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                     rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
             validate_queue_names(queues, slot.context.settings, connection)
+            select_partition(queues, slot.context.settings, connection)
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
             context = slot.context

@@ -11,7 +11,13 @@ from kombu import Connection, Queue
 from celery_strategies.broker.connect import get_kombu_names
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.errors import invalid_setting
+from celery_strategies.broker.partitions import (
+    DEFAULT_PARTITION,
+    MAPPING_SETTING,
+    PartitionMap,
+    get_partition_map,
+)
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings import LimitRule, Settings
 
 
@@ -53,6 +59,65 @@ def validate_queue_names(
             if (other := keys.kombu_list(queue.name, priority)) in names:
                 rule = f"makes queue {other!r} the list for priority {priority} of queue {queue.name!r}: rename one"
                 raise invalid_setting("broker_transport_options['sep']", keys.names.sep, rule)
+
+
+def select_partition(
+    queues: Iterable[Queue], settings: Settings, connection: Connection
+) -> str | None:
+    """Return the partition of a cluster that a worker with these queues serves, or None on a single server.
+
+    Raises:
+        ImproperlyConfigured: The queues have no partition in common, or several and the settings choose none, or one
+            of them is spread and has a limit or an order.
+    """
+    partition_map = get_partition_map(connection)
+    if partition_map is None:
+        if settings.partition is not None:
+            rule = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
+            raise invalid_setting("strategies_partition", settings.partition, rule)
+        return None
+    if settings.partition not in (None, *partition_map.names):
+        rule = f"must be one of {', '.join(partition_map.names)}: see {MAPPING_SETTING}"
+        raise invalid_setting("strategies_partition", settings.partition, rule)
+    lists = [queue for queue in queues if not is_broadcast(queue)]
+    candidates = {settings.partition} if settings.partition else set(partition_map.names)
+    for queue in lists:
+        validate_spread_queue(queue, settings, partition_map)
+        candidates.intersection_update(partition_map.get_partitions(queue.name))
+    if not candidates:
+        places = "; ".join(
+            f"{queue.name} is in {', '.join(partition_map.get_partitions(queue.name))}"
+            for queue in lists
+        )
+        own = f"partition {settings.partition}" if settings.partition else "one partition"
+        raise ImproperlyConfigured(
+            f"this worker can consume only the queues of {own}, but {truncate_line(places)}. "
+            "Choose its queues with -Q"
+        )
+    if lists and len(candidates) > 1:
+        raise ImproperlyConfigured(
+            f"queue {lists[0].name} is spread over several partitions, and each needs its own workers. "
+            f"Add --partition with one of {', '.join(sorted(candidates))}"
+        )
+    return candidates.pop() if len(candidates) == 1 else DEFAULT_PARTITION
+
+
+def validate_spread_queue(queue: Queue, settings: Settings, partition_map: PartitionMap) -> None:
+    """Raise ImproperlyConfigured if a queue is in several partitions, and has an option that holds only within one."""
+    partitions, options = (
+        partition_map.get_partitions(queue.name),
+        build_queue_options(queue, settings),
+    )
+    features = {
+        "a single active consumer": options.single_active,
+        "groups": options.ordered,
+        "a limit": options.queue_limit,
+        "tenant limits": options.tenant_limits or options.tenant_default_limit,
+    }
+    for feature, is_used in features.items() if len(partitions) > 1 else ():
+        if is_used:
+            rule = f"must be one partition: the queue has {feature}, which each partition would enforce separately"
+            raise invalid_setting(f"{MAPPING_SETTING}[{queue.name!r}]", list(partitions), rule)
 
 
 def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:

@@ -32,6 +32,8 @@ class WorkerConfig:
     info: WorkerInfo
     task_names: tuple[str, ...]
     table_capacity: int
+    #: The partition of a cluster that the worker serves. None on a single server.
+    partition: str | None = None
     table_fd: int = field(default_factory=create_anonymous_file)
     control_log_fd: int = field(default_factory=create_anonymous_file)
     slot_wakeup_fds: tuple[int, int] = field(default_factory=os.pipe)

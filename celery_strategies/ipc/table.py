@@ -70,6 +70,8 @@ class WorkerState(SharedStruct):
     warned_about_producer: bool
     #: When the sidecar last reached Redis.
     heartbeat_at: float
+    #: When the heartbeat after that one is due.
+    next_heartbeat_at: float
     #: Whether the current sidecar process has finished loading.
     sidecar_started: bool
     #: Whether Redis will notify the sidecar of new messages.

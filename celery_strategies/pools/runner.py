@@ -27,9 +27,11 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause
+from celery_strategies.broker.partitions import get_partition_map
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.messages import get_owner
+from celery_strategies.errors import LimitError
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -42,6 +44,7 @@ from celery_strategies.pools.events import SlotEventDispatcher
 from celery_strategies.pools.requests import is_hybrid
 from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
+from celery_strategies.publishing.partitions import get_task_partitions
 from celery_strategies.publishing.sender import SENT_AT_HEADER
 from celery_strategies.settings import Settings
 
@@ -110,6 +113,7 @@ class TaskRunner(Consumer):
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
         self._required_header = get_required_header(context.settings)
+        self._partition_map = get_partition_map(context.broker.servers[0])
         self._rebuild_lock = threading.Lock()
         self.rebuild_handlers()
 
@@ -141,6 +145,7 @@ class TaskRunner(Consumer):
         """Wrap a task's handler so that Celery sees only jobs that are due, not paused, and within their limits."""
         configured = self.context.settings.limits.tasks
         is_limited = has_limits(task, configured)
+        partition_error = self._describe_foreign_limits(task)
 
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
@@ -154,6 +159,8 @@ class TaskRunner(Consumer):
                 return
             if is_limited:
                 slot.limits = get_job_limits(task, configured, *get_arguments(message))
+                if partition_error and not all(limit.per_worker for limit in slot.limits):
+                    raise LimitError(partition_error)
             if not slot.admit(task.name):
                 return
             handler(message, protocol1_body, *rest)
@@ -162,6 +169,18 @@ class TaskRunner(Consumer):
                 state.requests.pop(fields["id"], None)
 
         return admit
+
+    def _describe_foreign_limits(self, task: Task) -> str | None:
+        """Return why this worker cannot enforce a task's limits, if they are in another partition of a cluster."""
+        partition_map, own = self._partition_map, self.context.config.partition
+        if partition_map is None or (expected := get_task_partitions(task, partition_map)) == (
+            own,
+        ):
+            return None
+        return (
+            f"the limits of task {task.name} are in partition {', '.join(expected)}, but the job was published to "
+            f"partition {own}. Route the task to its queue with task_routes"
+        )
 
     def _check_producer(self, headers: TaskFields, fields: TaskFields) -> None:
         """Warn, once for each worker, about a job whose producer has not set the tenant or the group."""

@@ -10,7 +10,7 @@ from itertools import chain
 from celery.canvas import Signature
 from celery.result import AsyncResult
 
-from celery_strategies.broker.publish import UniqueCall, push_messages
+from celery_strategies.broker.publish import Batch, UniqueCall, push_messages
 from celery_strategies.publishing.unique import copy_result, current_batch, resolve_job_id
 from celery_strategies.upstream import capture_messages
 
@@ -43,7 +43,8 @@ def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:
     """Publish tasks in one round trip. This is the blocking implementation of ``publish``."""
     if not signatures:
         return []
-    app, messages = signatures[0].app, defaultdict[str, list[str | UniqueCall]](list)
+    app = signatures[0].app
+    messages: Batch = defaultdict(list)
     with app.producer_pool.acquire(block=True) as producer:
         channel, previous = producer.channel, current_batch.set(messages)
         try:

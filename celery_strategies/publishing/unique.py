@@ -8,7 +8,6 @@ import json
 import math
 import time
 import uuid
-from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
@@ -23,7 +22,15 @@ from kombu.utils.json import dumps
 
 from celery_strategies import upstream
 from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
-from celery_strategies.broker.publish import PublishResult, UniqueCall, push_unique, release_unique
+from celery_strategies.broker.partitions import PartitionMap
+from celery_strategies.broker.publish import (
+    Batch,
+    PublishResult,
+    UniqueCall,
+    get_channel_partitions,
+    push_unique,
+    release_unique,
+)
 from celery_strategies.errors import (
     ImproperlyConfigured,
     UniqueKeyError,
@@ -31,6 +38,7 @@ from celery_strategies.errors import (
     truncate_line,
 )
 from celery_strategies.publishing.declarations import Target, build_decorator, get_declaration
+from celery_strategies.publishing.partitions import get_task_partitions
 from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_PROPERTY
 from celery_strategies.settings import read_settings
 from celery_strategies.upstream import stores_results
@@ -45,10 +53,8 @@ MAX_WAIT = 365 * 86_400
 #: Where the task id is in the message of a call.
 ID_FIELDS = (("headers", "id"), ("headers", "root_id"), ("properties", "correlation_id"))
 
-#: While a batch is being collected, its messages by list name. A unique call then joins it.
-current_batch: ContextVar[defaultdict[str, list[str | UniqueCall]] | None] = ContextVar(
-    "current_batch", default=None
-)
+#: While a batch is being collected, its messages. A unique call then joins it.
+current_batch: ContextVar[Batch | None] = ContextVar("current_batch", default=None)
 _tenant_headers: WeakKeyDictionary[Celery, tuple[str, str]] = WeakKeyDictionary()
 
 
@@ -264,12 +270,26 @@ class _Publisher:
         """Publish the message to one queue, or add it to the current batch."""
         list_name, priority = upstream.get_destination(channel, queue, envelope)
         call = self._build_call(queue, priority, envelope)
+        # With an exchange, each queue has a key of its own.
+        if self._kind == "call" and not envelope["properties"]["delivery_info"]["exchange"]:
+            self._validate_partitions(get_channel_partitions(channel), queue)
         if (batch := current_batch.get()) is not None:
-            batch[list_name].append(call)
+            batch[queue, list_name].append(call)
         elif (
             job_id := resolve_job_id(self._task, channel, call, push_unique(channel, call))
         ) != call.id:
             self._existing_id = job_id
+
+    def _validate_partitions(self, partition_map: PartitionMap | None, queue: str) -> None:
+        """Raise UniqueKeyError for a call to other partitions than the task's, where it would miss its duplicates."""
+        if partition_map is None or not partition_map.by_queue:
+            return
+        expected = get_task_partitions(self._task, partition_map)
+        if partition_map.get_partitions(queue) != expected:
+            raise UniqueKeyError(
+                f"cannot publish task {self._task.name} to queue {queue}, because its keys are in partition "
+                f"{', '.join(expected)}. Route the task to that queue with task_routes"
+            )
 
     def _build_call(self, queue: str, priority: int, envelope: dict[str, Any]) -> UniqueCall:
         """Describe the call for the script."""

@@ -15,7 +15,11 @@ from celery_strategies.settings.models import (
     Settings,
     Strategy,
 )
-from celery_strategies.settings.validators import parse_limit_rule, validate_name
+from celery_strategies.settings.validators import (
+    parse_limit_rule,
+    validate_name,
+    validate_partition_name,
+)
 
 __all__ = (
     "ALL_TENANTS",
@@ -30,4 +34,5 @@ __all__ = (
     "parse_limit_rule",
     "read_settings",
     "validate_name",
+    "validate_partition_name",
 )

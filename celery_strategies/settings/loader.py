@@ -30,6 +30,7 @@ def load_settings(
     strategy: str | None = None,
     ranks: Iterable[str] = (),
     consumer_priority: int | None = None,
+    partition: str | None = None,
 ) -> Settings:
     """Validate a configuration and apply the worker's command-line overrides.
 
@@ -38,6 +39,7 @@ def load_settings(
         strategy: The value of ``--strategy``.
         ranks: The values of ``--rank``, each in the form ``"QUEUE=N"``.
         consumer_priority: The value of ``--consumer-priority``.
+        partition: The value of ``--partition``.
 
     Returns:
         The settings, with import paths resolved to callables.
@@ -54,6 +56,8 @@ def load_settings(
     if consumer_priority is not None:
         validate = VALIDATORS["consumer_priority"]
         overrides["consumer_priority"] = validate("--consumer-priority", consumer_priority)
+    if partition is not None:
+        overrides["partition"] = VALIDATORS["partition"]("--partition", partition)
     return replace(settings, **overrides)
 
 

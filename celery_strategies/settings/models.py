@@ -84,6 +84,7 @@ class Settings:
         polling_interval: Seconds between polls if ``CLIENT TRACKING`` is unavailable.
         single_active_consumer: Queues whose jobs run one at a time, in order.
         consumer_priority: The worker stands by for consumers with a higher value.
+        partition: The partition of a cluster that the worker serves; None to derive it from the queues.
         max_deliveries: Process crashes after which a job is dead-lettered; 0 means unlimited.
         stale_after: Length of a worker's lease, in seconds.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
@@ -107,6 +108,7 @@ class Settings:
     polling_interval: float = 0.1
     single_active_consumer: tuple[str, ...] = ()
     consumer_priority: int = 0
+    partition: str | None = None
     max_deliveries: int = 5
     stale_after: float = 10.0
     unknown_task_grace: float = 15.0

@@ -65,6 +65,16 @@ def validate_name(value: object) -> str:
     return name
 
 
+def validate_partition_name(setting: str, name: object) -> str:
+    """Return a partition's name. Raise ImproperlyConfigured if it cannot be part of a hash tag and of a label."""
+    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
+        rule = (
+            "the name of a partition must be 1 to 64 letters, digits, dots, hyphens or underscores"
+        )
+        raise invalid_setting(setting, name, rule)
+    return name
+
+
 def parse_limit_rule(setting: str, options: Mapping[str, object]) -> LimitRule:
     """Parse limit options such as ``{"to": 5, "rate": "100/m", "burst": 10}``.
 
@@ -245,6 +255,7 @@ VALIDATORS: dict[str, Validator] = {
     "polling_interval": partial(_validate_seconds, minimum=0.001, maximum=60),
     "single_active_consumer": _validate_queue_names,
     "consumer_priority": partial(_validate_integer, minimum=-(10**6), maximum=10**6),
+    "partition": validate_partition_name,
     "max_deliveries": partial(_validate_integer, minimum=0),
     "stale_after": partial(_validate_seconds, minimum=2, maximum=3600),
     "unknown_task_grace": partial(_validate_seconds, minimum=0, maximum=86400),

@@ -21,9 +21,8 @@ class Classifier:
         return 0.0 if self._pending else math.inf
 
     def run_soon(self) -> None:
-        """Mark every queue that has tenants as possibly having unclassified messages."""
-        log = self._context.control_log
-        self._pending = [queue for queue in log.queues if log.options[queue.name].tenant_header]
+        """Find the queues with tenants that have unclassified messages."""
+        self._pending = self._context.store.find_queues_with_messages(self._context.tenant_queues)
 
     def run_if_due(self) -> None:
         """Classify one batch of each pending queue, and drop the queues that had nothing to do."""

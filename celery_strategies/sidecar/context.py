@@ -9,6 +9,7 @@ from kombu import Connection
 
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import TrackingConnection
+from celery_strategies.broker.models import QueueSpec
 from celery_strategies.ipc.credentials import CredentialRelay
 from celery_strategies.ipc.reports import ReportWriter
 from celery_strategies.ipc.shared import SharedState, WorkerConfig
@@ -53,3 +54,9 @@ class SidecarContext(SharedState):
     def queue_names(self) -> tuple[str, ...]:
         """The queues that the worker consumes, in rank order."""
         return tuple(queue.name for queue in self.control_log.queues)
+
+    @property
+    def tenant_queues(self) -> list[QueueSpec]:
+        """Those of the worker's queues whose jobs are classified by tenant or group."""
+        log = self.control_log
+        return [queue for queue in log.queues if log.options[queue.name].tenant_header]

@@ -15,7 +15,7 @@ from celery_strategies.system import get_process_state
 
 logger = logging.getLogger(__name__)
 
-#: In seconds.
+#: In seconds. In a large fleet, the reply to a heartbeat asks for more.
 HEARTBEAT_INTERVAL = 0.5
 
 
@@ -62,6 +62,8 @@ class Heartbeat:
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
         self.next_run = 0.0
+        #: Whether a slot was able to fetch at the last heartbeat.
+        self.can_fetch = False
         self._reported_stopping = False
         self._reported_locks: LockState | None = None
         self._fetch_count = 0
@@ -77,27 +79,27 @@ class Heartbeat:
         """Send a heartbeat and return the reply, or None while the main process is suspended.
 
         Plans the next heartbeat in either case. Renews the locks only if a slot can fetch. On the reply, reports a
-        changed lock state, flags unreported failures, wakes a slot if work may be waiting, and logs problems.
+        changed lock state and logs problems.
         """
         context, table = self._context, self._context.table
         self.next_run = now + HEARTBEAT_INTERVAL
         self._reported_stopping = table.worker.stopping
         if get_process_state(context.info.pid) == "T":
             return None
-        can_fetch = self._has_responsive_idle_slot()
+        self.can_fetch = self._has_responsive_idle_slot()
         # A worker that cannot fetch lets its locks expire, so that another worker can take over.
         reply = send_heartbeat(
-            context.store, context.config, table, context.control_log.options, renew_locks=can_fetch
+            context.store,
+            context.config,
+            table,
+            context.control_log.options,
+            renew_locks=self.can_fetch,
         )
         table.worker.heartbeat_at = now
+        self.next_run = table.worker.next_heartbeat_at = now + reply.interval
         if reply.locks != self._reported_locks:
             self._reported_locks = reply.locks
             context.reports.send(reply.locks)
-        if reply.has_unreported_failures:
-            table.worker.has_unreported_failures = True
-        # No key changes when a lock expires or a standby's backoff ends, so a slot must poll for such jobs.
-        if can_fetch and (reply.has_classified_jobs or reply.has_unreported_failures):
-            context.slot_wakeup.notify()
         self._log_problems(reply.problems, now)
         return reply
 

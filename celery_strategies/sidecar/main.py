@@ -19,6 +19,7 @@ from celery_strategies.sidecar.classifier import Classifier
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.maintainer import Maintainer
+from celery_strategies.sidecar.poller import Poller
 from celery_strategies.sidecar.promoter import Promoter
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
@@ -36,6 +37,7 @@ class Sidecar:
         self.context = context
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
+        self.poller = Poller(context)
         self.promoter = Promoter(context)
         self.classifier = Classifier(context)
         self.recoverer = Recoverer(context)
@@ -79,19 +81,27 @@ class Sidecar:
         """Run each duty that is due."""
         self.context.control_log.replay(self._apply)
         now = time.monotonic()
-        if self.heartbeat.is_due(now):
-            if reply := self.heartbeat.send(now):
-                self._start_requested_work(reply)
-            self.recoverer.run_periodic_repairs(now)
-            if self.maintainer.is_due(now):
-                self.batches.add("maintain", self.maintainer.run())
-            self.promoter.run_soon()  # The worker that scheduled a job may be gone.
-            self.classifier.run_soon()
+        if self.heartbeat.is_due(now) and (reply := self.heartbeat.send(now)):
+            self._start_requested_work(reply)
+            self._start_periodic_work(now, reply)
         self.promoter.run_if_due(now)
         self.classifier.run_if_due()
         self.batches.run_if_due()
         self.waker.run_if_due(now)
         self.context.reports.flush()
+
+    def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
+        """Start the work whose interval has passed. The intervals grow with the number of workers that share it."""
+        if self.recoverer.is_due(now, reply.interval):
+            self.batches.add("repair", self.recoverer.run_periodic_repairs(now, reply.interval))
+        if self.maintainer.is_due(now, reply.peers):
+            self.batches.add("maintain", self.maintainer.run())
+        if self.poller.is_due(now, reply.peers):
+            work = self.poller.run(now, can_fetch=self.heartbeat.can_fetch)
+            if work.has_timers:
+                self.promoter.run_soon()  # The worker that scheduled a job may be gone.
+            if work.has_unclassified_jobs:
+                self.classifier.run_soon()
 
     def _start_requested_work(self, reply: HeartbeatReply) -> None:
         """Start to recover the dead workers, and to re-evaluate the changed queues, that a heartbeat has named."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Iterator
 
@@ -14,6 +15,8 @@ logger = logging.getLogger(__name__)
 
 #: In seconds.
 MAINTENANCE_INTERVAL, WARNING_INTERVAL = 10, 600
+#: The interval grows by a second for each peer or for each ten queues, up to these. A checkpoint is due every 30 s.
+MAX_SHARED_INTERVAL, MAX_SOLE_INTERVAL = 120, 28
 #: Queues for each script call.
 BATCH_SIZE = 25
 
@@ -23,18 +26,20 @@ class Maintainer:
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
-        self._next_run = 0.0
+        self._last_run = -math.inf
         self._next_warning: dict[str, float] = {}
 
-    def is_due(self, now: float) -> bool:
-        """Return whether the interval has passed."""
-        return now >= self._next_run
+    def is_due(self, now: float, peers: int) -> bool:
+        """Return whether the interval has passed, given how many consumers each queue has at least."""
+        for_queues = min(len(self._context.control_log.queues) / 10, MAX_SOLE_INTERVAL)
+        interval = max(MAINTENANCE_INTERVAL, for_queues, min(peers, MAX_SHARED_INTERVAL))
+        return now >= self._last_run + interval
 
     def run(self) -> Iterator[None]:
         """Maintain each queue once, yielding between the calls."""
         pending = list(self._context.control_log.queues)
         if pending:  # A starting worker has none yet.
-            self._next_run = time.monotonic() + MAINTENANCE_INTERVAL
+            self._last_run = time.monotonic()
         while pending:
             stalled_seconds = self._context.store.maintain_queues(pending[:BATCH_SIZE])
             del pending[: len(stalled_seconds)]

@@ -9,12 +9,16 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.models import RecoveredJobs
 from celery_strategies.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)
 
+#: The reservations are refreshed within this many heartbeat intervals. As in ``broker/lua/heartbeat.lua``.
+HEARTBEATS_PER_REFRESH = 8
+#: One worker in the fleet checks the running jobs of all limits once in this many heartbeat intervals.
+HEARTBEATS_PER_PRUNE = 20
 #: Seconds between two runs of Kombu's recovery for stock workers.
 STOCK_RESTORE_INTERVAL = 60
 #: Seconds between two attempts to unregister a dead main process.
@@ -26,15 +30,35 @@ class Recoverer:
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
+        self._last_run = self._next_run = 0.0
         self._next_stock_restore = time.monotonic() + STOCK_RESTORE_INTERVAL
 
-    def run_periodic_repairs(self, now: float) -> None:
-        """Reconcile the running counts, and restore the jobs of dead stock workers, if that is due."""
-        self._context.store.reconcile_running()
+    def is_due(self, now: float, heartbeat_interval: float) -> bool:
+        """Return whether the repairs must run now, so as not to be late at the next heartbeat."""
+        planned_at = self._last_run + (HEARTBEATS_PER_REFRESH - 1) * heartbeat_interval
+        return now >= min(planned_at, self._next_run)
+
+    def run_periodic_repairs(self, now: float, heartbeat_interval: float) -> Iterator[None]:
+        """Refresh this worker's reservations, and repair the running jobs of limits. Yields between batches.
+
+        Also restores the jobs of dead stock workers, if that is due.
+        """
+        context = self._context
+        for _ in context.store.refresh_reservations_in_batches(context.worker_id):
+            yield
+        # The interval may grow, but the visibility timeouts were extended for the current one.
+        self._last_run = now
+        self._next_run = now + (HEARTBEATS_PER_REFRESH - 1) * heartbeat_interval
+        prune_interval_ms = round(1000 * HEARTBEATS_PER_PRUNE * heartbeat_interval)
+        for _ in context.store.prune_running_in_batches(prune_interval_ms):
+            yield
         if now >= self._next_stock_restore:
             self._next_stock_restore = now + STOCK_RESTORE_INTERVAL
             try:
-                self._context.broker.restore_stock_messages(self._context.socket_timeout)
+                if context.store.has_stock_reservations():
+                    context.broker.restore_stock_messages(context.socket_timeout)
+            except ConnectionLost:
+                raise
             except Exception as error:  # One malformed record makes Kombu raise any exception.
                 logger.warning("Cannot restore the jobs of dead stock workers: %r", error)
 

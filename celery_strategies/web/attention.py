@@ -8,6 +8,7 @@ from typing import Literal
 
 from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
 from celery_strategies.admin.formatting import format_age, format_count, format_pause, format_task
+from celery_strategies.admin.partitions import check_partitions
 from celery_strategies.admin.snapshot import Limit
 from celery_strategies.web.rendering import build_url
 
@@ -32,12 +33,25 @@ class Problem:
 def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[Problem]:
     """Return the problems, those first that keep jobs from running."""
     return [
+        *_check_partitions(snapshot),
         *_check_queues(snapshot),
         *_check_workers(snapshot),
         *_check_failures(snapshot, failures),
         *_check_backoffs(snapshot),
         *_check_pauses(snapshot),
     ]
+
+
+def _check_partitions(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report what keeps the jobs of a cluster's partitions from running."""
+    url = build_url("queues")
+    for finding in check_partitions(snapshot):
+        yield Problem("partition", "danger", finding.message, url, finding.hint)
+    if count := sum(partition.in_transit for partition in snapshot.partitions.values()):
+        message = f"{format_count(count)} on the way to another partition"
+        yield Problem(
+            "partition", "warning", message, url, "If this lasts: celery strategies repair"
+        )
 
 
 def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:

@@ -74,13 +74,16 @@ class Sampler:
             return self._snapshot
 
     def get_warning(self) -> str | None:
-        """Return why the snapshot or the history is out of date, or None if neither is."""
+        """Return why the snapshot or the history is out of date or incomplete, or None if neither is."""
         age = time.monotonic() - self._polled_at
         if self._snapshot and (self._error or age > STALE_SECONDS):
             return (
                 f"{self._error or 'Reading from Redis is slow.'} "
                 f"The figures are from {format_time(self._snapshot.now_ms)}, {format_duration(age)} ago."
             )
+        partitions = self._snapshot.partitions.values() if self._snapshot else ()
+        if names := ", ".join(each.name for each in partitions if each.snapshot is None):
+            return f"The figures lack these partitions, which are unreachable: {names}."
         return self._history_error
 
     def refresh(self, timeout: float) -> None:

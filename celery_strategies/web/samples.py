@@ -31,12 +31,16 @@ class SampleBuilder:
     def __init__(self) -> None:
         self._readings: dict[Subject, _Reading] = {}
         self._queues: set[str] = set()
+        self._partitions: set[str] = set()
         self._now_ms = 0
 
     def build(self, snapshot: Snapshot) -> dict[Subject, Sample]:
         """Return the samples of the broker, of each queue, and of the busiest tenants and tasks."""
         seconds = (snapshot.now_ms - self._now_ms) / 1000
-        previous = self._readings if 0 <= seconds <= MAX_INTERVAL_SECONDS else {}
+        # A partition that becomes reachable brings its old counts into all totals.
+        partitions = {name for name, each in snapshot.partitions.items() if each.snapshot}
+        is_comparable = 0 <= seconds <= MAX_INTERVAL_SECONDS and partitions == self._partitions
+        previous, self._partitions = self._readings if is_comparable else {}, partitions
         readings, samples = _read(snapshot), {}
         for subject, (waiting, running, latency, activity) in readings.items():
             is_known = latency is not None and (latency.seconds or not latency.is_lower_bound)

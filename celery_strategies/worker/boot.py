@@ -22,13 +22,15 @@ from celery_strategies.broker.connect import (
     validate_server,
 )
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.consumer.queues import validate_queue_names
+from celery_strategies.broker.partitions import DEFAULT_PARTITION, get_partition_map
+from celery_strategies.consumer.queues import select_partition, validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.events.bus import get_subscription_ranks
 from celery_strategies.pools.backoff import get_max_backoff
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.pools.upstream import look_up_tracer_late
 from celery_strategies.publishing import unique
+from celery_strategies.publishing.partitions import find_spanning_limits
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.system import validate_platform
 from celery_strategies.worker import upstream
@@ -55,8 +57,13 @@ def configure_worker(worker: WorkController) -> None:
             worker.options.get("strategy"),
             worker.options.get("rank") or (),
             worker.options.get("consumer_priority"),
+            worker.options.get("partition"),
         )
         if not _uses_strategies(worker, settings):
+            if settings.partition not in (None, DEFAULT_PARTITION):
+                raise invalid_setting(
+                    "strategies_partition", settings.partition, "needs -P strategies"
+                )
             if unique.has_unique_tasks():
                 signals.task_received.connect(unique.release_on_stock_worker)
             return
@@ -64,7 +71,7 @@ def configure_worker(worker: WorkController) -> None:
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
         for task in worker.app.tasks.values():
             get_max_backoff(task)
-        _validate_redis(worker.app, settings)
+        settings = replace(settings, partition=_validate_redis(worker.app, settings))
         if settings.pool == "prefork":
             _validate_start_method(worker)
             upstream.resolve_auto_concurrency(worker)
@@ -122,8 +129,12 @@ def _uses_strategies(worker: WorkController, settings: Settings) -> bool:
     return bool(selected.__module__ == f"celery.concurrency.{settings.pool}")
 
 
-def _validate_redis(app: Celery, settings: Settings) -> None:
-    """Raise ImproperlyConfigured for an unsupported broker. An unreachable server is accepted: it may start later."""
+def _validate_redis(app: Celery, settings: Settings) -> str | None:
+    """Check the broker, and return the worker's partition if the broker is a cluster.
+
+    Raises:
+        ImproperlyConfigured: The broker is unsupported. An unreachable server is accepted: it may start later.
+    """
     with app.connection_for_read() as connection:
         validate_broker(connection)
         for name, value in (split_failover_list(connection)[0].transport_options or {}).items():
@@ -132,8 +143,13 @@ def _validate_redis(app: Celery, settings: Settings) -> None:
                 setting, value, pickle.dumps, "cannot be pickled for the sidecar process"
             )
         validate_queue_names(app.amqp.queues.values(), settings, connection)
+        partition = select_partition(app.amqp.queues.consume_from.values(), settings, connection)
+        if partition_map := get_partition_map(connection):
+            for error in find_spanning_limits(app, settings.limits.tasks, partition_map):
+                raise error
         with closing(open_store(connection)) as store, suppress(ConnectionLost):
             validate_server(store)
+    return partition
 
 
 def _validate_start_method(worker: WorkController) -> None:

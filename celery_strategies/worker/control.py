@@ -21,7 +21,8 @@ from celery_strategies.broker import audit
 from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import LimitId
-from celery_strategies.consumer.queues import validate_queue_names
+from celery_strategies.broker.store import Store
+from celery_strategies.consumer.queues import select_partition, validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.ipc.control_log import (
     ControlCommand,
@@ -33,6 +34,7 @@ from celery_strategies.ipc.control_log import (
 from celery_strategies.pools.base import SlotHandle, SlotPool
 from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.publishing.limits import get_rate_limit
+from celery_strategies.publishing.partitions import validate_override
 from celery_strategies.settings import parse_limit_rule
 
 logger = get_logger(__name__)
@@ -71,7 +73,18 @@ def limit(
         limit_id = LimitId.for_task(name)
     else:
         return nok("limit: name or queue is required")
-    panel["consumer"].pool.context.store.override_limit(limit_id, override)
+    context = panel["consumer"].pool.context
+    store: Store = context.store
+    if override is not None:
+        try:
+            validate_override(panel["app"], store.partition_map, limit_id)
+        except ImproperlyConfigured as error:
+            return nok(str(error))
+    # Every worker receives the command, so a task limit is changed in all partitions that have workers.
+    for partition in (
+        store.partition_map.get_partitions(queue) if queue and store.partition_map else [None]
+    ):
+        store.get_partition(partition).override_limit(limit_id, override, context.worker_id)
     return ok("the limit has changed")
 
 
@@ -151,7 +164,9 @@ class ControlHandlers:
         if not isinstance(queue, str) or queue.encode(errors="replace").decode() != queue:
             raise invalid_setting("queue", queue, "must be a string that can be encoded as UTF-8")
         queues = {queue: Queue.from_dict(queue, **options), **self.pool.app.amqp.queues}
-        validate_queue_names(queues.values(), self.context.settings, self.context.broker.servers[0])
+        settings, server = self.context.settings, self.context.broker.servers[0]
+        validate_queue_names(queues.values(), settings, server)
+        select_partition([queues[queue]], settings, server)
 
     def list_scheduled(self) -> list[dict[str, object]]:
         """Return the scheduled jobs of the worker's queues, in the format of ``inspect scheduled``."""
@@ -175,7 +190,8 @@ class ControlHandlers:
         """Send the revoked tasks and the event setting to the slots. Called after each connect."""
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
-            state.revoked.update(self.context.store.prune_and_get_revoked(*REVOKE_RETENTION))
+            for store in self._get_revoke_stores():
+                state.revoked.update(store.prune_and_get_revoked(*REVOKE_RETENTION))
         self.propagate_changes(extend_revokes=False)
 
     def propagate_changes(self, *, extend_revokes: bool = True) -> None:
@@ -219,7 +235,8 @@ class ControlHandlers:
         if new := list(revoked - self._known_revoked):
             self.context.control_log.broadcast(RevokeTasks(new))
             try:
-                self.context.store.add_revoked(new, *REVOKE_RETENTION, queues)
+                for store in self._get_revoke_stores():
+                    store.add_revoked(new, *REVOKE_RETENTION, queues)
             except ResponseError as error:
                 logger.warning(
                     "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
@@ -228,6 +245,10 @@ class ControlHandlers:
                 )
                 return
         self._known_revoked = revoked
+
+    def _get_revoke_stores(self) -> list[Store]:
+        """Return where revokes are kept. The default partition keeps them for partitions that have no worker yet."""
+        return list(dict.fromkeys([self.context.store, self.context.store.get_partition()]))
 
     def _sends_task_events(self) -> bool:
         """Return whether the main process's event dispatcher sends task events."""

@@ -127,6 +127,7 @@ class SlotsStep(bootsteps.StartStopStep):
             "strategies": {
                 **{name: getattr(context.info, name) for name in fields},
                 "worker": context.worker_id,
+                **({"partition": context.store.partition} if context.store.partition else {}),
                 "queues": [queue.name for queue in context.queues],
             }
         }
@@ -152,7 +153,10 @@ def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer:
 def fail_over_if_unreachable(consumer: Consumer) -> None:
     """Choose a server anew if the sidecar cannot reach Redis. Without remote control, Celery would not notice."""
     worker = consumer.pool.table.worker
-    if worker.sidecar_started and time.monotonic() > worker.heartbeat_at + HEALTH_CHECK_INTERVAL:
+    if (
+        worker.sidecar_started
+        and time.monotonic() > worker.next_heartbeat_at + HEALTH_CHECK_INTERVAL
+    ):
         consumer.connection_for_read().release()
 
 

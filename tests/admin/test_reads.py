@@ -12,7 +12,7 @@ def test_scans_continue_past_the_first_batch(redis, store):
     redis.client.mset(dict.fromkeys(names, 1))
     redis.client.zadd("members", dict.fromkeys(names, 1))
     assert set(batching.scan_keys(store, "key:*")) == names
-    assert {name.decode() for name, _ in batching.scan_items(store, "ZSCAN", "members")} == names
+    assert {name.decode() for name, _ in store.scan_items("ZSCAN", "members")} == names
 
 
 def test_a_list_has_running_jobs_and_then_the_next_ones(redis, app, send, store, fake_worker):

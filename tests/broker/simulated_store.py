@@ -30,7 +30,10 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
       add(redis.call('ZSCORE', key .. '_index', tag) and key .. '_index' or key, redis.call('HGET', key, tag))
     end
   elseif key:sub(-8) == ':running' then
-    for _, id in ipairs(redis.call('HKEYS', key)) do running[id] = tonumber(redis.call('HGET', key, id)) end
+    for _, member in ipairs(redis.call('ZRANGE', key, 0, -1)) do
+      local id = member:match('^(.*)%z')
+      running[id] = (running[id] or 0) + 1
+    end
   elseif key:sub(-7) == ':wakeup' then
     wakeups[key] = tonumber(redis.call('GET', key))
   elseif key:find(':unique:', 1, true) then

@@ -401,7 +401,8 @@ class Simulation:
                 elif lock.owner == worker.id:
                     lock.owner = None
             assert reply.locks.held == held
-            assert reply.has_unreported_failures == bool(self.unreported)
+            work = self.store.find_pending_work([QueueSpec(name) for name in options], [])
+            assert work.has_unreported_failures == bool(self.unreported)
             assert not reply.problems
 
     def advance_clock(self, duration_ms: int) -> None:
@@ -420,7 +421,7 @@ class Simulation:
 
     def reconcile(self) -> None:
         """Count running jobs toward new rules, and stop counting those that have exceeded a limit's duration."""
-        self.store.reconcile_running(0)
+        self.store.reconcile_running()
         for delivery in (each for worker in self.workers for each in worker.deliveries.values()):
             job, run_time = delivery.job, self.model.now - (delivery.started_at or self.model.now)
             for limit in self.model.get_fetch_limits(job):

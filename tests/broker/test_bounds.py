@@ -24,7 +24,7 @@ def test_each_bulk_script_handles_about_a_megabyte(fleet: Fleet):
         slot.schedule(-1)
     assert store.promote_scheduled(["jobs"]) == 0
     assert client.zcard(KEYS.scheduled("jobs")) == 3
-    assert store.run_script("unregister", "worker", 0, None, None) == [1, 0]
+    assert store.run_script("unregister", "worker", 0, None, None, None) == [1, 0, 0]
     assert store.unregister("worker") == (4, 0)
     assert list(iter(lambda: store.rollback("jobs"), 0)) == [2] * 10
 

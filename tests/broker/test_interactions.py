@@ -22,7 +22,7 @@ def test_a_lifted_tenant_limit_unblocks_although_the_heartbeat_reply_is_lost(fle
     fleet.publish("a*2")
     assert fleet.drain() == "a1"
     info = WorkerInfo("worker", queues=("jobs",))
-    fleet.store.run_script("heartbeat", "worker", info.encode(), 0, None, FAIR.encode())
+    fleet.store.run_script("heartbeat", "worker", "digest", 0, info.encode(), None, FAIR.encode())
     fleet.declare(info, FAIR)
     assert fleet.drain() == "a2"
 
@@ -75,7 +75,7 @@ def test_a_late_call_does_not_throttle_a_job_that_has_outlasted_its_limit(fleet:
     fleet.publish("a*2")
     assert slot.start(timed) == "a1"
     set_clock(1)
-    fleet.store.reconcile_running(0)
+    fleet.store.reconcile_running()
     assert fleet.slot().start(timed) == "a2"
     assert fleet.store.acquire_limits(slot.pop_tag(), [timed])
 

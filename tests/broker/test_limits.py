@@ -191,7 +191,7 @@ def test_acquiring_twice_changes_nothing(fleet: Fleet) -> None:
     assert slot.start(CRM) == "a1"
     assert slot.held
     assert fleet.store.acquire_limits(slot.held.tag, [CRM])
-    assert fleet.client.hgetall("strategies:running") == {"task:crm": "1"}
+    assert fleet.client.zcard("strategies:running") == 1
     assert other.start(CRM) is None
     assert slot.start(CRM) == "a2"
 

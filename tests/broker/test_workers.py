@@ -192,13 +192,16 @@ def test_reconciling_repairs_the_running_counts(fleet: Fleet) -> None:
     fleet.publish("a*3")
     slot, other = fleet.slot(), fleet.slot()
     assert slot.start(crm) == "a1"
-    counts = fleet.client.hgetall("strategies:running")
-    fleet.client.hset("strategies:running", mapping=dict.fromkeys(counts, 7))
+    members = fleet.client.zrange("strategies:running", 0, -1)
     slot.ack()
+    fleet.client.zadd("strategies:running", dict.fromkeys([*members, "malformed"], 0))
     assert other.start(crm) is None
-    assert fleet.store.reconcile_running(1) == 2
+    assert fleet.store.reconcile_running() == 3
     assert other.start(crm) == "a2"
-    assert fleet.client.hgetall("strategies:running") == counts
+
+    fleet.client.delete("strategies:running")
+    assert fleet.store.reconcile_running() == 2
+    assert slot.start(crm) is None
 
 
 def test_only_the_owner_releases_a_lock_and_a_running_job_still_blocks_the_queue(

@@ -45,7 +45,7 @@ def test_captured_messages_match_what_kombu_writes(broker, make_app):
             producer.publish("body", routing_key="jobs", priority=4)
         assert broker.get_list_lengths() == {}
         producer.publish("body", routing_key="jobs", priority=4)
-    [(name, [raw])] = messages.items()
+    [((_, name), [raw])] = messages.items()
     captured, written = json.loads(raw), json.loads(broker.client.rpop(name))
     del captured["properties"]["delivery_tag"], written["properties"]["delivery_tag"]
     assert captured == written

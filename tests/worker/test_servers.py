@@ -89,13 +89,15 @@ def test_fair_share_and_admin_commands_work(server, request, app, send, start_wo
     assert log.wait(5)[4:] == ["a3"]
 
 
-def test_a_cluster_without_a_hash_tag_is_refused(one_shard, app, start_worker, command):
+def test_a_cluster_with_the_url_of_a_single_server_is_refused(
+    one_shard, app, start_worker, command
+):
     app.conf.broker_transport_options = {}
     worker = start_worker(wait=False)
     assert worker.wait() == 1
-    assert "global_keyprefix" in worker.log()
+    assert "redis-cluster://" in worker.log()
     assert "Traceback" not in worker.log()
-    assert "global_keyprefix" in command("doctor", exit_code=1)
+    assert "redis-cluster://" in command("doctor", exit_code=1)
 
 
 def test_a_worker_follows_its_sentinel_to_the_new_primary(sentinel, send, start_worker, log):

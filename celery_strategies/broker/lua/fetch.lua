@@ -1,5 +1,5 @@
 -- Ack a slot's previous message and reserve its next one.
--- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first
+-- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, the outcome of the acked
 --   job (optional; Outcome in stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
 -- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks}, or nil if no job may run
@@ -19,10 +19,12 @@ local worker_id, slot, acked_tag, strategy, sequence, outcome = unpack(ARGV, 2, 
 local FIRST_QUEUE_ARGUMENT = 8
 -- Only a message with a unique key has this before its last byte.
 local QUOTE = 34
+-- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
+local GROUP_SIZE = 16
 
 local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
-local held, last_sequence, registered, last_position, standby, lease_seconds =
-  unpack(call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby', 'lease_seconds'))
+local held, last_sequence, registered, last_position, standby, visibility_seconds =
+  unpack(call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby', 'visibility_seconds'))
 if not registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
 elseif tonumber(sequence) < tonumber(last_sequence or 0) then
@@ -73,6 +75,7 @@ for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
 end
 local encoded_options = #queue_names > 0 and call('HMGET', keys.queues, unpack(queue_names)) or {}
 
+local tag = reservations.build_tag(worker_id, slot)
 standby = commands.decode(standby, worker_key)
 local is_standby_poll = false
 
@@ -86,11 +89,29 @@ local function is_backing_off(queue)
   return not is_standby_poll
 end
 
+local is_group_empty = {}
+
+-- Return whether the queue at a position is in a group that has no queued jobs at all.
+local function is_known_empty(position)
+  local first = position - (position - 1) % GROUP_SIZE
+  if #queue_names > GROUP_SIZE and is_group_empty[first] == nil then
+    local last = math.min(first + GROUP_SIZE - 1, #queue_names)
+    local lists = { unpack(KEYS, first_key[first], first_key[last + 1] - 1) }
+    for member = first, last do
+      for priority in (encoded_options[member] and priorities[member] or ''):gmatch('%d') do
+        lists[#lists + 1] = keys.subqueues(queue_names[member], priority)
+      end
+    end
+    is_group_empty[first] = redis.call('EXISTS', unpack(lists)) == 0
+  end
+  return is_group_empty[first]
+end
+
 -- Pop the next job of the queue at a position, highest priority first. Returns the message and a partial reservation,
 -- or nil if no job of the queue may run. Sets `uses_limits` if the queue has options.
 local function pop_queue(position)
   local queue, digits = queue_names[position], priorities[position]
-  if is_backing_off(queue) then
+  if is_backing_off(queue) or is_known_empty(position) then
     return nil
   elseif encoded_options[position] then
     uses_limits = true
@@ -99,7 +120,7 @@ local function pop_queue(position)
     if not options then
       return nil
     end
-    return require('dequeue').pop(worker_id, queue, digits, lists, options)
+    return require('dequeue').pop(worker_id, tag, queue, digits, lists, options)
   end
   for i = 1, #digits do
     local message = commands.call_list('RPOP', KEYS[first_key[position] + i - 1])
@@ -132,7 +153,7 @@ local function order_queues()
   end
   local sort_keys, sign = {}, strategy == 'max_len' and -1 or 1
   for position = 1, #queue_names do
-    local length = get_length(position)
+    local length = is_known_empty(position) and 0 or get_length(position)
     if length > 0 or encoded_options[position] then -- A damaged counter must not hide a queue's jobs.
       order[#order + 1], sort_keys[position] = position, sign * length
     end
@@ -149,11 +170,11 @@ local function reserve_next()
   for _, position in ipairs(order_queues()) do
     local message, reservation = pop_queue(position)
     if message then
-      reservation.queue, reservation.tag = queue_names[position], reservations.build_tag(worker_id, slot)
+      reservation.queue, reservation.tag = queue_names[position], tag
       if message:byte(-2) == QUOTE then
         message = require('unique').on_reserved(reservation, message)
       end
-      reservations.store_message(reservation, message, tonumber(lease_seconds) or 0)
+      reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
       call('HSET', worker_key, slot, cjson.encode(reservation), sequence_field, sequence, 'round_robin', position)
       if reservation.fencing_token then
         require('locks').acquire(worker_id, reservation)

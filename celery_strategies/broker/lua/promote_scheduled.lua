@@ -3,10 +3,28 @@
 -- Returns: milliseconds until the next such time, or nil if nothing is scheduled
 -- Safe to repeat: each call promotes the next batch.
 local call = require('commands').call
+local keys = require('keys')
+
+-- Queues are checked in groups of this size, because most have nothing scheduled.
+local GROUP_SIZE = 16
+
+local candidates = {}
+for first = 3, #ARGV, GROUP_SIZE do
+  local group, group_keys = { unpack(ARGV, first, math.min(first + GROUP_SIZE - 1, #ARGV)) }, {}
+  for i, queue in ipairs(group) do
+    group_keys[2 * i - 1], group_keys[2 * i] = keys.timers(queue), keys.scheduled(queue)
+  end
+  for _, queue in ipairs(call('EXISTS', unpack(group_keys)) > 0 and group or {}) do
+    candidates[#candidates + 1] = queue
+  end
+end
+if #candidates == 0 then
+  return nil -- Before the other modules are loaded, which takes longer than the check.
+end
+
 local classifier = require('classifier')
 local clock = require('clock')
 local ids = require('ids')
-local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local scheduled = require('scheduled')
@@ -70,8 +88,7 @@ end
 
 -- Reading a queue's next ETA copies its message, so the queues that have due messages use the byte budget first.
 local delay_ms, not_due = math.huge, {}
-for i = 3, #ARGV do
-  local queue = ARGV[i]
+for _, queue in ipairs(candidates) do
   if call('EXISTS', keys.timers(queue), keys.scheduled(queue)) > 0 then
     delay_ms = math.min(delay_ms, fire_timers(queue))
     if call('ZCOUNT', keys.scheduled(queue), '-inf', worker_time_ms) > 0 then

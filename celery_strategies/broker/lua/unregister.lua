@@ -1,7 +1,8 @@
 -- Settle a batch of a stopped or dead worker's jobs. With the last batch, remove the worker and its broadcast queue.
 -- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, progress
---   (JSON)
--- Returns: {jobs requeued, dead letters}, or nil if the worker is unknown, or must be stale and is not
+--   (JSON), delivery tags (JSON array; by default, the call reads all reservations and takes the newest)
+-- Returns: {jobs requeued, dead letters, 1 if all given tags are settled}, or nil if the worker is unknown, or must be
+--   stale and is not
 -- Safe to repeat: call it until it returns nil.
 local backlog = require('backlog')
 local budget = require('budget')
@@ -21,6 +22,8 @@ local workers = require('workers')
 
 local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
 local known_progress = ARGV[5] ~= '' and cjson.decode(ARGV[5])
+local given_tags = ARGV[6] ~= '' and cjson.decode(ARGV[6])
+-- As in store.py.
 local BATCH_SIZE = 25
 
 local lease_expiry = tonumber(call('ZSCORE', keys.workers, worker_id))
@@ -41,7 +44,10 @@ local function get_progress(reservation)
 end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
-local held, fetched_at, started_count = reservations.list(worker_id), {}, 0
+local held, fetched_at, started_count = given_tags and {} or reservations.list(worker_id), {}, 0
+for _, tag in ipairs(given_tags or {}) do
+  held[#held + 1] = reservations.find(tag)
+end
 for _, reservation in ipairs(held) do
   fetched_at[reservation] = select(3, reservations.parse_tag(reservation.tag))
   started_count = started_count + (get_progress(reservation) == 'started' and 1 or 0)
@@ -51,7 +57,7 @@ table.sort(held, function(a, b)
 end)
 -- The first batch ends the lease. Later batches no longer see all jobs that ran together.
 local is_first_batch = call('HDEL', worker_key, 'registered') == 1
-local ran_alone = is_first_batch and started_count == 1
+local ran_alone = is_first_batch and not given_tags and started_count == 1
 
 -- Return why a started job of this worker must not run again, or nil if it may. If the worker crashed and the job was
 -- not acked, counts the crash against the job. Only a job that ran alone or isolated can be found to be poison.
@@ -108,16 +114,17 @@ while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
 end
 -- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
 limits.finish()
-if settled == #held and delete_broadcast_queue() then
+if settled == #held and not given_tags and delete_broadcast_queue() then
   workers.set_queues(worker_id, {})
   call('DEL', worker_key)
+  call('SREM', keys.worker_ids(info.name or ''), worker_id)
   call('ZREM', keys.workers, worker_id)
   if call('EXISTS', keys.workers) == 0 then
-    call('DEL', keys.clock)
+    call('DEL', keys.clock, keys.revision)
   end
   for _, queue in ipairs(info.queues or {}) do
     queues.request_timer_review(queue)
   end
 end
 limits.finish()
-return { requeued, failed }
+return { requeued, failed, settled == #held and 1 or 0 }

@@ -7,6 +7,12 @@ local commands = {}
 
 local MAX_PROBLEMS, PROBLEM_TTL_MS = 20, 60000
 
+-- Make every worker register again with its next heartbeat: see registration.lua.
+function commands.increment_revision()
+  local revision = tonumber(redis.call('MGET', keys.revision)[1]) or 0
+  redis.call('SET', keys.revision, revision + 1, 'PX', clock.DAY_MS)
+end
+
 -- Record a problem for the log. heartbeat.lua passes recent problems to the workers.
 function commands.report(problem)
   commands.call('ZADD', keys.problems, clock.now_ms, problem)
@@ -23,6 +29,7 @@ function commands.call(command, key, ...)
   end
   if reply.err:find('WRONGTYPE', 1, true) or command == 'INCR' and reply.err:find('not an integer', 1, true) then
     redis.call('RENAME', key, keys.displaced(key))
+    commands.increment_revision() -- The workers restore what they had stored in the key.
     commands.report('The key ' .. key .. ' had the wrong type, and was renamed to ' .. keys.displaced(key))
   elseif command == 'HINCRBY' and reply.err:find('not an integer', 1, true) then
     redis.call('HDEL', key, (...))
@@ -52,6 +59,7 @@ function commands.decode(encoded, key)
     if ok and type(value) == 'table' then
       return value
     end
+    commands.increment_revision()
     commands.report('The key ' .. key .. ' has an invalid field')
   end
 end

@@ -1,4 +1,4 @@
--- Keep the stored options of a queue equal to those that its living workers declare with every heartbeat.
+-- Keep the stored options of a queue equal to those that its living workers declare when they register.
 local commands = require('commands')
 local keys = require('keys')
 local queues = require('queues')
@@ -33,6 +33,7 @@ function declarations.apply(queue, encoded)
     call('HDEL', keys.state(queue), 'share_by_time')
   end
   queues.wake_workers(queue)
+  commands.increment_revision()
   return options.needs_unblock
 end
 
@@ -50,6 +51,7 @@ function declarations.declare(queue, encoded, worker_id, started_at_ms)
     return declarations.apply(queue, encoded)
   elseif not call('ZSCORE', keys.workers, winner) then
     call('ZREM', key, winner) -- The worker's own keys were deleted from outside.
+    commands.increment_revision()
   end
   return false
 end

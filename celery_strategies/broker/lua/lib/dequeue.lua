@@ -19,6 +19,8 @@ local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
 
 -- How many more subqueues this call may block. A new limit may apply to thousands; the next fetch continues.
 local blocks_left = 100
+-- The delivery tag that the job of this call gets.
+local tag
 
 -- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
 -- The second result is the tenant's first unblocked subqueue, if any. In an ordered sequence, unblocked jobs precede
@@ -82,7 +84,7 @@ end
 local function acquire_limits(reservation, states)
   for limit_id, state in pairs(states) do
     if state.has_rule then
-      limits.acquire(limit_id, state)
+      limits.acquire(limit_id, tag, state)
       reservation.limits = reservation.limits or {}
       table.insert(reservation.limits, limit_id)
     end
@@ -154,7 +156,8 @@ end
 -- each. Returns the message and a reservation without tag and queue, or nil if no job may run. The caller stores the
 -- reservation, acquires the lock if there is a fencing token, and calls limits.finish(). On the way, this may classify
 -- new messages, block the queue or its subqueues, and drop unused empty options.
-function dequeue.pop(worker_id, queue, priorities, lists, options)
+function dequeue.pop(worker_id, delivery_tag, queue, priorities, lists, options)
+  tag = delivery_tag
   local fencing_token = options.single_active and require('locks').check(queue, worker_id)
   if options.single_active and not fencing_token then
     return nil

@@ -42,10 +42,15 @@ local function define_other_keys()
   keys.running = root .. 'running'
   keys.problems = root .. 'problems'
   keys.clock = root .. 'clock'
-  keys.reconciled = root .. 'reconciled'
+  keys.clamp_cursor = root .. 'clamp_cursor'
+  keys.revision = root .. 'revision'
+  keys.pruned = root .. 'pruned'
   keys.overrides = root .. 'overrides'
   keys.retention = root .. 'retention'
+  keys.outbox = root .. 'outbox'
+  keys.received = root .. 'received'
 
+  keys.worker_ids = keyed_by_id('worker_ids')
   keys.unknown_since = keyed_by_id('unknown_since')
   keys.limit = keyed_by_id('limit')
   keys.blocked_queues = keyed_by_id('blocked_queues')

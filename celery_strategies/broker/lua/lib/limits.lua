@@ -9,6 +9,7 @@ local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local queues = require('queues')
+local running = require('running')
 local wait_lists = require('wait_lists')
 
 local limits = {}
@@ -79,7 +80,7 @@ function limits.get_state(limit_id, options)
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
   local resumes_at = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, backoff_until)
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
-  local saturated = concurrency and (tonumber(call('HGET', keys.running, limit_id)) or 0) >= concurrency
+  local saturated = concurrency and running.count(limit_id) >= concurrency
   local used_ms = math.max(0, next_start - now + RATE_TOLERANCE_MS)
   return {
     has_capacity = not saturated and available_at <= now,
@@ -117,19 +118,17 @@ function limits.charge(limit_id, state, cost)
   changed[limit_id] = true
 end
 
--- Count a starting job toward a limit's concurrency, and charge() its cost, by default 1. The caller must have checked
--- that the limit has capacity.
-function limits.acquire(limit_id, state, cost)
-  call('HINCRBY', keys.running, limit_id, 1)
+-- Count the job with a delivery tag toward a limit's concurrency, and charge() its cost, by default 1. The caller must
+-- have checked that the limit has capacity.
+function limits.acquire(limit_id, tag, state, cost)
+  running.add(limit_id, tag)
   limits.charge(limit_id, state, cost or 1)
 end
 
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
 -- the limit as changed: finish() unblocks the waiters.
-function limits.release(limit_id, refund)
-  if call('HINCRBY', keys.running, limit_id, -1) <= 0 then
-    call('HDEL', keys.running, limit_id)
-  end
+function limits.release(limit_id, tag, refund)
+  running.remove(limit_id, tag)
   local state = refund and limits.get_state(limit_id)
   if state and state.interval_ms > 0 then
     call('HSET', keys.limit(limit_id), 'next_start', state.next_start - refund * state.interval_ms)

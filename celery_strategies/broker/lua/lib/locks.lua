@@ -20,7 +20,7 @@ function locks.check(queue, worker_id)
   local owner, renewed_at, token, active_tag =
     unpack(call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at', 'fencing_token', 'active_tag'))
   local consumer_priority = call('ZSCORE', keys.consumers(queue), worker_id) or 0
-  if active_tag and reservations.find(active_tag) or workers.has_preferred_consumer(queue, consumer_priority) then
+  if active_tag and reservations.find(active_tag) or workers.find_preferred_consumer(queue, consumer_priority) then
     return nil
   elseif owner == worker_id and tonumber(token) then
     return token

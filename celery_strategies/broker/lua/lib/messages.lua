@@ -9,6 +9,10 @@ local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 local MAX_TASK_NAME_BYTES = 200
 -- As in models.py.
 local SEQUENCE_HEADER = 'x-strategies-sequence'
+-- How far from the end of a message its custom headers usually are.
+local HEADERS_TAIL_BYTES = 500
+-- Captures the rest of a string, if no object begins or ends between it and the end of the headers.
+local LAST_HEADERS = '^([^"]*[^"\\])"[^{}]*}, "properties": {"corr'
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
 -- Otherwise return the message unchanged.
@@ -50,6 +54,34 @@ function messages.read_headers(message, options)
   end
   weight = weight and weight > 0 and math.min(MAX_WEIGHT, math.max(MIN_WEIGHT, weight)) or nil
   return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[SEQUENCE_HEADER]
+end
+
+-- Return a function that gives the results of read_headers() for one message after another. It decodes a message only
+-- if the text of its tenant and weight is new, or is not at the end of the headers, where Celery puts custom ones. Its
+-- fourth result says whether it has decoded the message.
+function messages.create_header_reader(options)
+  local tenant_name = options.tenant_header and options.tenant_header .. '": "'
+  local weight_name = options.weight_header and options.weight_header .. '": '
+  local has_sequences, tenants, weights = options.ordered or options.single_active, {}, {}
+  local find, match = string.find, string.match
+  return function(message)
+    local tail_start, text = math.max(1, #message - HEADERS_TAIL_BYTES), nil
+    local before, start = find(message, tenant_name or '\0', tail_start, true)
+    if start and message:sub(before - 2, before - 1) == ' "' then
+      text = match(message, LAST_HEADERS, start + 1)
+    end
+    if not text or has_sequences and find(message, SEQUENCE_HEADER, 1, true) then
+      local tenant, weight, retried_in = messages.read_headers(message, options)
+      return tenant, weight, retried_in, true
+    end
+    local _, weight_start = find(message, weight_name or '\0', tail_start, true)
+    text = weight_start and text .. '"' .. match(message, '^[^,}]*', weight_start + 1) or text
+    local is_new = not tenants[text]
+    if is_new then
+      tenants[text], weights[text] = messages.read_headers(message, options)
+    end
+    return tenants[text], weights[text], false, is_new
+  end
 end
 
 -- Return the task name in a message's headers, or an empty string.

@@ -44,7 +44,12 @@ end
 
 -- Return all reservations of a worker, in no particular order.
 function reservations.list(worker_id)
-  local fields, found = call('HGETALL', keys.worker(worker_id)), {}
+  return reservations.decode_all(worker_id, call('HGETALL', keys.worker(worker_id)))
+end
+
+-- Return the reservations among some fields of a worker's hash, which alternate with their values.
+function reservations.decode_all(worker_id, fields)
+  local found = {}
   for i = 1, #fields, 2 do
     if fields[i]:find('^%d+$') then
       found[#found + 1] = commands.decode(fields[i + 1], keys.worker(worker_id))
@@ -65,17 +70,17 @@ local function record_suffix(queue)
 end
 
 -- Add the message of a new reservation to Kombu's `unacked` hash and index. Any Kombu client restores a message when
--- its visibility timeout has passed. That timeout counts from the end of the worker's lease, and so cannot shorten it.
-function reservations.store_message(reservation, message, lease_seconds)
+-- its visibility timeout has passed. That timeout begins after `visibility_seconds`, which outlast the worker's lease.
+function reservations.store_message(reservation, message, visibility_seconds)
   redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
   -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
-  redis.call('ZADD', keys.unacked_index, clock.now_seconds + lease_seconds, reservation.tag)
+  redis.call('ZADD', keys.unacked_index, clock.now_seconds + visibility_seconds, reservation.tag)
 end
 
 -- Restart the visibility timeout after which stock workers would restore a reserved message, unless it is acked.
-function reservations.extend_visibility(tag, lease_seconds)
-  -- A foreign key stops fetches, which log it. It must not also cost the worker its lease.
-  redis.pcall('ZADD', keys.unacked_index, 'XX', clock.now_seconds + lease_seconds, tag)
+function reservations.extend_visibility(tag, visibility_seconds)
+  -- A foreign key stops fetches, which log it. It must not also stop the sidecar's other work.
+  redis.pcall('ZADD', keys.unacked_index, 'XX', clock.now_seconds + visibility_seconds, tag)
 end
 
 -- Return whether a reserved job was acked early, which removes it from Kombu's index. Also true for any other tag that

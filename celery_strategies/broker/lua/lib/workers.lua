@@ -2,14 +2,18 @@
 local clock = require('clock')
 local commands = require('commands')
 local keys = require('keys')
-local queues = require('queues')
 
 local call = commands.call
 
 local workers = {
-  -- After this long without a heartbeat, standby workers take over a worker's queues, though not its jobs.
-  MISSED_HEARTBEATS_MS = 1500,
+  -- The time between two heartbeats of a worker, unless the fleet is large. As in sidecar/heartbeat.py.
+  MIN_INTERVAL_MS = 500,
 }
+
+-- Once a heartbeat is this late, standby workers take over the worker's queues, though not its jobs.
+local MAX_DELAY_MS = 1000
+-- How many consumers of a higher priority are checked for a recent heartbeat.
+local MAX_CANDIDATES = 100
 
 -- Return the description from a worker's last heartbeat (WorkerInfo in models.py), or an empty table.
 function workers.get_info(worker_id)
@@ -17,42 +21,68 @@ function workers.get_info(worker_id)
   return commands.decode(call('HGET', key, 'info'), key) or {}
 end
 
--- Return the time (ms) of a worker's last heartbeat, or nil if it is not registered.
-function workers.get_last_heartbeat(worker_id)
-  return tonumber(call('HGET', keys.worker(worker_id), 'heartbeat_at'))
+-- Return whether the next heartbeat is not yet late, given the worker's fields `heartbeat_at` and `interval_ms`.
+function workers.is_recent(heartbeat_at, interval_ms)
+  local silence_ms = math.abs(clock.now_ms - (tonumber(heartbeat_at) or 0))
+  return silence_ms < (tonumber(interval_ms) or workers.MIN_INTERVAL_MS) + MAX_DELAY_MS
+end
+
+-- Return whether a worker has sent a recent heartbeat.
+function workers.is_present(worker_id)
+  return workers.is_recent(unpack(call('HMGET', keys.worker(worker_id), 'heartbeat_at', 'interval_ms')))
+end
+
+-- Make all workers register again if a consumer of a queue has a lower priority, and so may start or stop standing by.
+local function notify_standby(queue, consumer_priority)
+  if consumer_priority and call('ZCOUNT', keys.consumers(queue), '-inf', '(' .. consumer_priority) > 0 then
+    commands.increment_revision()
+  end
+end
+
+-- Remove a worker from the consumers of a queue, and withdraw the options that it has declared.
+local function leave_queue(worker_id, queue)
+  notify_standby(queue, call('ZSCORE', keys.consumers(queue), worker_id))
+  call('ZREM', keys.consumers(queue), worker_id)
+  if call('ZREVRANK', keys.declarations(queue), worker_id) == 0 then
+    commands.increment_revision() -- Another worker's options now apply.
+  end
+  call('ZREM', keys.declarations(queue), worker_id)
 end
 
 -- Register a worker as a consumer of exactly these queues, with its consumer priority. For each new queue, requests a
--- timer review and takes a checkpoint of the counters. Withdraws the declared options from each queue that it leaves.
-function workers.set_queues(worker_id, queue_names, consumer_priority)
+-- timer review and takes a checkpoint of the counters. `was_absent` says that its heartbeat is late.
+function workers.set_queues(worker_id, queue_names, consumer_priority, was_absent)
   local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
   for _, queue in ipairs(queue_names) do
     consumed[queue] = true
-    if call('ZADD', keys.consumers(queue), consumer_priority, worker_id) == 1 then
-      queues.request_timer_review(queue)
+    local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
+    if is_new then
+      require('queues').request_timer_review(queue)
       require('stats').checkpoint(queue)
+    end
+    if is_new or was_absent then
+      notify_standby(queue, consumer_priority)
     end
   end
   local previous = call('HGET', key, 'queues')
   if previous ~= encoded then
     for _, queue in ipairs(commands.decode(previous, key) or {}) do
       if not consumed[queue] then
-        call('ZREM', keys.consumers(queue), worker_id)
-        call('ZREM', keys.declarations(queue), worker_id)
+        leave_queue(worker_id, queue)
       end
     end
     call('HSET', key, 'queues', encoded)
   end
 end
 
--- Return whether a worker with a consumer priority above the given one, and a recent heartbeat, consumes a queue.
-function workers.has_preferred_consumer(queue, consumer_priority)
-  for _, consumer in ipairs(call('ZREVRANGEBYSCORE', keys.consumers(queue), '+inf', '(' .. consumer_priority)) do
-    if math.abs(clock.now_ms - (workers.get_last_heartbeat(consumer) or 0)) < workers.MISSED_HEARTBEATS_MS then
-      return true
+-- Return a consumer of a queue that has a priority above the given one and a recent heartbeat, or nil.
+function workers.find_preferred_consumer(queue, consumer_priority)
+  local key, lowest = keys.consumers(queue), '(' .. consumer_priority
+  for _, consumer in ipairs(call('ZREVRANGEBYSCORE', key, '+inf', lowest, 'LIMIT', 0, MAX_CANDIDATES)) do
+    if workers.is_present(consumer) then
+      return consumer
     end
   end
-  return false
 end
 
 return workers

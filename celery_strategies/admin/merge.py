@@ -1,0 +1,121 @@
+"""Add up the snapshots of a cluster's partitions. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any, TypeVar
+
+from celery_strategies.admin.latency import get_oldest
+from celery_strategies.admin.snapshot import (
+    Activity,
+    JobCounts,
+    Limit,
+    Partition,
+    Queue,
+    Snapshot,
+    Task,
+    Tenant,
+)
+
+Key = TypeVar("Key", bound=Hashable)
+T = TypeVar("T")
+
+
+def merge_partitions(partitions: Sequence[Partition]) -> Snapshot:
+    """Return the totals of a cluster. The first partition must be reachable, and gives the time and the retention."""
+    snapshots = [partition.snapshot for partition in partitions if partition.snapshot]
+    # A queue's options, limit and lock are those of a partition to which it is mapped, and not of one that it has left.
+    queues = [
+        {
+            name: queue
+            for name, queue in each.snapshot.queues.items()
+            if (name in each.queues) == is_mapped
+        }
+        for is_mapped in (True, False)
+        for each in partitions
+        if each.snapshot
+    ]
+    return replace(
+        snapshots[0],
+        workers=sorted(_concatenate(snapshots, "workers"), key=lambda worker: worker.name),
+        queues=dict(sorted(_merge_by_key(queues, _merge_queues).items())),
+        task_limits=_merge_by_key((each.task_limits for each in snapshots), _merge_limits),
+        tasks=dict(sorted(_merge_by_key((each.tasks for each in snapshots), _merge_tasks).items())),
+        partitions={partition.name: partition for partition in partitions},
+    )
+
+
+def _merge_by_key(
+    mappings: Iterable[Mapping[Key, T]], merge: Callable[[list[T]], T]
+) -> dict[Key, T]:
+    """Return the union of mappings, merging the values of a key that several have."""
+    parts = defaultdict[Key, list[T]](list)
+    for key, value in chain.from_iterable(mapping.items() for mapping in mappings):
+        parts[key].append(value)
+    return {key: merge(values) if values[1:] else values[0] for key, values in parts.items()}
+
+
+def _add_up(parts: Sequence[object], *names: str) -> dict[str, Any]:
+    """Return the sum of each of some attributes."""
+    return {name: sum(getattr(part, name) for part in parts) for name in names}
+
+
+def _concatenate(parts: Sequence[object], name: str) -> list[Any]:
+    """Return the items of an attribute that is a list."""
+    return [item for part in parts for item in getattr(part, name)]
+
+
+def _merge_queues(parts: list[Queue]) -> Queue:
+    """Add up one queue."""
+    tenants = _merge_by_key((part.tenants for part in parts), _merge_tenants).values()
+    lists = ("kombu_lists", "subqueues", "running_jobs", "consumers", "standby")
+    fields: dict[str, Any] = {name: _concatenate(parts, name) for name in lists}
+    return replace(
+        parts[0],
+        **fields,
+        **_add_up(parts, "due", "failed_not_run", "failed_dropped", "unique_keys"),
+        options=next((part for part in parts if part.has_tenants), parts[0]).options,
+        counts=JobCounts.add_up(part.counts for part in parts),
+        tenants={each.name: each for each in sorted(tenants, key=lambda each: each.sort_key)},
+        limit=_merge_limits([part.limit for part in parts]),
+        activity=Activity.add_up(part.activity for part in parts),
+        activity_by_task=_merge_by_key((part.activity_by_task for part in parts), Activity.add_up),
+        latency=get_oldest(part.latency for part in parts),
+        stalled_seconds=min(part.stalled_seconds for part in parts),
+    )
+
+
+def _merge_tenants(parts: list[Tenant]) -> Tenant:
+    """Add up one tenant of a queue."""
+    return replace(
+        parts[0],
+        **_add_up(parts, "waiting", "throttled", "paused", "running"),
+        limit=_merge_limits([part.limit for part in parts]),
+        latency=get_oldest(part.latency for part in parts),
+    )
+
+
+def _merge_limits(parts: list[Limit]) -> Limit:
+    """Add up one limit. The rule is that of the first partition that has one, and a pause in any partition counts."""
+    costs = [part.total_cost for part in parts if part.total_cost is not None]
+    return replace(
+        next((part for part in parts if part.concurrency or part.interval_ms), parts[0]),
+        paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
+        backoff_until_ms=max(part.backoff_until_ms or 0 for part in parts) or None,
+        total_cost=sum(costs) if costs else None,
+        backlog=sum(part.backlog for part in parts),
+        running_jobs=_concatenate(parts, "running_jobs"),
+    )
+
+
+def _merge_tasks(parts: list[Task]) -> Task:
+    """Add up one task."""
+    return Task(
+        parts[0].name,
+        Activity.add_up(part.activity for part in parts),
+        max(part.paused_until_ms or 0 for part in parts) or None,
+        sum(part.paused for part in parts),
+    )

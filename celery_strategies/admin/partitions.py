@@ -1,0 +1,113 @@
+"""System checks for the partitions of a cluster."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import count
+
+import kombu
+from celery import Celery
+
+from celery_strategies.admin.findings import Finding
+from celery_strategies.admin.formatting import format_count
+from celery_strategies.admin.snapshot import Partition, Snapshot
+from celery_strategies.broker.cluster import CLUSTER_ERRORS, Address, Cluster, get_slot
+from celery_strategies.broker.connect import get_cluster
+from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.partitions import DEFAULT_PARTITION, PartitionMap
+from celery_strategies.consumer.queues import validate_spread_queue
+from celery_strategies.errors import ImproperlyConfigured, StrategiesError
+from celery_strategies.publishing.partitions import find_spanning_limits
+from celery_strategies.settings import Settings
+
+
+def check_cluster(
+    app: Celery, settings: Settings, partition_map: PartitionMap, snapshot: Snapshot
+) -> Iterator[Finding]:
+    """Report the settings that cannot span partitions, and how the partitions are placed on the shards."""
+    errors = list(find_spanning_limits(app, settings.limits.tasks, partition_map))
+    for name in partition_map.by_queue:
+        try:
+            queue = app.amqp.queues.get(name) or kombu.Queue(name)
+            validate_spread_queue(queue, settings, partition_map)
+        except ImproperlyConfigured as error:
+            errors.append(error)
+    for invalid in errors:
+        yield Finding("settings", invalid.message, "correct the setting")
+    try:
+        yield from _check_shards(get_cluster(app.connection_for_read()), partition_map, snapshot)
+    except CLUSTER_ERRORS as error:
+        raise StrategiesError(f"Redis is unreachable: {error}") from None
+
+
+def _check_shards(
+    cluster: Cluster, partition_map: PartitionMap, snapshot: Snapshot
+) -> Iterator[Finding]:
+    """Warn about shards that have several busy partitions, and about those that have a partition but no replica."""
+    shards, names_by_primary = cluster.get_shards(), defaultdict[Address, list[str]](list)
+    mapped = {name for names in partition_map.by_queue.values() for name in names}
+    for name in partition_map.names:
+        primary = cluster.get_primary(get_slot(partition_map.get_key_prefix(name)))
+        # The default partition may have nothing but remote control and events.
+        is_busy = name in mapped or snapshot.partitions[name].workers
+        names_by_primary[primary] += [name] if is_busy else []
+    for primary, names in names_by_primary.items():
+        if len(names) > 1:
+            renamed = next(name for name in reversed(names) if name != DEFAULT_PARTITION)
+            slot = get_slot(partition_map.get_key_prefix(renamed))
+            hint = f"add a shard, and move hash slot {slot} of {renamed} there"
+            if free := [each for each in shards if not names_by_primary.get(each)]:
+                better = _find_name(cluster, renamed, free[0])
+                hint = f"move hash slot {slot} of {renamed} to {free[0]}, or rename the partition to {better}"
+            message = (
+                f"the partitions {', '.join(names)} share the shard {primary}, and so one CPU core"
+            )
+            yield Finding("partitions", message, hint, is_error=False)
+        if not shards[primary].replicas:
+            message = f"the shard {primary} has no replica, so its partitions stop when it fails"
+            yield Finding("partitions", message, "add a replica", is_error=False)
+
+
+def _find_name(cluster: Cluster, name: str, primary: Address) -> str:
+    """Return a name like *name* whose hash slot belongs to a primary."""
+    candidates = (f"{name}-{number}" for number in count(1))
+    return next(each for each in candidates if cluster.get_primary(get_slot(each)) == primary)
+
+
+def check_partitions(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the partitions that are unreachable, have no workers, have jobs that were left behind, or lack a pause."""
+    for name, partition in snapshot.partitions.items():
+        if partition.snapshot is None:
+            message = f"partition {name} is unreachable: {partition.error}"
+            hint = "check its shard, and finish any resharding with `redis-cli --cluster fix`"
+            yield Finding("partitions", message, hint)
+            continue
+        # The default partition may have stock workers, or no queue that is in use.
+        if name != DEFAULT_PARTITION and partition.queues and not partition.workers:
+            queues = [partition.snapshot.queues[queue] for queue in partition.queues]
+            jobs = sum(queue.counts.backlog + queue.counts.scheduled for queue in queues)
+            hint = f"start one with -Q {','.join(partition.queues)} --partition {name}"
+            yield Finding(
+                "partitions", f"partition {name} has {format_count(jobs)} and no worker", hint
+            )
+        for queue, jobs in partition.left_behind.items():
+            message = f"{queue} has {format_count(jobs)} in partition {name}, to which it is no longer mapped"
+            hint = f"celery strategies jobs move --queue {queue} --to {queue}"
+            yield Finding("partitions", message, hint)
+        yield from _check_pauses(snapshot, partition)
+
+
+def _check_pauses(snapshot: Snapshot, partition: Partition) -> Iterator[Finding]:
+    """Report the pauses that a partition lacks, because it was added or was unreachable when they began."""
+    assert partition.snapshot is not None
+    own = _get_pauses(partition.snapshot)
+    for limit_id, name in _get_pauses(snapshot).items():
+        if limit_id not in own and limit_id.queue in (None, *partition.queues) and partition.queues:
+            message = f"{name} is paused, but not in partition {partition.name}"
+            yield Finding("partitions", message, "pause or resume it again")
+
+
+def _get_pauses(snapshot: Snapshot) -> dict[LimitId, str]:
+    """Return the names of the paused queues, tenants and tasks."""
+    return {each.id: each.name for each in snapshot.get_active_limits() if each.paused_until_ms}

@@ -1,0 +1,1 @@
+"""Extensions of Celery's Redis result backend."""

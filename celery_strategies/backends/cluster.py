@@ -1,0 +1,70 @@
+"""The result backend for ``redis-cluster://``.
+
+Results are spread over all shards by their task id, and the keys of a chord by its group id. Celery's private names
+here are pinned by ``tests/cluster/test_upstream.py``.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from celery import states
+from celery.backends import redis as celery_redis
+from kombu.utils.encoding import bytes_to_str
+from kombu.utils.url import maybe_sanitize_url
+
+from celery_strategies.broker.cluster import Cluster, RoutingClient
+from celery_strategies.broker.partitions import CLUSTER_SCHEMES
+from celery_strategies.broker.transport import parse_seeds
+
+#: The shortest time between two polls of the results that a process waits for, in seconds.
+POLL_INTERVAL = 1
+#: Seconds until the next poll, per second that a poll has taken.
+IDLE_TO_POLL_RATIO = 10
+
+
+class ResultConsumer(celery_redis.ResultConsumer):
+    """Wait for results with Pub/Sub, and also poll them: nodes do not resend messages, for example after a failover."""
+
+    _next_poll = 0.0
+
+    def drain_events(self, timeout: float | None = None) -> None:
+        """Wait for one message, for up to *timeout* seconds, and poll if that is due."""
+        super().drain_events(POLL_INTERVAL if timeout is None else min(timeout, POLL_INTERVAL))
+        started_at = time.monotonic()
+        if started_at < self._next_poll:
+            return
+        for value in filter(None, self.backend.mget(list(self.subscribed_to))):
+            meta = self.backend.decode_result(value)
+            if meta["status"] in states.READY_STATES:
+                self.on_state_change(meta, None)
+        now = time.monotonic()
+        self._next_poll = now + max(POLL_INTERVAL, IDLE_TO_POLL_RATIO * (now - started_at))
+
+
+class ClusterBackend(celery_redis.RedisBackend):
+    """Celery's Redis backend on a Redis Cluster or Valkey Cluster."""
+
+    ResultConsumer = ResultConsumer
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the URL, by default with each password masked."""
+        urls = str(self.url).split(";")
+        return ";".join(urls if include_password else map(maybe_sanitize_url, urls))
+
+    def get_key_for_group(self, group_id: Any, key: str = "") -> Any:
+        """Return one of a group's keys. They share a hash tag, because a chord changes several of them at once."""
+        return super().get_key_for_group(group_id and f"{{{bytes_to_str(group_id)}}}", key)
+
+    def _params_from_url(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
+        """Let Celery parse the first URL, as that of a single server."""
+        scheme, _, rest = url.split(";")[0].partition("://")
+        plain_scheme = "rediss" if CLUSTER_SCHEMES[scheme] else "redis"
+        return super()._params_from_url(f"{plain_scheme}://{rest}", defaults)
+
+    def _create_client(self, **params: Any) -> RoutingClient:
+        """Return a client that sends each command to the primary of its key."""
+        options = self.app.conf.result_backend_transport_options or {}
+        seeds = parse_seeds(str(self.url).split(";"))
+        return RoutingClient(Cluster(seeds, params, options, "result_backend_transport_options"))

@@ -1,0 +1,447 @@
+"""Connections to the primaries of a Redis Cluster, and clients that resend what a node has refused.
+
+redis-py's cluster client is not used. It follows an ``ASK`` with ``ASKING``, which would let a script run on a node
+that has only some of a partition's keys. These clients wait until the migration of the hash slot has ended.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
+from typing import Any, NamedTuple, TypeVar
+
+import redis
+from kombu.utils.encoding import bytes_to_str
+from redis import exceptions
+from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
+
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting
+
+T = TypeVar("T")
+
+#: Seconds for which a refused command is resent. With the default ``cluster-node-timeout``, a failover takes up to 25.
+DEFAULT_FAILOVER_TIMEOUT = 30
+#: In seconds. Without these, a client would wait forever for a primary that is frozen and has been replaced.
+DEFAULT_SOCKET_TIMEOUT, DEFAULT_CONNECT_TIMEOUT = 10, 2
+#: The bounds of the exponential backoff between two attempts, in seconds.
+MIN_RESEND_DELAY, MAX_RESEND_DELAY = 0.01, 0.25
+#: The shortest time between two ``CLUSTER SLOTS`` of one process, in seconds.
+DISCOVERY_INTERVAL = 0.5
+
+
+class RefusedError(exceptions.ConnectionError):
+    """The command has not run, because its hash slot has no working primary. It is safe to resend."""
+
+
+class RedirectError(RefusedError):
+    """The command has not run, because its hash slot has moved, or is moving."""
+
+
+class ClusterUnreachableError(exceptions.ConnectionError):
+    """No node has answered."""
+
+
+#: What looking up a shard may raise while nodes are down.
+CLUSTER_ERRORS = (RefusedError, ClusterUnreachableError)
+
+
+class Address(NamedTuple):
+    """Where a node listens."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}"
+
+    @classmethod
+    def parse(cls, text: str) -> Address:
+        """Parse ``host:port``."""
+        host, _, port = text.rpartition(":")
+        return cls(host, int(port))
+
+
+class Shard(NamedTuple):
+    """A primary and its replicas."""
+
+    primary: Address
+    replicas: tuple[Address, ...] = ()
+
+
+class _Topology:
+    """What one process knows about a cluster. It has no lock, which a fork could copy: threads replace whole values."""
+
+    def __init__(self) -> None:
+        self.shards: list[Shard | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
+        self.is_stale = True
+        self.next_discovery = 0.0
+        #: The node to which a connection has failed last.
+        self.suspect: Address | None = None
+
+
+@cache
+def _get_topology(*_identity: object) -> _Topology:
+    """Return the topology that all connections with the same seeds and address map share."""
+    return _Topology()
+
+
+def get_slot(key: str | bytes) -> int:
+    """Return the hash slot of a key."""
+    return key_slot(key.encode() if isinstance(key, str) else key)
+
+
+class Cluster:
+    """Find the primary of each hash slot.
+
+    Args:
+        seeds: The nodes in the URL.
+        params: The arguments of a redis-py connection pool, such as credentials and certificates.
+        options: The transport options, of which ``failover_timeout`` and ``address_map`` are read.
+        setting: The name of those options, for error messages.
+
+    Raises:
+        ImproperlyConfigured: An option is invalid, or the URL names a database.
+    """
+
+    def __init__(
+        self,
+        seeds: Sequence[Address],
+        params: Mapping[str, Any],
+        options: Mapping[str, Any],
+        setting: str,
+    ) -> None:
+        if params.get("db"):
+            raise invalid_setting("database", params["db"], "a cluster has only database 0")
+        self.failover_timeout = parse_failover_timeout(options, setting)
+        self._address_map = _parse_address_map(options, setting)
+        self._seeds = tuple(seeds)
+        self._topology = _get_topology(self._seeds, *self._address_map.items())
+        self._params = {
+            **params,
+            "socket_timeout": params.get("socket_timeout") or DEFAULT_SOCKET_TIMEOUT,
+            "socket_connect_timeout": params.get("socket_connect_timeout")
+            or DEFAULT_CONNECT_TIMEOUT,
+        }
+        self._uses_tls = issubclass(params.get("connection_class", object), redis.SSLConnection)
+
+    def get_pool_params(self, locate: Callable[[], Address]) -> dict[str, Any]:
+        """Return the arguments of a pool whose connections call *locate* whenever they connect."""
+        connection_class = self._params.get("connection_class", object)
+        if not issubclass(connection_class, ClusterConnection):
+            connection_class = ClusterSSLConnection if self._uses_tls else ClusterConnection
+        return {
+            **self._params,
+            "connection_class": connection_class,
+            "cluster": self,
+            "locate": locate,
+        }
+
+    def get_shard(self, slot: int) -> Shard:
+        """Return the shard of a hash slot, asking the cluster if a call has failed since the last answer.
+
+        Raises:
+            ClusterUnreachableError: No node answers.
+            RefusedError: No shard has the slot.
+            ImproperlyConfigured: The server is not a cluster, or does not allow ``CLUSTER SLOTS``.
+        """
+        topology = self._topology
+        if topology.is_stale and time.monotonic() >= topology.next_discovery:
+            topology.shards, topology.is_stale = self._discover(), False
+            topology.next_discovery = time.monotonic() + DISCOVERY_INTERVAL
+        if (shard := topology.shards[slot]) is None:
+            topology.is_stale = True
+            raise RefusedError(f"no node of the cluster has hash slot {slot}")
+        return shard
+
+    def get_shards(self) -> dict[Address, Shard]:
+        """Ask the cluster for all shards, and return them by their primaries. Raises as :meth:`get_shard` does."""
+        self._topology.shards = self._discover()
+        return {shard.primary: shard for shard in set(self._topology.shards) if shard}
+
+    def get_primary(self, slot: int) -> Address:
+        """Return the primary of :meth:`get_shard`."""
+        return self.get_shard(slot).primary
+
+    def get_any_primary(self) -> Address:
+        """Return a random primary, preferably one that works. Pub/Sub messages reach every node."""
+        primaries = [self.get_primary(_random_slot()) for _ in range(8)]
+        return min(primaries, key=lambda address: address == self._topology.suspect)
+
+    def report_failure(self, address: Address) -> None:
+        """Note that a node may be down, and may have been replaced."""
+        self._topology.is_stale, self._topology.suspect = True, address
+
+    def report_move(self, slot: int, target: str, sender: Address) -> None:
+        """Follow a ``MOVED`` reply at once. The next discovery finds the other slots that have moved."""
+        self._topology.shards[slot] = Shard(self._resolve(*Address.parse(target), sender))
+        self._topology.is_stale = True
+
+    def _discover(self) -> list[Shard | None]:
+        """Return the shard of each slot, according to a random node that answers."""
+        shards = filter(None, set(self._topology.shards))
+        known = {node for shard in shards for node in (shard.primary, *shard.replicas)}
+        nodes = [*known, *(seed for seed in self._seeds if seed not in known)]
+        random.SystemRandom().shuffle(nodes)
+        for node in sorted(nodes, key=lambda node: node == self._topology.suspect):
+            try:
+                return self._read_slots(node)
+            except exceptions.AuthenticationError:
+                raise
+            except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
+                failure = error
+        raise ClusterUnreachableError(f"no node of the cluster answers: {failure}")
+
+    def _read_slots(self, node: Address) -> list[Shard | None]:
+        """Ask one node for the shard of each slot."""
+        params = {**self._params, **node._asdict()}
+        params["connection_class"] = redis.SSLConnection if self._uses_tls else redis.Connection
+        params["socket_timeout"] = params["socket_connect_timeout"]
+        connection = redis.ConnectionPool(**params).make_connection()
+        try:
+            connection.send_command("CLUSTER", "SLOTS")
+            ranges: Any = connection.read_response()
+        except exceptions.ResponseError as error:
+            raise ImproperlyConfigured(
+                f"the URL names a cluster, but {node} refuses CLUSTER SLOTS: {error}"
+            ) from None
+        finally:
+            connection.disconnect()
+        shards: list[Shard | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
+        for first, last, *members in ranges:
+            primary, *replicas = (
+                self._resolve(bytes_to_str(host), port, node) for host, port, *_ in members
+            )
+            shards[first : last + 1] = [Shard(primary, tuple(replicas))] * (last + 1 - first)
+        return shards
+
+    def _resolve(self, host: str | None, port: int, sender: Address) -> Address:
+        """Return where to reach a node that another has named. Without a host name, the sender means its own."""
+        address = Address(host or sender.host, port)
+        return self._address_map.get(address, address)
+
+
+def _random_slot() -> int:
+    """Return a random hash slot, without touching the application's random numbers."""
+    return random.SystemRandom().randrange(REDIS_CLUSTER_HASH_SLOTS)
+
+
+def parse_failover_timeout(options: Mapping[str, Any], setting: str) -> float:
+    """Return the transport option ``failover_timeout``. Raise ImproperlyConfigured if it is invalid."""
+    value = options.get("failover_timeout", DEFAULT_FAILOVER_TIMEOUT)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
+        rule = "must be a number of seconds"
+        raise invalid_setting(f"{setting}['failover_timeout']", value, rule)
+    return value
+
+
+def _parse_address_map(options: Mapping[str, Any], setting: str) -> dict[Address, Address]:
+    """Validate the transport option ``address_map``."""
+    value = options.get("address_map") or {}
+    try:
+        return {Address.parse(announced): Address.parse(own) for announced, own in value.items()}
+    except (AttributeError, ValueError):
+        rule = "must be a dict such as {'10.0.0.1:6379': 'localhost:7001'}"
+        raise invalid_setting(f"{setting}['address_map']", value, rule) from None
+
+
+class ClusterConnection(redis.Connection):
+    """A connection that looks up its node whenever it connects, and disconnects when the node refuses a command.
+
+    Args:
+        cluster: Is told about failures and redirects.
+        locate: Returns the node.
+    """
+
+    def __init__(self, *, cluster: Cluster, locate: Callable[[], Address], **params: Any) -> None:
+        self.cluster, self._locate = cluster, locate
+        super().__init__(**params)
+
+    @property
+    def address(self) -> Address:
+        """The node of the latest attempt to connect."""
+        return Address(self.host, self.port)
+
+    def connect(self) -> None:
+        """Connect, unless connected. Raise RefusedError if the node is down, since no command has been sent."""
+        try:
+            super().connect()
+        except (RefusedError, ClusterUnreachableError, exceptions.AuthenticationError):
+            raise
+        except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
+            self.cluster.report_failure(self.address)
+            raise RefusedError(f"the primary {self.address} does not answer: {error}") from error
+
+    def _connect(self) -> Any:
+        """Open the socket. redis-py also calls this when it reconnects by itself."""
+        self.host, self.port = self._locate()
+        try:
+            return super()._connect()
+        except OSError:
+            self.cluster.report_failure(self.address)
+            raise
+
+    def read_response(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the next reply.
+
+        Raises:
+            RefusedError: The node has refused the command because of the state of the cluster.
+        """
+        try:
+            return super().read_response(*args, **kwargs)
+        except (exceptions.ResponseError, exceptions.BusyLoadingError) as error:
+            if (refusal := self._translate(error)) is None:
+                raise
+            self.disconnect()
+            raise refusal from error
+        except (exceptions.ConnectionError, exceptions.TimeoutError):
+            self.cluster.report_failure(self.address)
+            raise
+
+    def _translate(self, error: exceptions.RedisError) -> RefusedError | None:
+        """Return the exception for a reply that says that the command has not run, and update the topology."""
+        match _get_error_code(error), str(error).split():
+            case "MOVED", [*_, slot, target]:
+                self.cluster.report_move(int(slot), target, self.address)
+                return RedirectError(f"hash slot {slot} has moved to {target}")
+            case "ASK" | "TRYAGAIN", _:
+                return RedirectError(f"a hash slot of {self.address} is being migrated")
+            case "CLUSTERDOWN" | "MASTERDOWN" | "READONLY" | "LOADING" | "UNBLOCKED", _:
+                self.cluster.report_failure(self.address)
+                return RefusedError(f"{self.address} is unavailable: {error}")
+        return None
+
+
+class ClusterSSLConnection(ClusterConnection, redis.SSLConnection):
+    """A :class:`ClusterConnection` with TLS."""
+
+
+#: redis-py removes the code from the message of these errors. Version 5 knows only some of them.
+_ERROR_CODES = (
+    (exceptions.MovedError, "MOVED"),  # Before its base class.
+    (exceptions.AskError, "ASK"),
+    (exceptions.TryAgainError, "TRYAGAIN"),
+    (exceptions.ClusterDownError, "CLUSTERDOWN"),
+    (exceptions.ReadOnlyError, "READONLY"),
+    (exceptions.BusyLoadingError, "LOADING"),
+)
+
+
+def _get_error_code(error: exceptions.RedisError) -> str:
+    """Return the first word of an error reply."""
+    known = (code for error_class, code in _ERROR_CODES if isinstance(error, error_class))
+    return next(known, None) or str(error).partition(" ")[0]
+
+
+def resend(operation: Callable[[], T], timeout: float) -> T:
+    """Call *operation* until it does not raise RefusedError, for up to *timeout* seconds."""
+    deadline, delay = time.monotonic() + timeout, 0.0
+    while True:
+        try:
+            return operation()
+        except RefusedError:
+            if time.monotonic() + delay >= deadline:
+                raise
+        time.sleep(delay)
+        delay = min(max(2 * delay, MIN_RESEND_DELAY), MAX_RESEND_DELAY)
+
+
+class ResendingClient(redis.Redis):
+    """A client that resends refused commands. Every pipeline is a transaction, so that it is refused as a whole."""
+
+    #: In seconds.
+    failover_timeout: float = 0
+
+    def execute_command(self, *args: Any, **options: Any) -> Any:
+        """Run a command."""
+        return resend(partial(super().execute_command, *args, **options), self.failover_timeout)
+
+    def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> Any:
+        """Return a transaction, whose keys must all have the same hash slot."""
+        pipeline: Any = super().pipeline(transaction=True)
+        execute = pipeline.execute
+
+        def execute_with_resend(*args: Any, **kwargs: Any) -> Any:
+            """Run the transaction. A refusal after ``WATCH`` is a WatchError, on which the caller starts over."""
+            commands, scripts = list(pipeline.command_stack), set(pipeline.scripts)
+
+            def attempt() -> Any:
+                pipeline.command_stack, pipeline.scripts = list(commands), set(scripts)
+                pipeline.connection_pool = self.get_pool(commands[0][0] if commands else ())
+                return execute(*args, **kwargs)
+
+            return resend(attempt, self.failover_timeout)
+
+        pipeline.execute = execute_with_resend
+        return pipeline
+
+    def get_pool(self, command: Sequence[Any]) -> redis.ConnectionPool:
+        """Return the pool for a transaction that begins with this command."""
+        return self.connection_pool
+
+
+class RoutingClient(ResendingClient):
+    """A client for keys in any hash slot. Pub/Sub and commands without a key go to any primary."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        params = cluster.get_pool_params(cluster.get_any_primary)
+        super().__init__(connection_pool=redis.ConnectionPool(**params))
+        self.failover_timeout = cluster.failover_timeout
+        self._cluster = cluster
+        self._clients: dict[Address, redis.Redis] = {}
+
+    def execute_command(self, *args: Any, **options: Any) -> Any:
+        """Run a command on the primary of its first key."""
+        return resend(
+            lambda: self._get_client(args).execute_command(*args, **options), self.failover_timeout
+        )
+
+    def get_pool(self, command: Sequence[Any]) -> redis.ConnectionPool:
+        """Return the pool of the primary that has the command's first key."""
+        return self._get_client(command).connection_pool
+
+    def mget(self, keys: Any, *more: Any) -> Any:
+        """Return the values of keys in any slots, with one round trip to each primary."""
+        keys = [*([keys] if isinstance(keys, str | bytes) else keys), *more]
+
+        def attempt() -> list[Any]:
+            keys_by_primary: dict[Address, list[Any]] = {}
+            for key in keys:
+                keys_by_primary.setdefault(self._cluster.get_primary(get_slot(key)), []).append(key)
+            values: dict[Any, Any] = {}
+            for address, own_keys in keys_by_primary.items():
+                with self._get_node_client(address).pipeline(transaction=False) as pipeline:
+                    for key in own_keys:
+                        pipeline.get(key)
+                    values.update(zip(own_keys, pipeline.execute(), strict=True))
+            return [values[key] for key in keys]
+
+        return resend(attempt, self.failover_timeout)
+
+    def register_script(self, script: Any) -> Any:
+        """Return a function that runs a script with ``EVAL``, since each node has a script cache of its own."""
+
+        def run(keys: Sequence[Any] = (), args: Sequence[Any] = (), client: Any = None) -> Any:
+            return (client or self).eval(script, len(keys), *keys, *args)
+
+        return run
+
+    def close(self) -> None:
+        """Close the connections to all nodes."""
+        for client in (self, *vars(self).get("_clients", {}).values()):
+            client.connection_pool.disconnect()
+
+    def _get_client(self, command: Sequence[Any]) -> redis.Redis:
+        """Return the client of the primary that has a command's first key."""
+        match command:
+            case ["EVAL" | "EVALSHA", _, _, key, *_] | [_, str() | bytes() as key, *_]:
+                return self._get_node_client(self._cluster.get_primary(get_slot(key)))
+        return self._get_node_client(self._cluster.get_any_primary())
+
+    def _get_node_client(self, address: Address) -> redis.Redis:
+        """Return a client that stays with one node."""
+        if address not in self._clients:
+            pool = redis.ConnectionPool(**self._cluster.get_pool_params(lambda: address))
+            self._clients[address] = redis.Redis(connection_pool=pool)
+        return self._clients[address]

@@ -1,0 +1,118 @@
+-- The part of a heartbeat that depends on the worker's queues: consumers, options, standby state and locks.
+--
+-- The result is kept in the worker's hash as its `registration`, on which later heartbeats rely:
+--   digest, revision, expires_at  it holds for this description of the worker and this revision, until a time (ms)
+--   preferred                     and while these workers, behind which this one stands by, send heartbeats
+--   stale_after_ms, standby       the worker's lease, and the queues on which it is a standby
+--   single_active                 its queues with a single active consumer
+--   peers                         the fewest consumers that any of its queues has; 1 if it must poll by itself
+local call = require('commands').call
+local clock = require('clock')
+local declarations = require('declarations')
+local keys = require('keys')
+local locks = require('locks')
+local queues = require('queues')
+local workers = require('workers')
+
+local registration = {}
+
+-- A standby worker polls once in this many polling intervals.
+local STANDBY_BACKOFF_FACTOR = 3
+-- Registering again restores what was deleted from outside. With many workers or queues, that is done less often.
+local MIN_TTL_MS, MAX_TTL_MS, TTL_PER_WORKER_MS, TTL_PER_QUEUE_MS = 10000, 60000, 60, 200
+
+-- Expire the deadlines of a worker and its queues, which a backward step of the server's clock has made too distant.
+local function expire_deadlines(worker_id, queue_names)
+  call('HDEL', keys.worker(worker_id), 'next_poll')
+  for _, queue in ipairs(queue_names) do
+    queues.request_timer_review(queue, true)
+    call('DEL', keys.classifier(queue))
+  end
+end
+
+-- Declare a worker's options for each of its queues. Returns the queues for which unblock_tenants.lua must run.
+local function declare_options(worker_id, info, queue_names, options)
+  local changed = {}
+  for i, queue in ipairs(queue_names) do
+    if options[i] and declarations.declare(queue, options[i], worker_id, info.started_at * 1000) then
+      changed[#changed + 1] = queue
+    end
+  end
+  return changed
+end
+
+-- Store, for fetch.lua, on which of its queues a worker is a standby. Returns the set of those queues, and the ids of
+-- the workers because of which it is.
+local function update_standby(worker_id, info, queue_names)
+  local standby = { queues = {}, backoff_ms = STANDBY_BACKOFF_FACTOR * info.polling_interval * 1000 }
+  local preferred, is_listed = {}, {}
+  for _, queue in ipairs(queue_names) do
+    local other = workers.find_preferred_consumer(queue, info.consumer_priority)
+    if other then
+      standby.queues[queue] = true
+      preferred[#preferred + 1], is_listed[other] = not is_listed[other] and other or nil, true
+    end
+  end
+  if next(standby.queues) then
+    call('HSET', keys.worker(worker_id), 'standby', cjson.encode(standby))
+  else
+    call('HDEL', keys.worker(worker_id), 'standby')
+  end
+  return standby.queues, preferred
+end
+
+-- Release a worker's locks on queues where it is a standby or that need no lock any more. Returns its queues that have
+-- a single active consumer.
+local function release_surplus_locks(worker_id, queue_names, standby)
+  local single_active = {}
+  for _, queue in ipairs(queue_names) do
+    local options = queues.get_options(queue)
+    if options and (standby[queue] or not options.single_active) and locks.get_token(queue, worker_id) then
+      locks.release(queue)
+    end
+    single_active[#single_active + 1] = options and options.single_active and queue or nil
+  end
+  return single_active
+end
+
+-- Return the fewest consumers that any of these queues has.
+local function count_peers(queue_names)
+  local fewest
+  for _, queue in ipairs(queue_names) do
+    fewest = math.min(fewest or math.huge, call('ZCARD', keys.consumers(queue)))
+  end
+  return fewest or 1
+end
+
+-- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether
+-- the worker was_absent or the clock_stepped. Returns the stored registration, and the queues for unblock_tenants.lua.
+function registration.register(worker_id, request)
+  local info = cjson.decode(request.encoded_info)
+  call('HSET', keys.worker(worker_id), 'info', request.encoded_info)
+  call('SADD', keys.worker_ids(info.name), worker_id)
+  if request.clock_stepped then
+    expire_deadlines(worker_id, info.queues)
+  end
+  -- A stopping worker no longer counts as a consumer of its queues.
+  local consumed = info.stopping and {} or info.queues
+  workers.set_queues(worker_id, consumed, info.consumer_priority, request.was_absent)
+  local queues_to_unblock = declare_options(worker_id, info, consumed, request.options)
+  local standby, preferred = update_standby(worker_id, info, consumed)
+  local single_active = release_surplus_locks(worker_id, info.queues, standby)
+  local ttl_ms = math.max(MIN_TTL_MS, call('ZCARD', keys.workers) * TTL_PER_WORKER_MS, #consumed * TTL_PER_QUEUE_MS)
+  local result = {
+    digest = request.digest,
+    revision = redis.call('MGET', keys.revision)[1],
+    -- The reply may be lost, so the worker must ask again until the queues are unblocked.
+    expires_at = #queues_to_unblock > 0 and 0 or clock.now_ms + math.min(MAX_TTL_MS, ttl_ms),
+    preferred = preferred,
+    stale_after_ms = math.floor(info.stale_after * 1000),
+    standby = standby,
+    single_active = single_active,
+    peers = (#single_active > 0 or #preferred > 0) and 1 or count_peers(consumed),
+  }
+  call('HSET', keys.worker(worker_id), 'registration', cjson.encode(result))
+  return result, queues_to_unblock
+end
+
+return registration

@@ -1,0 +1,29 @@
+-- The running jobs of all limits, in one sorted set. Its members are '<limit id>\0<delivery tag>' and have equal
+-- scores, so that a range counts the jobs of a limit. Unlike a counter, each member can be checked against its
+-- reservation.
+local call = require('commands').call
+local keys = require('keys')
+
+local running = {}
+
+-- Return the number of running jobs that count toward a limit.
+function running.count(limit_id)
+  return call('ZLEXCOUNT', keys.running, '[' .. limit_id .. '\0', '(' .. limit_id .. '\1')
+end
+
+-- Count a job toward a limit. Returns whether it was not counted before.
+function running.add(limit_id, tag)
+  return call('ZADD', keys.running, '0', limit_id .. '\0' .. tag) == 1
+end
+
+-- Stop counting a job toward a limit.
+function running.remove(limit_id, tag)
+  call('ZREM', keys.running, limit_id .. '\0' .. tag)
+end
+
+-- Return the limit id and the delivery tag in a member of the set, or nils if it is malformed.
+function running.parse(member)
+  return member:match('^(.*)%z(%Z*)$')
+end
+
+return running

@@ -1,0 +1,37 @@
+-- Check a batch of the limits' running jobs, and remove those that have no reservation, as after a key was deleted.
+-- ARGV: prefix, interval (ms; a pass does not begin this soon after any worker's last one; 0 forces it), cursor (0 at
+--   first)
+-- Returns: {the next cursor, which is 0 after the last batch; the number of jobs removed}
+-- Safe to repeat: the result depends only on the reservations.
+local call = require('commands').call
+local keys = require('keys')
+
+local interval_ms, cursor = ARGV[2], ARGV[3]
+if cursor == '0' and interval_ms ~= '0' and not call('SET', keys.pruned, 1, 'NX', 'PX', interval_ms) then
+  return { '0', 0 }
+end
+local limits = require('limits')
+local reservations = require('reservations')
+local running = require('running')
+
+-- Return whether a job is reserved, and holds a limit.
+local function holds(tag, limit_id)
+  for _, held in ipairs((reservations.find(tag) or {}).limits or {}) do
+    if held == limit_id then
+      return true
+    end
+  end
+  return false
+end
+
+local removed = 0
+local next_cursor, entries = unpack(call('ZSCAN', keys.running, cursor, 'COUNT', 100))
+for i = 1, #entries, 2 do
+  local limit_id, tag = running.parse(entries[i])
+  if not limit_id or not holds(tag, limit_id) then
+    removed = removed + call('ZREM', keys.running, entries[i])
+    limits.mark_changed(limit_id or '')
+  end
+end
+limits.finish()
+return { next_cursor, removed }

@@ -1,0 +1,118 @@
+"""The mapping of queues to partitions, on a Redis Cluster.
+
+A partition is a complete set of the broker's keys under one hash tag, so that one script can reach them all. Every
+producer imports this module, so it must not import redis-py.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+from kombu import Connection
+
+from celery_strategies.errors import invalid_setting
+from celery_strategies.settings import validate_partition_name
+
+#: Has every queue that is not mapped, and also Kombu's bindings, remote control, events and the audit log.
+DEFAULT_PARTITION = "default"
+#: The internal transport option that moves all keys of a channel into one partition.
+PARTITION_OPTION = "_partition"
+#: The URL schemes of a cluster, and whether each uses TLS.
+CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
+MAPPING_SETTING = "broker_transport_options['partitions']"
+
+
+class PartitionMap:
+    """Which partitions have which queues.
+
+    Args:
+        options: Kombu's transport options, of which ``partitions`` and ``global_keyprefix`` are read.
+
+    Raises:
+        ImproperlyConfigured: One of those two is invalid.
+    """
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        #: The partitions of each mapped queue, sorted. A queue that has several is *spread*.
+        self.by_queue = _parse_mapping(options.get("partitions"))
+        self._key_prefix: str = options.get("global_keyprefix") or ""
+        if "{" in self._key_prefix and (
+            self.by_queue or not re.match(r"[^{]*\{[^}]+\}", self._key_prefix)
+        ):
+            rule = "must have no braces, because each partition adds a hash tag of its own"
+            raise invalid_setting(
+                "broker_transport_options['global_keyprefix']", self._key_prefix, rule
+            )
+
+    @property
+    def names(self) -> list[str]:
+        """The default partition, followed by the others in alphabetical order."""
+        mapped = {name for names in self.by_queue.values() for name in names}
+        return [DEFAULT_PARTITION, *sorted(mapped - {DEFAULT_PARTITION})]
+
+    def get_partitions(self, queue: str) -> tuple[str, ...]:
+        """Return the partitions to which producers publish a queue's jobs."""
+        return self.by_queue.get(queue, (DEFAULT_PARTITION,))
+
+    def choose(self, queue: str, unique_key: str | None = None) -> str:
+        """Return the partition for a new job: a random one of its queue's, or always the same one for a unique key."""
+        names = self.get_partitions(queue)
+        if unique_key is None:
+            return _random.choice(names)
+        return names[zlib.crc32(unique_key.encode()) % len(names)]
+
+    def get_key_prefix(self, partition: str) -> str:
+        """Return what precedes all keys of a partition. A configured prefix that has a hash tag is used as it is."""
+        return (
+            self._key_prefix if "{" in self._key_prefix else f"{self._key_prefix}{{{partition}}}:"
+        )
+
+
+#: Not the module's generator, which an application may seed, and whose state forked producers could share.
+_random = random.SystemRandom()
+
+
+def is_cluster(connection: Connection) -> bool:
+    """Return whether a Kombu connection has the URL scheme of a cluster."""
+    return connection.transport_cls in CLUSTER_SCHEMES
+
+
+def get_partition_map(connection: Connection) -> PartitionMap | None:
+    """Return the partitions of a cluster, or None for any other broker.
+
+    Raises:
+        ImproperlyConfigured: The mapping is invalid, or the broker is not a cluster and has one.
+    """
+    options = connection.transport_options or {}
+    if is_cluster(connection):
+        return PartitionMap(options)
+    if options.get("partitions"):
+        rule = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
+        raise invalid_setting(MAPPING_SETTING, options["partitions"], rule)
+    return None
+
+
+def get_partition(connection: Connection) -> str:
+    """Return the partition in which a cluster connection has its keys."""
+    return (connection.transport_options or {}).get(PARTITION_OPTION) or DEFAULT_PARTITION
+
+
+def _parse_mapping(value: object) -> dict[str, tuple[str, ...]]:
+    """Validate the transport option ``partitions``."""
+    if value is None:
+        return {}
+    if not isinstance(value, Mapping) or not all(isinstance(queue, str) for queue in value):
+        rule = "must be a dict such as {'reports': 'a', 'emails': ['b', 'c']}"
+        raise invalid_setting(MAPPING_SETTING, value, rule)
+    by_queue = {}
+    for queue, names in value.items():
+        setting = f"{MAPPING_SETTING}[{queue!r}]"
+        listed = names if isinstance(names, (list, tuple, set, frozenset)) else [names]
+        by_queue[queue] = tuple(sorted(validate_partition_name(setting, name) for name in listed))
+        if not listed or len(set(listed)) < len(listed):
+            raise invalid_setting(setting, names, "must name at least one partition, and each once")
+    return by_queue

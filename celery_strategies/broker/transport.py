@@ -1,0 +1,268 @@
+"""The Kombu transport for ``redis-cluster://``.
+
+A channel is Kombu's own Redis channel in the default partition. Only the lists of mapped queues are elsewhere. Kombu's
+private names here are pinned by ``tests/cluster/test_upstream.py``.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cached_property, partial
+from queue import Empty
+from typing import Any, NamedTuple, TypeVar
+
+import redis
+from amqp.protocol import queue_declare_ok_t
+from kombu.transport import redis as kombu_redis
+from kombu.utils.url import url_to_parts
+
+from celery_strategies.broker.cluster import (
+    MAX_RESEND_DELAY,
+    Address,
+    Cluster,
+    ClusterConnection,
+    ClusterSSLConnection,
+    RedirectError,
+    RefusedError,
+    ResendingClient,
+    get_slot,
+)
+from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.broker.partitions import (
+    CLUSTER_SCHEMES,
+    PARTITION_OPTION,
+    PartitionMap,
+    get_partition,
+)
+from celery_strategies.errors import ImproperlyConfigured
+
+T = TypeVar("T")
+#: The stubs lack the private methods.
+_KombuChannel: Any = kombu_redis.Channel
+
+
+def parse_seeds(urls: list[str]) -> list[Address]:
+    """Return the nodes in the URLs of a cluster.
+
+    Raises:
+        ImproperlyConfigured: The URLs differ in more than host and port. Kombu uses one after another.
+    """
+    parts = [url_to_parts(url) for url in urls]
+    if any(
+        each._replace(hostname=parts[0].hostname, port=parts[0].port) != parts[0] for each in parts
+    ):
+        raise ImproperlyConfigured(
+            "the URLs of a cluster must differ only in host and port: "
+            "repeat the scheme, the credentials and the options in each"
+        )
+    return [
+        Address(each.hostname or "127.0.0.1", each.port or kombu_redis.DEFAULT_PORT)
+        for each in parts
+    ]
+
+
+class _PrefixedClient(ResendingClient, kombu_redis.PrefixedStrictRedis):
+    """Kombu's client for a key prefix, on a cluster."""
+
+
+class _Destination(NamedTuple):
+    """Where the methods of Kombu's channel send their commands."""
+
+    partition: str
+    failover_timeout: float
+
+
+_destination: ContextVar[_Destination | None] = ContextVar("destination", default=None)
+
+
+class Channel(_KombuChannel):
+    """Publish to the queues of all partitions, and consume those of the default partition."""
+
+    connection_class = ClusterConnection
+    connection_class_ssl = ClusterSSLConnection
+    #: A batch is one pipeline, which can reach only one partition.
+    supports_batch_publish = False
+
+    def __init__(self, transport: Any, **kwargs: Any) -> None:
+        """Connect to the channel's own partition, and record the mapped partitions there."""
+        self.partition_map = PartitionMap(transport.client.transport_options)
+        self.partition = get_partition(transport.client)
+        self._partition_pools: dict[str, redis.ConnectionPool] = {}
+        super().__init__(transport, **kwargs)
+        if (
+            self.partition_map.by_queue
+            and PARTITION_OPTION not in transport.client.transport_options
+        ):
+            # Lets commands find jobs in a partition that the mapping no longer names. A full server refuses this.
+            with suppress(redis.exceptions.OutOfMemoryError):
+                key = Keys(KombuNames(self.global_keyprefix)).partitions
+                self.get_plain_client(self.partition).sadd(key, *self.partition_map.names)
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """The nodes behind the broker URL."""
+        return self._create_cluster(asynchronous=False)
+
+    def get_plain_client(self, partition: str) -> redis.Redis:
+        """Return a client for a partition. Unlike Kombu's, it adds no key prefix."""
+        client = ResendingClient(connection_pool=self._get_partition_pool(partition))
+        client.failover_timeout = self.cluster.failover_timeout
+        return client
+
+    # Connections
+
+    def _create_cluster(self, *, asynchronous: bool) -> Cluster:
+        """Combine the URLs with the connection arguments that Kombu derives from them."""
+        client = self.connection.client
+        params = super()._connparams(asynchronous)
+        # Older versions of Kombu drop this, since they do not find it in the signature of the connection class.
+        params["health_check_interval"] = self.health_check_interval
+        seeds = parse_seeds(client.alt) or [Address(params["host"], params["port"])]
+        return Cluster(seeds, params, client.transport_options, "broker_transport_options")
+
+    def _get_client(self) -> Any:
+        """Return the client class. Kombu calls this first after it has read the transport options."""
+        self.global_keyprefix = self.partition_map.get_key_prefix(self.partition)
+        client = self.connection.client
+        if CLUSTER_SCHEMES.get(client.transport_cls) and not client.ssl:
+            client.ssl = {"ssl_cert_reqs": "required"}
+        super()._get_client()  # Checks the version of redis-py.
+        return self._create_prefixed_client
+
+    def _create_prefixed_client(self, **kwargs: Any) -> redis.Redis:
+        """Return a client for the channel's own partition, or for the one of :meth:`_send_to`."""
+        partition, timeout = _destination.get() or (self.partition, self.cluster.failover_timeout)
+        if partition != self.partition:
+            kwargs["connection_pool"] = self._get_partition_pool(partition)
+        client = _PrefixedClient(
+            global_keyprefix=self.partition_map.get_key_prefix(partition), **kwargs
+        )
+        client.failover_timeout = timeout
+        return client
+
+    def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:
+        """Return the arguments of a pool for the channel's own partition."""
+        cluster = self._create_cluster(asynchronous=True) if asynchronous else self.cluster
+        return self._get_pool_params(cluster, self.partition)
+
+    def _get_pool_params(self, cluster: Cluster, partition: str) -> dict[str, Any]:
+        """Return the arguments of a pool whose connections follow a partition."""
+        slot = get_slot(self.partition_map.get_key_prefix(partition))
+        return cluster.get_pool_params(partial(cluster.get_primary, slot))
+
+    def _get_partition_pool(self, partition: str) -> redis.ConnectionPool:
+        """Return the pool of a partition."""
+        if partition == self.partition:
+            return self.pool
+        if partition not in self._partition_pools:
+            params = self._get_pool_params(self.cluster, partition)
+            self._partition_pools[partition] = redis.ConnectionPool(**params)
+        return self._partition_pools[partition]
+
+    def _disconnect_pools(self) -> None:
+        """Close the connections to all partitions."""
+        pools, self._partition_pools = self._partition_pools, {}
+        for pool in pools.values():
+            pool.disconnect()
+        super()._disconnect_pools()
+
+    @contextmanager
+    def _send_to(self, partition: str, *, wait: bool = True) -> Iterator[None]:
+        """Make Kombu's methods work on a partition inside the block. Without *wait*, a refusal is raised at once."""
+        token = _destination.set(_Destination(partition, wait * self.cluster.failover_timeout))
+        try:
+            yield
+        finally:
+            _destination.reset(token)
+
+    def _call_in_partitions(self, queue: str, method: Callable[[], T]) -> list[T]:
+        """Call one of Kombu's methods for each partition of a queue, and return the results."""
+        results = []
+        for partition in self.partition_map.get_partitions(queue):
+            with self._send_to(partition):
+                results.append(method())
+        return results
+
+    # Queues
+
+    def _put(self, queue: str, message: Any, **kwargs: Any) -> None:
+        """Push a message to a random partition of its queue. If that one is moving or down, try the others first."""
+        partitions = self.partition_map.get_partitions(queue)
+        *others, last = random.SystemRandom().sample(partitions, len(partitions))
+        for partition in (*others, last) if others else ():
+            with suppress(RefusedError), self._send_to(partition, wait=False):
+                super()._put(queue, message, **kwargs)
+                return
+        with self._send_to(last):
+            super()._put(queue, message, **kwargs)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
+        """Declare a queue. Unless *passive*, the number of messages omits the partitions that are unavailable."""
+        if passive or queue not in self.partition_map.by_queue:
+            return super().queue_declare(queue, passive, **kwargs)
+        # Producers and workers declare their queues on every connect, and must not wait for other partitions.
+        self._new_queue(queue, **kwargs)
+        size = 0
+        for partition in self.partition_map.get_partitions(queue):
+            with (
+                suppress(redis.ConnectionError, redis.TimeoutError),
+                self._send_to(partition, wait=False),
+            ):
+                size += super()._size(queue)
+        return queue_declare_ok_t(queue, size, 0)
+
+    def _size(self, queue: str) -> int:
+        """Return the number of messages in all partitions of a queue."""
+        return sum(self._call_in_partitions(queue, partial(super()._size, queue)))
+
+    def _has_queue(self, queue: str, **kwargs: Any) -> bool:
+        """Return whether a queue has messages. Kombu's own check omits the key prefix."""
+        return self._size(queue) > 0
+
+    def _purge(self, queue: str) -> int:
+        """Delete the messages in all partitions of a queue, and return their number."""
+        return sum(self._call_in_partitions(queue, partial(super()._purge, queue)))
+
+    def _delete(self, queue: str, *args: Any, **kwargs: Any) -> None:
+        """Delete a queue's binding, and its messages in all partitions."""
+        super()._delete(queue, *args, **kwargs)
+        if queue in self.partition_map.by_queue:
+            self._purge(queue)
+
+    def basic_consume(self, queue: str, *args: Any, **kwargs: Any) -> Any:
+        """Consume a queue, which must be in the channel's partition."""
+        self._require_own_queue(queue)
+        return super().basic_consume(queue, *args, **kwargs)
+
+    def _get(self, queue: str) -> Any:
+        """Pop a message from a queue, which must be in the channel's partition."""
+        self._require_own_queue(queue)
+        return super()._get(queue)
+
+    def _require_own_queue(self, queue: str) -> None:
+        """Raise ImproperlyConfigured for a queue whose messages this channel would never see."""
+        partitions = self.partition_map.get_partitions(queue)
+        if self.partition not in partitions and queue not in self._fanout_queues:
+            raise ImproperlyConfigured(
+                f"queue {queue} is in partition {', '.join(partitions)}, but stock workers and Kombu's own consumers "
+                f"read only partition {self.partition}: use -P strategies, or StrategyConsumerMixin"
+            )
+
+    def _brpop_read(self, **options: Any) -> Any:
+        """Read the reply to ``BRPOP``. After a redirect, Kombu's poller reconnects and sends the command again."""
+        try:
+            return super()._brpop_read(**options)
+        except RedirectError:
+            time.sleep(MAX_RESEND_DELAY / 5)  # A migration refuses the command until it has ended.
+            raise Empty from None
+
+
+class Transport(kombu_redis.Transport):
+    """Redis Cluster and Valkey Cluster."""
+
+    Channel = Channel
+    supports_batch_publish = False

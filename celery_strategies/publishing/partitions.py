@@ -1,0 +1,69 @@
+"""Decide in which partition of a cluster a task's limits and unique keys are: in that of the task's route."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from celery import Celery, Task
+
+from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.partitions import PartitionMap
+from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.publishing.limits import get_limit_names, get_rate_limit
+from celery_strategies.settings import LimitRule
+
+
+def get_task_queue(task: Task) -> str:
+    """Return the queue of a call without arguments and options: the task's own, that of its route, or the default."""
+    app: Any = task.app
+    queue = getattr(task, "queue", None)
+    if not queue:
+        with suppress(Exception):  # A router may need the arguments.
+            # Not route(), which would add the queue to those that a worker consumes.
+            route = app.amqp.router.lookup_route(task.name, (), {}, {}, task)
+            queue = route if isinstance(route, str) else (route or {}).get("queue")
+    return getattr(queue, "name", queue) or app.conf.task_default_queue
+
+
+def get_task_partitions(task: Task, partition_map: PartitionMap) -> tuple[str, ...]:
+    """Return the partitions of :func:`get_task_queue`."""
+    return partition_map.get_partitions(get_task_queue(task))
+
+
+def find_spanning_limits(
+    app: Celery, configured: Mapping[str, LimitRule], partition_map: PartitionMap
+) -> Iterator[ImproperlyConfigured]:
+    """Yield an error for each task limit whose tasks are routed to more than one partition.
+
+    Celery's ``rate_limit`` is exempt, since it is a rate for each worker.
+    """
+    tasks_by_limit: dict[str, list[Task]] = {}
+    for task in app.tasks.values():
+        for name in get_limit_names(task, configured):
+            tasks_by_limit.setdefault(name, []).append(task)
+    for name, tasks in tasks_by_limit.items():
+        partitions = {each for task in tasks for each in get_task_partitions(task, partition_map)}
+        if len(partitions) > 1:
+            routes = ", ".join(f"{task.name} to queue {get_task_queue(task)}" for task in tasks)
+            yield ImproperlyConfigured(
+                f"limit {name} would apply separately in each of the partitions {', '.join(sorted(partitions))}, "
+                f"because of the routes of {routes}. Route its tasks to queues of one partition"
+            )
+
+
+def validate_override(app: Celery, partition_map: PartitionMap | None, limit: LimitId) -> None:
+    """Raise ImproperlyConfigured if an operator's rule for a limit would apply separately in several partitions."""
+    if partition_map is None:
+        return
+    if limit.queue is not None:
+        partitions = partition_map.get_partitions(limit.queue)
+    else:
+        tasks = [task for task in app.tasks.values() if get_rate_limit(task).name == limit.name]
+        partitions = get_task_partitions(tasks[0], partition_map) if tasks else ()
+    if len(partitions) > 1:
+        raise ImproperlyConfigured(
+            f"cannot limit {limit.queue or limit.name}, which is spread over the partitions "
+            f"{', '.join(partitions)}: the limit would apply in each separately"
+        )

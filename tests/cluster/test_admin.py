@@ -1,0 +1,259 @@
+"""Commands, metrics and the dashboard cover all partitions."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from itertools import count
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from celery_strategies import StrategiesError
+from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
+from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from celery_strategies.broker.store import Store
+from celery_strategies.web import create_app
+from tests.broker.fleet import FAIR
+from tests.cluster.project import add_tasks
+
+
+@pytest.fixture
+def store(cluster, app):
+    """Return a function that connects to a partition with the app's current mapping."""
+    stores = []
+
+    def open_partition(name):
+        stores.append(connect(app))
+        return stores[-1].__enter__().get_partition(name)
+
+    yield open_partition
+    for each in stores:
+        each.__exit__(None, None, None)
+
+
+def register(store, name, queue="jobs"):
+    """Register a worker with fair share, and classify its queue."""
+    store.heartbeat(
+        name,
+        WorkerInfo(name, queues=(queue,), slots=2, ready=True, stale_after=600),
+        options=[FAIR],
+    )
+    store.classify(name, QueueSpec(queue))
+
+
+def get_metric(app, name, **labels):
+    registry = CollectorRegistry()
+    registry.register(MetricsCollector(app, 10))
+    return registry.get_sample_value(f"celery_strategies_{name}", labels)
+
+
+def get_page(app, tmp_path, path):
+    dashboard = create_app(
+        app, authenticator=lambda _: "ann", history_path=str(tmp_path / "history.db")
+    )
+    try:
+        response = dashboard.test_client().get(path)
+        assert response.status_code == 200, response.text
+        return " ".join(re.sub("<[^>]*>", " ", response.text).split())
+    finally:
+        dashboard.extensions["sampler"].stop()
+
+
+def get_findings(command, exit_code=1):
+    findings = json.loads(command("doctor --json", exit_code))
+    return {
+        each["message"]: each["hint"]
+        for each in findings
+        if each["check"] in ("partitions", "keys")
+    }
+
+
+def list_jobs(app, **conditions):
+    with connect(app) as store:
+        return Jobs(app, store).list(JobSelector(**conditions), limit=None).jobs
+
+
+def test_figures_are_totals_and_each_partition_has_its_own(
+    app, map_queues, store, send, command, tmp_path
+):
+    map_queues(jobs=["a", "b"], reports="c")
+    send(" ".join("x" * 40), tenant="acme")
+    send("r", "reports", task_id="report")
+    for name in "ab":
+        register(store(name), f"worker@{name}")
+        assert store(name).fetch(f"worker@{name}", 0, [QueueSpec("jobs")])
+
+    status = json.loads(command("status --json"))
+    assert (status["queues"]["jobs"]["waiting"], status["queues"]["jobs"]["running"]) == (38, 2)
+    waiting = [status["partitions"][name]["queues"]["jobs"]["waiting"] for name in "ab"]
+    assert sum(waiting) == 38
+    assert status["partitions"]["b"]["workers"] == ["worker@b"]
+    assert re.search(r"\nc +127.0.0.1:\d+ +1 +0 +0 +reports", command("status"))
+    assert re.search(r"acme +38 +0 +0 +2", command("tenants jobs"))
+    assert "alive" in command("alive worker@b")
+    assert "(partition c) is waiting" in command("explain report")
+    assert len(list_jobs(app)) == 41
+
+    assert get_metric(app, "jobs", queue="jobs", state="waiting") == 38
+    assert get_metric(app, "partition_backlog", partition="a", queue="jobs") == waiting[0]
+    assert get_metric(app, "partition_slots_wanted", partition="b", queue="jobs") == waiting[1] + 1
+    assert get_metric(app, "partition_workers", partition="c") == 0
+
+    assert re.search(
+        rf"Partitions .* a 127.0.0.1:\d+ jobs {waiting[0]} ", get_page(app, tmp_path, "/queues")
+    )
+    assert "reports" not in get_page(app, tmp_path, "/queue?name=jobs")
+    assert "in partition b" in get_page(app, tmp_path, "/workers")
+    assert "Partition c" in get_page(app, tmp_path, "/job?id=report")
+    assert "partition c has 1 job and no worker" in get_page(app, tmp_path, "/")
+
+
+def test_changes_apply_in_every_partition(app, map_queues, store, send, command):
+    map_queues(jobs=["a", "b"], reports="c")
+    send(" ".join("x" * 40), tenant="acme")
+    for name in "ab":
+        register(store(name), name)
+
+    def fetch():
+        return [store(name).fetch(name, 0, [QueueSpec("jobs")]) for name in "ab"]
+
+    for target in ("jobs", "jobs acme"):
+        command(f"pause {target}")
+        assert fetch() == [None, None]
+        command(f"resume {target}")
+    command("pause --task work")
+    assert [each.paused_tasks for each in fetch()] == [[b"work"]] * 2
+    command("weight jobs acme 3")
+    assert all(each.weight == 3 for each in map(partition_tenant(app), "ab"))
+    assert "spread over the partitions a, b" in command("limit jobs --to 1", 1)
+    command("limit reports --to 1")
+    assert "reports" in command("limits")
+    assert "only the default partition" in command("rollback reports", 1)
+    assert command("purge jobs -f") == "38 jobs deleted\n"
+    assert len(json.loads(command("audit-log --json"))["entries"]) == 8
+
+
+def partition_tenant(app):
+    """Return a function that returns the tenant of the tests in a partition."""
+    with connect(app) as store:
+        partitions = collect_snapshot(app, store).partitions
+    return lambda name: partitions[name].snapshot.queues["jobs"].tenants["acme"]
+
+
+def test_doctor_names_missing_workers_shared_shards_and_missing_pauses(
+    cluster, map_queues, store, command
+):
+    map_queues(jobs=["a", "b"])
+    for name in "ab":
+        register(store(name), name)
+    assert get_findings(command, 0) == {}
+    command("pause jobs")
+
+    map_queues(jobs=["a", "b", "main"])
+    findings = get_findings(command)
+    shared = f"the partitions a, main share the shard 127.0.0.1:{cluster.get_primary('a').port}, and so one CPU core"
+    assert findings.keys() == {
+        shared,
+        "partition main has 0 jobs and no worker",
+        "jobs is paused, but not in partition main",
+    }
+    assert cluster.get_primary(findings[shared].split()[-1]) is cluster.get_primary("c")
+
+
+@pytest.mark.parametrize("mapping", [{"jobs": "b"}, {}, {"jobs": ["b", "c"]}], ids=str)
+def test_jobs_that_a_changed_mapping_has_left_behind_are_found_and_moved(
+    app, map_queues, store, send, command, mapping
+):
+    map_queues(jobs="a")
+    names = [f"{n:03}" for n in range(120)]
+    for name in names:
+        send(name, tenant="acme", task_id=name)
+    old = store("a")
+    register(old, "worker")
+    old.schedule(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, 2e9)
+    old.dead_letter(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, "a reason")
+    old.unregister("worker")
+
+    map_queues(**mapping)
+    hint = get_findings(command)[
+        "jobs has 119 jobs in partition a, to which it is no longer mapped"
+    ]
+    assert "no longer mapped" in command("explain 005")
+    assert command(hint.removeprefix("celery strategies ") + " -f") == "119 jobs moved to jobs\n"
+    assert command("jobs move -Q jobs --to jobs -f").startswith("0 jobs")
+    assert command("jobs retry -f") == "1 job retried\n"
+    jobs = list_jobs(app)
+    assert sorted(job.id for job in jobs) == names
+    assert {job.partition for job in jobs} == set(mapping.get("jobs", ["default"]))
+    for partition in {job.partition for job in jobs}:
+        own = [job.id for job in jobs if job.partition == partition and job.id > "001"]
+        assert own == sorted(own)
+    assert "a" not in json.loads(command("status --json"))["partitions"]
+
+
+def test_a_move_between_partitions_loses_and_doubles_nothing_wherever_it_is_interrupted(
+    cluster, app, map_queues, send, command, monkeypatch
+):
+    map_queues(jobs="a", reports=["b", "c"])
+    run_script, names = Store.run_script, [f"{n:02}" for n in range(60)]
+    for step in count():
+        cluster.flush()
+        for name in names:
+            send(name, task_id=name)
+        calls = count()
+
+        def lose_reply(self, name, *arguments, **options):
+            reply = run_script(self, name, *arguments, **options)
+            if name in ("edit_jobs", "receive_jobs") and next(calls) == step:  # noqa: B023
+                raise ConnectionLost("the reply was lost")
+            return reply
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Store, "run_script", lose_reply)
+            try:
+                with connect(app) as store:
+                    Jobs(app, store).move(JobSelector(queue="jobs"), "reports")
+                break
+            except StrategiesError:
+                assert any("of an interrupted move" in each for each in get_findings(command))
+        command("repair" if step % 2 else "jobs move -Q jobs --to reports -f")
+        assert sorted(job.id for job in list_jobs(app)) == names
+    assert step >= 5
+
+
+def test_a_moved_debounced_job_takes_its_latest_call_along(cluster, app, map_queues, command):
+    map_queues(jobs="a")
+    add_tasks(app)
+    for draft in ("first", "last"):
+        app.tasks["save"].delay(draft)
+    map_queues(jobs="b")
+    command("jobs move --to jobs -f")
+    [job] = list_jobs(app)
+    assert (job.partition, job.arguments) == ("b", "('last',) {}")
+    assert not cluster.get_primary("a").client.keys("*unique*")
+
+
+def test_an_unreachable_partition_is_named_and_the_others_are_shown(
+    start_cluster, app, map_queues, send, command, tmp_path
+):
+    cluster = start_cluster(replicas=False)
+    map_queues(jobs=["a", "b"], reports="b")
+    send("r", "reports")
+    with connect(app) as store:
+        register(store.get_partition("b"), "worker@b", "reports")
+    cluster.get_primary("a").stop(signal.SIGKILL)
+
+    assert "unreachable, and missing from all figures" in command("status")
+    assert any(each.startswith("partition a is unreachable") for each in get_findings(command))
+    assert "alive" in command("alive worker@b")
+    assert "unreachable" in command("alive worker@a", 1)
+    assert "unreachable" in command("pause jobs", 1)
+    command("pause reports")
+    assert get_metric(app, "partition_up", partition="a") == 0
+    assert get_metric(app, "slots_wanted", queue="jobs") is None
+    assert get_metric(app, "jobs", queue="reports", state="paused") == 1
+    assert "which are unreachable: a" in get_page(app, tmp_path, "/queues")

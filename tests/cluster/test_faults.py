@@ -1,0 +1,169 @@
+"""Resharding, failover and frozen primaries."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from itertools import count, cycle, islice
+
+import pytest
+from celery import chord
+from kombu import Connection
+from kombu.exceptions import OperationalError
+
+from celery_strategies.broker.connect import open_store
+from celery_strategies.broker.connection import ConnectFailed
+from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from tests.broker.fleet import build_message, get_name
+from tests.cluster.project import add_tasks
+from tests.support.redis_cluster import PARTITIONS
+from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
+
+pytestmark = pytest.mark.slow
+PROJECT = "tests.cluster.project"
+
+
+@contextmanager
+def keep_calling(function, interval):
+    """Call a function with 0, 1, 2, ... in a thread during the block. Yield the list of its results."""
+    results, stop = [], threading.Event()
+
+    def run():
+        for number in count():
+            if stop.wait(interval):
+                return
+            results.append(function(number))
+
+    with ThreadPoolExecutor(1) as executor:
+        future = executor.submit(run)
+        try:
+            yield results
+        finally:
+            stop.set()
+        future.result()
+
+
+@pytest.mark.parametrize("keys_moved", [0, 1, 2])
+def test_a_migrating_slot_refuses_a_script_before_it_has_changed_anything(
+    start_cluster, keys_moved
+):
+    cluster = start_cluster(replicas=False)
+    with closing(open_store(Connection(cluster.url))) as store:
+        store.connection.redirect_timeout = 0
+        store.heartbeat("worker", WorkerInfo("worker"))
+        store.connection.execute("LPUSH", store.keys.kombu_list("jobs"), build_message("job"))
+        # With one priority, Kombu's list is the only other key that the call declares.
+        queues = [QueueSpec("jobs", (0,))]
+        with cluster.migrating("default") as move_keys:
+            move_keys(keys_moved)
+            with pytest.raises(ConnectFailed, match="is being migrated"):
+                store.fetch("worker", 0, queues)
+        store.connection.redirect_timeout = 10
+        assert get_name(store.fetch("worker", 0, queues).message) == "job"
+
+
+@pytest.mark.timeout(600)
+def test_20_reshardings_and_20_failovers_lose_and_double_nothing(
+    start_cluster, app, map_queues, start_worker, log
+):
+    cluster = start_cluster()
+    add_tasks(app)
+    map_queues(jobs=["a", "b"], ledger="c")
+    app.conf.update(strategies_fair_share=True, strategies_single_active_consumer=["ledger"])
+    workers = [
+        start_worker("jobs", "--partition", "a", slots=2, project=PROJECT),
+        start_worker("jobs", "--partition", "b", slots=2, pool="threads", project=PROJECT),
+        start_worker("ledger", pool="asyncio", project=PROJECT),
+    ]
+
+    def publish(number):
+        task, queue = [("work", "jobs"), ("late", "jobs"), ("once", "jobs"), ("work", "ledger")][
+            number % 4
+        ]
+        name = f"{queue}-{number}"
+        app.tasks[task].apply_async([name], queue=queue, headers={"fair_key": "acme"})
+        return [name, f"{name} done"] if task == "late" else [name]
+
+    def run_chord(number):
+        header = [app.tasks["add"].s(number, each) for each in range(3)]
+        assert chord(header, app.tasks["total"].s())().get(60) == 3 * number + 3
+
+    with keep_calling(publish, 0.005) as published, keep_calling(run_chord, 0.2) as chords:
+        for name in islice(cycle([*PARTITIONS, "default"]), 20):
+            for disrupt in (cluster.reshard, cluster.fail_over):
+                before = len(published)
+                disrupt(name)
+                wait_until(lambda: len(published) > before + 10, "publishing goes on", 60)  # noqa: B023
+    expected = [entry for entries in published for entry in entries]
+    entries = log.wait(len(expected), 60)
+    assert Counter(entries) == Counter(expected)
+    assert [each for each in entries if "ledger" in each] == [
+        each for each in expected if "ledger" in each
+    ]
+    assert len(chords) > 20
+    for worker in workers:
+        assert worker.end() == 0
+        assert "ERROR" not in worker.log()
+        assert "lost its lease" not in worker.log()
+
+
+def test_remote_control_and_wakeups_work_at_once_after_a_move(
+    start_cluster, app, start_worker, send, log, stock
+):
+    cluster = start_cluster()
+    worker = wait_for_remote_control(app, start_worker(stock=stock))
+
+    def count_tracked_keys():
+        return cluster.get_primary("default").client.info("stats")["tracking_total_keys"]
+
+    for number, disrupt in enumerate((cluster.reshard, cluster.fail_over), 1):
+        disrupt("default")
+        if stock:  # A failover ends its blocking pop, on which it reconnects.
+            wait_for_remote_control(app, worker)
+        assert app.control.ping([worker.name], timeout=10)
+        wait_until(lambda: stock or count_tracked_keys(), "tracking is on")
+        send("job")
+        log.wait(number, 5)  # An idle slot would poll after 10 s.
+
+
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+def test_replicated_jobs_and_chords_survive_the_loss_of_a_primary(
+    start_cluster, app, map_queues, start_worker, send, log, signum
+):
+    cluster = start_cluster(node_timeout=4)
+    add_tasks(app)
+    map_queues(jobs="b", reports="a")
+    start_worker(project=PROJECT)
+    send("r1 r2", "reports")
+    victim = cluster.get_primary("a")
+    header = [app.tasks["add"].s(1, each).set(countdown=1) for each in range(12)]
+    result = chord(header, app.tasks["total"].s())()
+    victim.client.set("{a}:marker", 1)
+    assert victim.client.wait(1, 10_000) == 1  # All writes so far are replicated.
+
+    victim.process.send_signal(signum)
+    start_worker("reports", project=PROJECT, wait=False)
+    if signum == signal.SIGKILL:
+        send("r3", "reports")  # Waits for the failover.
+    assert result.get(90) == 78
+    assert log.wait(2, 60)[:2] == ["r1", "r2"]
+
+
+def test_while_a_primary_is_down_its_spread_queue_and_the_other_partitions_work(
+    start_cluster, app, map_queues, start_worker, send, log
+):
+    cluster = start_cluster(replicas=False)
+    map_queues(jobs=["a", "b"], reports="a")
+    app.conf.broker_transport_options["failover_timeout"] = 0.5
+    send("before")
+    cluster.get_primary("a").stop(signal.SIGKILL)
+    start_worker("jobs", "--partition", "b")
+    names = [str(n) for n in range(30)]
+    send(" ".join(names))
+    wait_until(lambda: log.read()[-30:] == names, "all jobs have run")
+    with pytest.raises(OperationalError, match="does not answer"):
+        send("lost", "reports")

@@ -1,0 +1,137 @@
+"""Wrong settings for a cluster are refused with the reason, and a single server needs none of them."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from kombu import Connection, Queue
+from kombu.common import Broadcast
+
+from celery_strategies import ImproperlyConfigured, limit
+from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.broker.partitions import PartitionMap, get_partition_map
+from celery_strategies.consumer.queues import select_partition
+from celery_strategies.publishing.partitions import find_spanning_limits, get_task_queue
+from celery_strategies.settings import load_settings
+
+MAPPING = {"reports": "a", "exports": "a", "jobs": ["b", "a"]}
+
+
+def select(queues, **settings):
+    connection = Connection("redis-cluster://", transport_options={"partitions": MAPPING})
+    queues = [Queue(each) if isinstance(each, str) else each for each in queues]
+    conf = {f"strategies_{name}": value for name, value in settings.items()}
+    return select_partition(queues, load_settings(conf), connection)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"partitions": ["a"]}, "must be a dict"),
+        ({"partitions": {"jobs": []}}, "at least one partition"),
+        ({"partitions": {"jobs": ["a", "a"]}}, "each once"),
+        ({"partitions": {"jobs": "a}"}}, "the name of a partition must be"),
+        ({"partitions": {"jobs": 3}}, "the name of a partition must be"),
+        ({"partitions": {"jobs": "a"}, "global_keyprefix": "{app}:"}, "must have no braces"),
+        ({"global_keyprefix": "{}:"}, "must have no braces"),
+    ],
+)
+def test_an_invalid_mapping_is_refused(options, message):
+    with pytest.raises(ImproperlyConfigured, match=message):
+        PartitionMap(options)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "expected"), [("", "{default}:"), ("app:", "app:{default}:"), ("{app}:", "{app}:")]
+)
+def test_keys_get_a_hash_tag_unless_the_prefix_has_one(prefix, expected):
+    assert PartitionMap({"global_keyprefix": prefix}).get_key_prefix("default") == expected
+
+
+def test_partitions_need_a_cluster():
+    with pytest.raises(ImproperlyConfigured, match="redis-cluster://"):
+        get_partition_map(Connection("redis://", transport_options={"partitions": MAPPING}))
+    with pytest.raises(ImproperlyConfigured, match="redis-cluster://"):
+        select_partition([], load_settings({"strategies_partition": "a"}), Connection("redis://"))
+
+
+def test_a_worker_serves_the_partition_that_its_queues_have_in_common():
+    assert select(["other"]) == "default"
+    assert select(["reports", "exports", Broadcast("news")]) == "a"
+    assert select(["jobs", "reports"]) == "a"
+    assert select(["jobs"], partition="b") == "b"
+
+
+@pytest.mark.parametrize(
+    ("queues", "settings", "message"),
+    [
+        (["jobs"], {}, "Add --partition with one of a, b"),
+        (["reports", "other"], {}, "reports is in a; other is in default"),
+        (["reports"], {"partition": "b"}, "only the queues of partition b"),
+        (["jobs"], {"partition": "typo"}, "must be one of default, a, b"),
+        (["jobs"], {"partition": "a", "group_mode": "fifo"}, "the queue has groups"),
+        (["jobs"], {"partition": "a", "single_active_consumer": ["jobs"]}, "single active"),
+        (["jobs"], {"partition": "a", "limits": {"queues": {"jobs": {"to": 1}}}}, "has a limit"),
+        (["jobs"], {"partition": "a", "limits": {"tenants": {"*": {"to": 1}}}}, "tenant limits"),
+    ],
+)
+def test_what_cannot_span_partitions_is_refused(queues, settings, message):
+    with pytest.raises(ImproperlyConfigured, match=message):
+        select(queues, **settings)
+
+
+@pytest.mark.parametrize(
+    ("routes", "is_refused"),
+    [
+        ({"one": "reports", "two": {"queue": "exports"}}, False),
+        ({"one": "reports", "two": "other"}, True),
+        ({"one": "jobs", "two": "jobs"}, True),
+    ],
+)
+def test_the_tasks_of_a_limit_must_be_routed_to_one_partition(app, routes, is_refused):
+    app.conf.task_routes = routes
+    for name in routes:
+
+        @app.task(name=name, shared=False)
+        @limit(1, name="crm")
+        def task(): ...
+
+    errors = list(find_spanning_limits(app, {}, PartitionMap({"partitions": MAPPING})))
+    assert ["limit crm would apply separately" in str(each) for each in errors] == [
+        True
+    ] * is_refused
+
+
+def test_looking_up_a_route_adds_no_queue_and_survives_a_router_that_needs_arguments(app):
+    app.conf.task_routes = [{"work": "routed"}, lambda name, args, *_, **__: args[0]]
+    assert [get_task_queue(app.tasks[name]) for name in ("work", "late")] == ["routed", "jobs"]
+    assert "routed" not in app.amqp.queues
+
+
+def test_a_single_server_shows_no_partitions(app, send, command):
+    send("a")
+    assert not any(
+        "partition" in command(line) for line in ("status", "status --json", "jobs list --json")
+    )
+    assert len(json.loads(command("jobs list --json"))["jobs"]) == 1
+    assert not [each for each in MetricsCollector(app, 1).collect() if "partition" in each.name]
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "message"),
+    [
+        ("redis-cluster://{server}", {}, "refuses CLUSTER SLOTS"),
+        ("redis-cluster://{server}/1", {}, "only database 0"),
+        ("redis-cluster://{server};redis-cluster://:secret@{server}", {}, "only in host and port"),
+        ("redis-cluster://{server}", {"address_map": {"a": "b"}}, "address_map"),
+        ("redis-cluster://{server}", {"failover_timeout": "long"}, "failover_timeout"),
+    ],
+)
+def test_a_wrong_url_or_option_stops_a_worker(redis, start_worker, url, options, message):
+    url = url.format(server=f"127.0.0.1:{redis.port}")
+    worker = start_worker(broker_url=url, broker_transport_options=options, wait=False)
+    assert worker.wait() == 1
+    assert message in worker.log()
+    assert "Traceback" not in worker.log()
+    assert "secret" not in worker.log()

@@ -1,0 +1,205 @@
+"""Workers, producers and results on a cluster of three shards."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+from collections import Counter
+from functools import partial
+
+import pytest
+from celery import chain, chord, group
+from kombu import Connection, Queue
+
+from celery_strategies import ImproperlyConfigured, StrategyConsumerMixin, UniqueKeyError, publish
+from tests.cluster.project import add_tasks
+from tests.support.redis_cluster import PARTITIONS
+from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
+
+
+@pytest.fixture
+def start(app, start_worker):
+    """Start a worker of the project with limits, unique keys and chords."""
+    add_tasks(app)
+    return partial(start_worker, project="tests.cluster.project")
+
+
+def run_canvas(app):
+    add, total = app.tasks["add"], app.tasks["total"]
+    assert chord([add.s(n, n) for n in range(10)], total.s())().get(30) == 90
+    assert chain(add.s(1, 1), group(add.s(1), add.s(2)), total.s())().get(30) == 7
+    assert group(add.s(n, 1) for n in range(20))().get(30) == list(range(1, 21))
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"])
+def test_canvas_remote_control_and_events_work_in_another_partition(
+    cluster, app, map_queues, start, pool
+):
+    map_queues(jobs="a")
+    worker = wait_for_remote_control(app, start("jobs", "-E", pool=pool, slots=2))
+    run_canvas(app)
+    stats = app.control.inspect([worker.name], timeout=10).stats()
+    assert stats[worker.name]["strategies"]["partition"] == "a"
+
+    events = []
+
+    def on_event(event):
+        events.append(event)
+        receiver.should_stop = True
+
+    with app.connection_for_read() as connection:
+        receiver = app.events.Receiver(connection, handlers={"task-succeeded": on_event})
+        receiver.on_iteration = lambda: app.tasks["add"].delay(2, 3)
+        receiver.capture(timeout=20, wakeup=False)
+    assert events[0]["result"] == "5"
+    assert worker.end() == 0
+    assert "ERROR" not in worker.log()
+
+
+def test_the_url_alone_suffices_also_for_a_stock_worker(cluster, app, start, stock):
+    app.conf.broker_url = app.conf.result_backend = cluster.url.split(";")[0]
+    # The command loads the package through its entry point.
+    worker = wait_for_remote_control(app, start(stock=stock))
+    run_canvas(app)
+    assert all(node.client.keys("celery-task-meta-*") for node in cluster.get_primaries())
+    assert worker.end() == 0
+
+
+@pytest.mark.system
+def test_tls_and_an_acl_work(start_cluster, app, map_queues, start, command, tmp_path):
+    pem, key = tmp_path / "server.pem", tmp_path / "server.key"
+    request = f"openssl req -x509 -newkey rsa:2048 -nodes -out {pem} -keyout {key} -subj /CN=tests"
+    address = ("-addext", "subjectAltName=IP:127.0.0.1")
+    subprocess.run([*request.split(), *address], check=True, capture_output=True)
+    user = "--user shop on >secret ~shop:* &* +@all -@admin -@dangerous +info +cluster|slots"
+    cluster = start_cluster(*user.split(), replicas=False, certificate=(pem, key))
+    url = f"rediss-cluster://shop:secret@127.0.0.1:{cluster.ports[0]}"
+    with Connection(url) as unverified, pytest.raises(Exception, match="CERTIFICATE_VERIFY_FAILED"):
+        unverified.ensure_connection(max_retries=0)
+
+    url += f"?ssl_cert_reqs=required&ssl_ca_certs={pem}"
+    app.conf.broker_url = app.conf.result_backend = f"{url};{url}"
+    map_queues(jobs="a")
+    app.conf.broker_transport_options["global_keyprefix"] = "shop:"
+    app.conf.result_backend_transport_options = {"global_keyprefix": "shop:"}
+    worker = wait_for_remote_control(app, start())
+    run_canvas(app)
+    assert not [each for each in json.loads(command("doctor --json")) if each["is_error"]]
+    assert "secret" not in worker.log() + app.backend.as_uri()
+    assert not any(node.client.acl_log() for node in cluster.nodes)
+
+
+def test_each_partition_of_a_spread_queue_shares_by_weight(
+    cluster, app, map_queues, start, log, command
+):
+    map_queues(jobs=PARTITIONS)
+    app.conf.strategies_fair_share = True
+    signatures = [
+        app.tasks["whose"].s(tenant).set(headers={"fair_key": tenant, "fair_weight": weight})
+        for tenant, weight in {"x": 3, "y": 1, "z": 1}.items()
+        for _ in range(600)
+    ]
+    asyncio.run(publish(*signatures))
+    for partition in PARTITIONS:
+        assert 450 < cluster.get_primary(partition).client.llen(f"{{{partition}}}:jobs") < 750
+    command("pause jobs")
+    workers = [start("jobs", "--partition", partition, pool="solo") for partition in PARTITIONS]
+    wait_until(lambda: "not yet classified" not in command("tenants jobs"), "all are classified")
+    command("resume jobs")
+    entries = [entry.split() for entry in log.wait(1800, 60)]
+    for worker in workers:
+        tenants = [tenant for tenant, name in entries if name == worker.name]
+        assert Counter(tenants[:200]) == {"x": 120, "y": 40, "z": 40}
+
+
+def test_unique_and_debounced_calls_meet_in_one_partition_of_a_spread_queue(
+    cluster, app, map_queues, start, log
+):
+    map_queues(jobs=["a", "b"], reports="c")
+    once, names = app.tasks["once"], [str(n) for n in range(20)]
+    ids = {once.delay(name).id for name in names * 3}
+    assert {each.id for each in asyncio.run(publish(*map(once.s, names)))} == ids
+    assert len(ids) == 20
+    assert all(cluster.get_primary(name).client.llen(f"{{{name}}}:jobs") for name in "ab")
+    assert len({app.tasks["save"].delay(f"draft {n}").id for n in range(10)}) == 1
+    with pytest.raises(UniqueKeyError, match="its keys are in partition a, b"):
+        once.apply_async(["0"], queue="reports")
+
+    for partition in "ab":
+        start("jobs", "--partition", partition, pool="solo")
+    assert sorted(log.wait(21)) == sorted([*names, "draft 9"])
+
+
+def test_a_limited_job_in_another_partition_than_its_limit_is_kept_with_the_reason(
+    cluster, app, map_queues, start, send, log, command
+):
+    map_queues(jobs="a", reports="b")
+    worker = start(pool="solo")
+    send("misplaced", task="limited")
+    worker.wait_for_line("the limits of task limited are in partition b")
+    send("rated", task="rated")  # Celery's rate_limit is one for each worker.
+    assert log.wait(1) == ["rated"]
+    assert "partition b" in command("jobs errors")
+
+
+def test_a_worker_refuses_queues_and_limits_of_other_partitions(cluster, app, map_queues, start):
+    map_queues(jobs=["a", "b"], reports="c")
+    worker = wait_for_remote_control(app, start("jobs", "--partition", "a"))
+    options = {"reply": True, "destination": [worker.name], "timeout": 10}
+    [reply] = app.control.add_consumer("reports", **options)
+    assert "only the queues of partition a" in reply[worker.name]["error"]
+    [reply] = app.control.broadcast("limit", arguments={"queue": "jobs", "to": 1}, **options)
+    assert "spread over the partitions a, b" in reply[worker.name]["error"]
+
+    map_queues(reports=["a", "b"])
+    refused = start(wait=False)
+    assert refused.wait() == 1
+    assert "limit limited would apply separately" in refused.log()
+    assert "Traceback" not in refused.log()
+
+
+def test_a_revoke_reaches_a_partition_whose_first_worker_starts_later(
+    cluster, app, map_queues, start, send, log
+):
+    map_queues(jobs="a", reports="b")
+    send("revoked", "reports", task_id="revoked")
+    send("kept", "reports")
+    worker = wait_for_remote_control(app, start(pool="solo"))
+    app.control.revoke("revoked", reply=True, destination=[worker.name], timeout=10)
+    start("reports", pool="solo")
+    assert log.wait(1) == ["kept"]
+
+
+def test_purge_reaches_every_partition_of_a_queue(cluster, app, map_queues, start, send, command):
+    map_queues(jobs=["a", "b"])
+    send(" ".join("x" * 30), countdown=3600)
+    start("jobs", "--partition", "a", pool="solo")
+    wait_until(lambda: not cluster.get_primary("a").client.exists("{a}:jobs", "{a}:unacked"))
+    assert app.control.purge() == 30
+    assert "No job matches" in command("jobs list")
+
+
+def test_the_mixin_consumes_a_partition_and_kombu_s_own_consumer_says_that_it_cannot(cluster):
+    bodies = []
+
+    class Consumer(StrategyConsumerMixin):
+        connection = Connection(cluster.url, transport_options={"partitions": {"jobs": "a"}})
+        partition = "a"
+
+        def get_consumers(self, consumer, channel):
+            return [consumer([Queue("jobs")], callbacks=[self.receive])]
+
+        def receive(self, body, message):
+            bodies.append(body)
+            message.ack()
+            self.should_stop = True
+
+    with Consumer.connection.clone() as connection:
+        connection.Producer().publish("hello", routing_key="jobs")
+        assert Queue("jobs")(connection).queue_declare(passive=True).message_count == 1
+        with pytest.raises(ImproperlyConfigured, match="queue jobs is in partition a"):
+            connection.Consumer([Queue("jobs")]).consume()
+    Consumer().run()
+    assert bodies == ["hello"]
