@@ -110,7 +110,7 @@ class Fleet:
 
 def compare(pool: str, count: int, rounds: int, jobs: int) -> None:
     """Print a line for each of the two fleets."""
-    tools, fleets = build_tools(1, "WARNING"), {}
+    tools, fleets = build_tools(1), {}
     found: dict[str, list[Round]] = {"celery": [], "strategies": []}
     try:
         for name in found:

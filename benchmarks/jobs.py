@@ -1,4 +1,4 @@
-"""The project that the benchmarks run, for Celery and for Huey: one task that does nothing, or sleeps."""
+"""The project that the benchmarks run, for Celery, Huey and Dramatiq: one task that does nothing, or sleeps."""
 
 from __future__ import annotations
 
@@ -13,24 +13,46 @@ URL = os.environ["BENCHMARK_REDIS"]
 TIMES_KEY = "benchmark:times"
 
 
-def job(seconds: float = 0, mark: bool = False) -> None:
+#: Production settings store each job's result, and acknowledge a job after it has run.
+PRODUCTION = "BENCHMARK_PRODUCTION" in os.environ
+LIBRARY = os.environ.get("BENCHMARK_LIBRARY", "celery")
+
+
+def job(seconds: float = 0, mark: bool = False) -> int:
     """Sleep for *seconds*. With *mark*, record the completion time."""
     if seconds:
         time.sleep(seconds)
     if mark:
         redis.Redis.from_url(URL).rpush(TIMES_KEY, time.time())
+    return 1
 
 
-if "BENCHMARK_HUEY" in os.environ:
+if LIBRARY == "huey":
     from huey import RedisHuey
 
-    app = RedisHuey("jobs", url=URL, results=False)
-    task = app.task()(job)
+    app = RedisHuey("jobs", url=URL, results=PRODUCTION)
+    send = app.task()(job)
+elif LIBRARY == "dramatiq":
+    import dramatiq
+    from dramatiq.brokers.redis import RedisBroker
+    from dramatiq.results import Results
+    from dramatiq.results.backends import RedisBackend
+
+    broker = RedisBroker(url=URL)
+    if PRODUCTION:
+        broker.add_middleware(Results(backend=RedisBackend(url=URL), store_results=True))
+    dramatiq.set_broker(broker)
+    send = dramatiq.actor(job, queue_name="jobs").send
 else:
-    from celery import Celery
+    from celery import Celery, signals
 
     app = Celery("jobs", broker=URL)
-    app.conf.task_ignore_result = True
     app.conf.task_default_queue = "jobs"
+    if PRODUCTION:
+        app.conf.update(result_backend=URL, task_acks_late=True, worker_send_task_events=True)
+    else:
+        app.conf.task_ignore_result = True
     app.conf.update(json.loads(os.environ.get("BENCHMARK_SETTINGS", "{}")))
-    task = app.task(name="job")(job)
+    send = app.task(name="job")(job).delay
+    if "BENCHMARK_MARK_READY" in os.environ:
+        signals.worker_ready.connect(lambda **_: job(mark=True), weak=False)

@@ -10,6 +10,7 @@ import time
 from typing import Any
 
 from celery import states
+from celery.app.defaults import DEFAULTS
 from celery.backends import redis as celery_redis
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.url import maybe_sanitize_url
@@ -66,5 +67,7 @@ class ClusterBackend(celery_redis.RedisBackend):
     def _create_client(self, **params: Any) -> RoutingClient:
         """Return a client that sends each command to the primary of its key."""
         options = self.app.conf.result_backend_transport_options or {}
+        if params["socket_timeout"] == DEFAULTS["redis_socket_timeout"]:
+            del params["socket_timeout"]  # Two minutes is far longer than a failover.
         seeds = parse_seeds(str(self.url).split(";"))
         return RoutingClient(Cluster(seeds, params, options, "result_backend_transport_options"))

@@ -29,6 +29,8 @@ DEFAULT_SOCKET_TIMEOUT, DEFAULT_CONNECT_TIMEOUT = 10, 2
 MIN_RESEND_DELAY, MAX_RESEND_DELAY = 0.01, 0.25
 #: The shortest time between two ``CLUSTER SLOTS`` of one process, in seconds.
 DISCOVERY_INTERVAL = 0.5
+#: Those of the result backend's commands that are safe to repeat. Its scripts recognize a repeated call.
+IDEMPOTENT_COMMANDS = ("GET", "SET", "DEL", "EXPIRE", "EVAL", "EVALSHA")
 
 
 class RefusedError(exceptions.ConnectionError):
@@ -334,14 +336,20 @@ def _get_error_code(error: exceptions.RedisError) -> str:
     return next(known, None) or str(error).partition(" ")[0]
 
 
-def resend(operation: Callable[[], T], timeout: float) -> T:
-    """Call *operation* until it does not raise RefusedError, for up to *timeout* seconds."""
+def resend(operation: Callable[[], T], timeout: float, *, is_idempotent: bool = False) -> T:
+    """Call *operation* until it does not raise RefusedError, for up to *timeout* seconds.
+
+    An idempotent operation is also repeated if a node has failed before it replied.
+    """
     deadline, delay = time.monotonic() + timeout, 0.0
     while True:
         try:
             return operation()
-        except RefusedError:
-            if time.monotonic() + delay >= deadline:
+        except (ClusterUnreachableError, exceptions.AuthenticationError):
+            raise
+        except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
+            may_repeat = is_idempotent or isinstance(error, RefusedError)
+            if not may_repeat or time.monotonic() + delay >= deadline:
                 raise
         time.sleep(delay)
         delay = min(max(2 * delay, MIN_RESEND_DELAY), MAX_RESEND_DELAY)
@@ -394,7 +402,9 @@ class RoutingClient(ResendingClient):
     def execute_command(self, *args: Any, **options: Any) -> Any:
         """Run a command on the primary of its first key."""
         return resend(
-            lambda: self._get_client(args).execute_command(*args, **options), self.failover_timeout
+            lambda: self._get_client(args).execute_command(*args, **options),
+            self.failover_timeout,
+            is_idempotent=args[0] in IDEMPOTENT_COMMANDS,
         )
 
     def get_pool(self, command: Sequence[Any]) -> redis.ConnectionPool:
@@ -417,7 +427,7 @@ class RoutingClient(ResendingClient):
                     values.update(zip(own_keys, pipeline.execute(), strict=True))
             return [values[key] for key in keys]
 
-        return resend(attempt, self.failover_timeout)
+        return resend(attempt, self.failover_timeout, is_idempotent=True)
 
     def register_script(self, script: Any) -> Any:
         """Return a function that runs a script with ``EVAL``, since each node has a script cache of its own."""

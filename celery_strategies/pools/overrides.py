@@ -13,7 +13,9 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from celery_strategies.backends.storing import add_shortcut, remove_shortcut
 from celery_strategies.broker.models import with_sequence_header
+from celery_strategies.pools import upstream
 from celery_strategies.pools.coroutines import defer_retry
 from celery_strategies.pools.running import find_slot, note_raised_exception
 from celery_strategies.utils import override_item
@@ -49,6 +51,12 @@ def override_app(app: Celery) -> Iterator[None]:
         for name, value in settings.items():
             stack.enter_context(override_item(changes, _get_first_key(app, name), value))
         stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
+        # Each thread has a backend of its own.
+        create_backend = upstream.get_backend_factory(app)
+        stack.enter_context(
+            override_item(vars(app), "_get_backend", lambda: add_shortcut(create_backend()))
+        )
+        stack.callback(remove_shortcut, add_shortcut(app.backend))
         # Another worker in this process may connect and disconnect the same function.
         receiver = partial(note_raised_exception)
         signals.task_failure.connect(receiver, weak=False)

@@ -31,6 +31,11 @@ def discard(request: Request, reason: str) -> None:
     announce(reason, terminated=False, signum=None, expired=False)
 
 
+def get_backend_factory(app: Celery) -> Callable[[], Any]:
+    """Return the method with which an app creates the result backend of a thread. Its name is ``_get_backend``."""
+    return getattr(app, "_get_backend")  # noqa: B009  # The stubs lack it.
+
+
 def set_context_key(task: Task, get_key: Callable[[], object]) -> None:
     """Make Celery look up the current task and its request by *get_key* rather than by the thread's id."""
     stacks: tuple[Any, ...] = (task_stack, task.request_stack)

@@ -48,6 +48,12 @@ class Sidecar:
         if (notifier := open_exit_notifier(context.info.pid)) is not None:
             self._interrupt_fds.append(notifier)
 
+    @property
+    def next_run(self) -> float:
+        """When the next duty is due."""
+        duties = (self.heartbeat, self.promoter, self.classifier, self.batches, self.waker)
+        return min(duty.next_run for duty in duties)
+
     def run(self) -> None:
         """Run until the worker stops, reconnecting as needed. If the main process died, recover its jobs."""
         self.context.table.worker.sidecar_started = True
@@ -55,7 +61,7 @@ class Sidecar:
             try:
                 self._connect()
                 while self._is_worker_running():
-                    self._run_duties()
+                    self.run_duties()
                     self._wait()
             except REDIS_ERRORS as error:
                 self._on_redis_error(error)
@@ -77,7 +83,7 @@ class Sidecar:
             self.heartbeat.next_run = 0.0
             self.waker.on_queues_changed()
 
-    def _run_duties(self) -> None:
+    def run_duties(self) -> None:
         """Run each duty that is due."""
         self.context.control_log.replay(self._apply)
         now = time.monotonic()
@@ -119,8 +125,7 @@ class Sidecar:
 
         A changed key then wakes a slot. A notification makes the promoter due, and plans when tracking resumes.
         """
-        duties = (self.heartbeat, self.promoter, self.classifier, self.batches, self.waker)
-        timeout = min(duty.next_run for duty in duties) - time.monotonic()
+        timeout = self.next_run - time.monotonic()
         if self.context.connection.wait_for_invalidation(timeout, self._interrupt_fds):
             self.waker.on_invalidation()
         if self.context.sidecar_wakeup.drain(4096):

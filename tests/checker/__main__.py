@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.checker.checks import find_violations
 from tests.checker.configuration import (
     Configuration,
+    draw_cluster_configuration,
     draw_configuration,
     draw_recovery_configuration,
 )
@@ -70,6 +71,7 @@ def parse_arguments() -> argparse.Namespace:
         action="store_true",
         help="measure how soon killed jobs run again on idle slots",
     )
+    add("--cluster", action="store_true", help="use a Redis Cluster, with failover and resharding")
     add("--package", type=Path, metavar="CHECKOUT", help="test the package of another checkout")
     add(
         "--logs",
@@ -148,7 +150,8 @@ def main() -> int:
     options, summary, began_at = parse_arguments(), Summary(), time.monotonic()
     root = (options.logs or Path(tempfile.mkdtemp(prefix="checker-"))).resolve()
     root.mkdir(parents=True, exist_ok=True)
-    draw = draw_recovery_configuration if options.recovery else draw_configuration
+    draw = draw_cluster_configuration if options.cluster else draw_configuration
+    draw = draw_recovery_configuration if options.recovery else draw
     configs = [draw(seed) for seed in options.seeds]
     with tempfile.TemporaryDirectory() as overlay:
         if (

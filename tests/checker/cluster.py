@@ -9,6 +9,7 @@ import tempfile
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,12 @@ from tests.checker.configuration import JOBS, QUEUES, Configuration, WorkerSpec,
 from tests.checker.events import Event, Journal
 from tests.checker.network import Proxy
 from tests.checker.processes import Launcher, Monitor, read_proc, send_signal
+from tests.support.redis_cluster import RedisCluster
 from tests.support.redis_server import RedisServer
 from tests.support.worker import GREEN_POOLS
+
+#: In seconds. The checker overloads its machine, which must not make the nodes replace each other.
+NODE_TIMEOUT = 8
 
 
 @dataclass(eq=False)
@@ -47,13 +52,22 @@ class Cluster:
         self.journal = Journal(folder)
         self.monitor = Monitor(self.journal)
         self.workers: list[Worker] = []
+        self.redis_cluster: RedisCluster | None = None
 
     def start(self) -> None:
         """Start the servers and two workers, and a stock worker if the configuration has one."""
         config = self.config
-        self.broker, self.backend = self.start_redis(), RedisServer(self.folder)
+        self.backend = RedisServer(self.folder)
+        if config.cluster:
+            self.redis_cluster = RedisCluster(self.folder, node_timeout=NODE_TIMEOUT)
+        #: On a cluster, the primary of the workers' partition.
+        self.broker = (
+            self.redis_cluster.get_primary(config.partition)
+            if self.redis_cluster
+            else self.start_redis()
+        )
         self.app = Celery("checker")
-        self.app.conf.update(self._build_settings(WorkerSpec(), Proxy(lambda: self.broker.port)))
+        self.app.conf.update(self._build_settings(WorkerSpec(), self._create_proxy()))
         # Green workers are the slowest to start, and only prefork has children.
         needs_prefork = config.pool in GREEN_POOLS or any("child" in kind for kind in config.faults)
         self.launch(WorkerSpec(config.pool, config.lease))
@@ -76,7 +90,7 @@ class Cluster:
     def launch(self, spec: WorkerSpec) -> Worker:
         """Start a worker without waiting for it."""
         self._launched += 1
-        name, proxy = f"w{self._launched}", Proxy(lambda: self.broker.port)
+        name, proxy = f"w{self._launched}", self._create_proxy()
         is_stock = spec.release == "stock"
         arguments = [
             *("-A", "tests.checker.project", "worker", "-n", f"{name}@checker", "-l", "INFO"),
@@ -122,6 +136,10 @@ class Cluster:
         main = [pid for pid in family if pid == worker.pid]
         return {"main": main, "sidecar": sidecars, "child": children[:1], "container": family}[part]
 
+    def get_primaries(self) -> list[RedisServer]:
+        """Return the servers that have the broker's keys."""
+        return self.redis_cluster.get_primaries() if self.redis_cluster else [self.broker]
+
     def get_clock(self) -> float:
         """Return a time in seconds that stands still during stalls."""
         return time.monotonic() - self.monitor.stalled
@@ -163,7 +181,20 @@ class Cluster:
         settings = build_settings(self.config, spec)
         if not hasattr(Settings, "unknown_task_grace"):  # An older checkout, given with --package.
             del settings["strategies_unknown_task_grace"]
-        return {**settings, "broker_url": proxy.url, "result_backend": self.backend.url}
+        url = f"redis://{proxy.addresses[0]}/0"
+        if self.redis_cluster:
+            url = f"redis-cluster://{proxy.addresses[0]}"
+            announced = (f"127.0.0.1:{port}" for port in self.redis_cluster.ports)
+            settings["broker_transport_options"]["address_map"] = dict(
+                zip(announced, proxy.addresses, strict=True)
+            )
+        return {**settings, "broker_url": url, "result_backend": self.backend.url}
+
+    def _create_proxy(self) -> Proxy:
+        """Return a proxy to the current primary, or to each node of a cluster."""
+        if self.redis_cluster:
+            return Proxy(*(partial(int, port) for port in self.redis_cluster.ports))
+        return Proxy(lambda: self.broker.port)
 
     def _record_stock_jobs(self, reply: bytes) -> None:
         """Record the jobs in a reply to the stock worker, which may lose them before any signal is sent."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
@@ -17,12 +17,13 @@ FaultKind: TypeAlias = Literal[
     "cut:short", "cut:long", "silent:short", "silent:long", "slow:short", "slow:long",
     "drop_replies:short", "drop_replies:long",
     "redis_restart:short", "redis_restart:long", "redis_failover", "redis_full", "redis_flush",
-    "deploy", "old_worker",
+    "deploy", "old_worker", "redis_reshard",
 ]  # fmt: skip
 #: A field of :class:`Configuration` and one of its values.
 Choice: TypeAlias = tuple[str, object]
 
-FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
+#: Those of a single server.
+FAULT_KINDS = tuple(kind for kind in get_args(FaultKind) if kind != "redis_reshard")
 FAULTS_PER_SEED = 5
 #: Every allowed pair of choices occurs in each block of this many seeds.
 BLOCK_SIZE = 200
@@ -92,6 +93,8 @@ class Configuration:
     faults: tuple[FaultKind, ...] = ()
     #: Run one job at a time, so that a killed job finds an idle slot.
     measure_recovery: bool = False
+    #: The broker is a Redis Cluster with three primaries and three replicas.
+    cluster: bool = False
 
     def __str__(self) -> str:
         return " ".join(
@@ -99,6 +102,11 @@ class Configuration:
             for name, value in vars(self).items()
             if value
         )
+
+    @property
+    def partition(self) -> str:
+        """Where a cluster has the workers' queues. Stock workers read only the default partition."""
+        return "default" if self.stock_worker else "a"
 
     def get_ack_modes(self) -> tuple[Acks, ...]:
         """Return the ack modes of the app's tasks. A poison job needs one that is redelivered."""
@@ -132,7 +140,7 @@ DIMENSIONS: dict[str, tuple[Any, ...]] = {
     **{
         name: (False, True)
         for name, default in vars(Configuration()).items()
-        if default is False and name != "measure_recovery"
+        if default is False and name not in ("measure_recovery", "cluster")
     },
 }
 
@@ -146,6 +154,18 @@ def is_allowed(choices: dict[str, Any]) -> bool:
 def draw_configuration(seed: int) -> Configuration:
     """Return the configuration of a seed."""
     return _draw_block(seed // BLOCK_SIZE)[seed % BLOCK_SIZE]
+
+
+def draw_cluster_configuration(seed: int) -> Configuration:
+    """Return the configuration of a seed on a cluster. Its faults always include a failover and a resharding."""
+    drawn = draw_configuration(seed)
+    # The nodes have no append-only file: a cluster relies on its replicas.
+    faults = [
+        kind for kind in drawn.faults if not kind.startswith(("redis_restart", "redis_failover"))
+    ]
+    faults = [*faults[: FAULTS_PER_SEED - 2], "redis_failover", "redis_reshard"]
+    random.Random(seed).shuffle(faults)
+    return replace(drawn, faults=tuple(faults), cluster=True)
 
 
 def draw_recovery_configuration(seed: int) -> Configuration:
@@ -216,6 +236,8 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_max_deliveries": MAX_DELIVERIES,
         "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
     }
+    if config.cluster:
+        settings["broker_transport_options"]["partitions"] = dict.fromkeys(QUEUES, config.partition)
     if worker.release == "old":
         return settings
     if config.single_active:

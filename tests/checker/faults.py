@@ -6,6 +6,7 @@ import random
 import signal
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, cast
 
@@ -14,6 +15,9 @@ from tests.checker.configuration import JOBS, UNKNOWN_TASK_GRACE, FaultKind, Wor
 from tests.checker.network import Mode
 from tests.checker.processes import send_signal
 from tests.checker.workload import Workload
+
+#: Seconds between two batches of a resharding, so that jobs end while the keys are on two nodes.
+MIGRATION_PAUSE = 0.05
 
 
 class Injector:
@@ -38,6 +42,8 @@ class Injector:
                 self.freeze(kind, victim, part, seconds if length else lease + 0.5)
             case ["redis", "restart"]:
                 self.restart_redis(kind, seconds)
+            case ["redis", "failover" | "reshard" as change] if self.config.cluster:
+                self.change_primary(change)
             case ["redis", "failover"]:
                 self.fail_over()
             case ["redis", "full"]:
@@ -114,6 +120,24 @@ class Injector:
             self.workload.sleep(0.5)
             old.stop(signal.SIGKILL)
 
+    def change_primary(self, change: str) -> None:
+        """Fail over or reshard the workers' partition, while the workload goes on."""
+        nodes, partition = self.cluster.redis_cluster, self.config.partition
+        assert nodes is not None
+        self.workload.publish_mixed(4)
+        with ThreadPoolExecutor(1) as executor, self._record(f"redis_{change}"):
+            if change == "failover":
+                done = executor.submit(nodes.fail_over, partition)
+            else:
+                done = executor.submit(
+                    nodes.reshard, partition, lambda: time.sleep(MIGRATION_PAUSE)
+                )
+            while not done.done():
+                self.workload.publish_mixed(1)
+                self.workload.sleep(0.2)
+            done.result()
+        self.cluster.broker = nodes.get_primary(partition)
+
     def fill_redis(self) -> None:
         """Make the broker refuse every command that needs memory."""
         with self._record("redis_full"):
@@ -124,7 +148,8 @@ class Injector:
     def flush_redis(self) -> None:
         """Delete all keys. The runner does this before the first job, so only the workers' state is lost."""
         with self._record("redis_flush"):
-            self.cluster.broker.client.flushall()
+            for server in self.cluster.get_primaries():
+                server.client.flushall()
 
     def publish_poison(self) -> None:
         """Publish a job that kills every process that runs it."""

@@ -27,7 +27,15 @@ LOG_DELAY = 1.5
 #: The resolution of the search for the time at which a lease expired, in seconds.
 STEP = 0.1
 
-NETWORK_FAULTS = ("cut", "silent", "slow", "drop_replies", "redis_restart", "redis_failover")
+NETWORK_FAULTS = (
+    "cut",
+    "silent",
+    "slow",
+    "drop_replies",
+    "redis_restart",
+    "redis_failover",
+    "redis_reshard",
+)
 WORKER_FREEZES = ("freeze_main", "freeze_container")
 
 

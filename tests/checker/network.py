@@ -20,16 +20,20 @@ LATENCY = 0.15
 
 
 class Proxy:
-    """Forward connections to the current primary, from a thread that runs until the process exits."""
+    """Forward connections from a thread that runs until the process exits.
 
-    def __init__(self, get_port: Callable[[], int]) -> None:
+    Args:
+        *get_ports: For each port on which to listen, a function that returns the port to which to forward.
+    """
+
+    def __init__(self, *get_ports: Callable[[], int]) -> None:
         self.on_reply: Callable[[bytes], None] | None = None
-        self._get_port = get_port
         self._mode: Mode = "healthy"
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.url = f"redis://127.0.0.1:{self._listener.getsockname()[1]}/0"
+        self._targets = {socket.create_server(("127.0.0.1", 0)): each for each in get_ports}
+        self.addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in self._targets]
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._listener, selectors.EVENT_READ)
+        for listener in self._targets:
+            self._selector.register(listener, selectors.EVENT_READ)
         self._peers: dict[socket.socket, socket.socket] = {}
         self._damaged: set[socket.socket] = set()
         #: The time of receipt, the source, and the data, which is empty at the end of a stream.
@@ -49,15 +53,15 @@ class Proxy:
             ready = self._selector.select(0.03 if self._in_transit else None)
             with self._lock:
                 for key, _ in ready:
-                    if key.fileobj is self._listener:
-                        self._accept()
+                    if key.fileobj in self._targets:
+                        self._accept(key.fileobj)
                     elif key.fileobj in self._peers:
                         self._receive(key.fileobj, is_reply=key.data)
                 self._deliver()
 
-    def _accept(self) -> None:
-        client, server = self._listener.accept()[0], socket.socket()
-        if self._mode == "cut" or server.connect_ex(("127.0.0.1", self._get_port())):
+    def _accept(self, listener: socket.socket) -> None:
+        client, server = listener.accept()[0], socket.socket()
+        if self._mode == "cut" or server.connect_ex(("127.0.0.1", self._targets[listener]())):
             client.close()
             server.close()
             return

@@ -21,7 +21,8 @@ from tests.checker.workload import TIMEOUT, Workload
 
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
-    r"_kombu\.binding.*|strategies:(queues|audit_log:\w+|\{\w+\}:(state|wakeup|dead|evictable))"
+    r"_kombu\.binding.*|strategies:(queues|partitions|outbox|received|audit_log:\w+|"
+    r"\{\w+\}:(state|wakeup|dead|evictable))"
 )
 
 
@@ -142,13 +143,19 @@ def _record_final_state(workload: Workload) -> None:
             journal.record(
                 kind, letter.order[0] / 1000, job=job.id, text=letter.error or letter.reason
             )
-    client: Any = cluster.broker.client
+    for server in cluster.get_primaries():
+        _record_leftover_keys(cluster, server.client)
+
+
+def _record_leftover_keys(cluster: Cluster, client: Any) -> None:
     prefix = cluster.app.conf.broker_transport_options.get("global_keyprefix", "")
     for key in client.keys("*"):
-        is_permanent = re.fullmatch(PERMANENT_KEYS, key.removeprefix(prefix))
+        is_permanent = re.fullmatch(
+            PERMANENT_KEYS, re.sub(r"^\{\w+\}:", "", key.removeprefix(prefix))
+        )
         if (
             not key.startswith(prefix)
             or ":unique" in key
             or (client.ttl(key) == -1 and not is_permanent)
         ):
-            journal.record("leftover", text=key)
+            cluster.journal.record("leftover", text=key)

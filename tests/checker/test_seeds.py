@@ -45,3 +45,9 @@ def test_killed_jobs_run_again_within_their_bars(tmp_path):
     output = run_checker("--recovery", "--seeds", "2-3", "--logs", tmp_path)
     for part in ("child", "main", "container"):
         assert f": {part}" in output
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_guarantees_hold_on_a_cluster(tmp_path):
+    run_checker("--cluster", "--seeds", "0-3", "--logs", tmp_path)

@@ -70,7 +70,8 @@ def test_a_migrating_slot_refuses_a_script_before_it_has_changed_anything(
 def test_20_reshardings_and_20_failovers_lose_and_double_nothing(
     start_cluster, app, map_queues, start_worker, log
 ):
-    cluster = start_cluster()
+    # Nodes gossip, and may vote again, the sooner the shorter their timeout is.
+    cluster = start_cluster(node_timeout=4)
     add_tasks(app)
     map_queues(jobs=["a", "b"], ledger="c")
     app.conf.update(strategies_fair_share=True, strategies_single_active_consumer=["ledger"])
@@ -92,7 +93,7 @@ def test_20_reshardings_and_20_failovers_lose_and_double_nothing(
         header = [app.tasks["add"].s(number, each) for each in range(3)]
         assert chord(header, app.tasks["total"].s())().get(60) == 3 * number + 3
 
-    with keep_calling(publish, 0.005) as published, keep_calling(run_chord, 0.2) as chords:
+    with keep_calling(publish, 0.01) as published, keep_calling(run_chord, 0.2) as chords:
         for name in islice(cycle([*PARTITIONS, "default"]), 20):
             for disrupt in (cluster.reshard, cluster.fail_over):
                 before = len(published)

@@ -1,0 +1,279 @@
+"""Measure what limits a large installation.
+
+    python3 benchmarks/scale.py [upkeep] [queues] [recovery] [flood] [partitions]
+
+upkeep      the Redis CPU time for 1,000 workers of 16 busy slots, which run the sidecar's own code in this process
+queues      the commands that a real, idle worker with 300 queues causes, including those in scripts
+recovery    the Redis time for recovering a dead worker, by the number of its jobs
+flood       how soon a tenant's job starts behind 500,000 jobs of another, which were queued while no worker ran
+partitions  the Redis CPU time for each job on a single server, and on the busiest shard of three
+"""
+
+from __future__ import annotations
+
+import argparse
+import heapq
+import json
+import os
+import resource
+import signal
+import sys
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+HERE = Path(__file__).resolve().parent
+sys.path[0] = str(HERE.parent)
+
+from tools import environment  # noqa: E402
+
+if __name__ == "__main__":
+    environment.activate("test")
+
+from celery import Celery  # noqa: E402
+from kombu import Connection  # noqa: E402
+
+from benchmarks.speed import TIMES_KEY, Tool, build_tools, get_redis_cpu_time, run_worker  # noqa: E402
+from celery_strategies.broker.connect import open_store  # noqa: E402
+from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo  # noqa: E402
+from celery_strategies.broker.store import Store  # noqa: E402
+from celery_strategies.ipc.control_log import AddQueue  # noqa: E402
+from celery_strategies.ipc.reports import ReportWriter  # noqa: E402
+from celery_strategies.ipc.shared import WorkerConfig  # noqa: E402
+from celery_strategies.ipc.table import Phase  # noqa: E402
+from celery_strategies.publishing.batch import publish_batch  # noqa: E402
+from celery_strategies.sidecar.context import SidecarConfig, SidecarContext  # noqa: E402
+from celery_strategies.sidecar.main import Sidecar  # noqa: E402
+from tests.support.redis_cluster import PARTITIONS, RedisCluster  # noqa: E402
+from tests.support.redis_server import RedisServer  # noqa: E402
+from tests.support.waiting import wait_until  # noqa: E402
+
+FAIR = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
+Figures = dict[str, float]
+
+
+@contextmanager
+def run_redis() -> Iterator[RedisServer]:
+    """Run a server that logs every call of more than a millisecond."""
+    options = ("--slowlog-log-slower-than", "1000", "--slowlog-max-len", "100000")
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        closing(RedisServer(Path(folder), *options)) as server,
+    ):
+        yield server
+
+
+def get_longest_call_ms(server: RedisServer) -> float:
+    """Return the duration of the longest call since the slow log was reset, or 1 if none was longer."""
+    entries: Any = server.client.slowlog_get(100_000)
+    return max((entry["duration"] for entry in entries), default=1000) / 1000
+
+
+def fill(server: RedisServer, count: int, tenant: str, *, mark: bool = False) -> None:
+    """Push copies of a stock producer's message to the queue ``jobs``."""
+    with Celery(broker=server.url) as app:
+        task_id = app.send_task("job", (0, mark), queue="model", headers={"fair_key": tenant}).id
+    model: Any = server.client.rpop("model")
+    for start in range(0, count, 1000):
+        copies = (
+            model.replace(task_id, str(uuid.uuid4())) for _ in range(min(1000, count - start))
+        )
+        server.client.lpush("jobs", *copies)
+
+
+def reserve(store: Store, worker_id: str, slots: int) -> None:
+    """Let each slot of a registered worker fetch a job."""
+    for slot in range(slots):
+        assert store.fetch(worker_id, slot, [QueueSpec("jobs")])
+
+
+def create_busy_sidecar(url: str, slots: int, reports: ReportWriter) -> Sidecar:
+    """Return the sidecar of a worker with three queues, whose slots all run a job."""
+    name = uuid.uuid4().hex[:12]
+    worker = WorkerConfig(name, WorkerInfo(name, os.getpid(), time.time()), ("job",), slots)
+    context = SidecarContext(SidecarConfig(worker, [Connection(url)], None, 5), reports)
+    for position, queue in enumerate(("jobs", "reports", "emails")):
+        context.control_log.broadcast(AddQueue(QueueSpec(queue), FAIR, position))
+    context.table.worker.peak_slots = slots
+    for slot in range(slots):
+        context.table.phases[slot] = Phase.RUNNING
+    sidecar = Sidecar(context)
+    sidecar.run_duties()
+    reserve(context.store, name, slots)
+    return sidecar
+
+
+def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 60) -> Figures:
+    """Run the sidecars of a fleet in which no job ends, while more jobs wait."""
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    with run_redis() as server, open(os.devnull, "wb") as discard:  # noqa: PTH123
+        fill(server, workers * slots + 1000, "acme")
+        reports, sidecars = ReportWriter(discard.fileno()), list[Sidecar]()
+        schedule: list[tuple[float, int]] = []
+
+        def run_until(deadline: float) -> None:
+            while schedule and schedule[0][0] < deadline:
+                due_at, number = schedule[0]
+                time.sleep(max(0, due_at - time.monotonic()))
+                sidecars[number].run_duties()
+                heapq.heapreplace(
+                    schedule, (max(sidecars[number].next_run, time.monotonic()), number)
+                )
+
+        for number in range(workers):
+            sidecars.append(create_busy_sidecar(server.url, slots, reports))
+            heapq.heappush(schedule, (time.monotonic(), number))
+            run_until(time.monotonic())
+        run_until(time.monotonic() + 10)
+        server.client.slowlog_reset()
+        before, start = get_redis_cpu_time(server), time.monotonic()
+        run_until(start + seconds)
+        share = (get_redis_cpu_time(server) - before) / (time.monotonic() - start)
+        assert server.client.hlen("unacked") == workers * slots, "a worker has lost its lease"
+        return {"percent of a core": 100 * share, "longest call, ms": get_longest_call_ms(server)}
+
+
+def measure_queues(count: int = 300, seconds: float = 60) -> Figures:
+    """Count the commands of one idle worker with four slots, with and without fair share."""
+    tools, servers = build_tools(4), {}
+    queues = ",".join(f"queue-{number}" for number in range(count))
+    with ExitStack() as stack:
+        for label, name in (("plain", "strategies prefork"), ("fair share", "tenants prefork")):
+            servers[label] = server = stack.enter_context(run_redis())
+            tool = Tool((*tools[name].command, "-Q", queues), tools[name].env)
+            stack.enter_context(run_worker(tool, server.url, server.folder / "worker.log"))
+            wait_until(lambda: server.client.exists("strategies:{queue-0}:consumers"), timeout=60)  # noqa: B023
+        time.sleep(5)
+        for server in servers.values():
+            server.client.config_resetstat()
+        time.sleep(seconds)
+        stats: dict[str, Any] = {
+            label: each.client.info("stats") for label, each in servers.items()
+        }
+    return {
+        f"commands a second, {label}": each["total_commands_processed"] / seconds
+        for label, each in stats.items()
+    }
+
+
+def measure_recovery() -> Figures:
+    """Unregister crashed workers of three sizes."""
+    figures = {}
+    for slots in (100, 1000, 10_000):
+        with run_redis() as server, closing(open_store(Connection(server.url))) as store:
+            fill(server, slots, "acme")
+            store.heartbeat("dead", WorkerInfo("dead", queues=("jobs",)))
+            reserve(store, "dead", slots)
+            server.client.slowlog_reset()
+            before = get_redis_cpu_time(server)
+            assert store.unregister("dead", max_deliveries=5) == (slots, 0)
+            figures[f"µs for each of {slots:,} jobs"] = (
+                (get_redis_cpu_time(server) - before) / slots * 1e6
+            )
+            figures["longest call, ms"] = max(
+                figures.pop("longest call, ms", 0), get_longest_call_ms(server)
+            )
+    return figures
+
+
+def measure_flood(count: int = 500_000, rounds: int = 3) -> Figures:
+    """Start a worker on a backlog that ends with the one job of a small tenant."""
+    tool = build_tools(4)["tenants prefork"]
+    tool = Tool(tool.command, {**tool.env, "BENCHMARK_MARK_READY": "1"})
+    waits, longest = [], []
+    for _ in range(rounds):
+        with run_redis() as server:
+            fill(server, count, "whale")
+            fill(server, 1, "minnow", mark=True)
+            server.client.slowlog_reset()
+            with run_worker(tool, server.url, server.folder / "worker.log"):
+                wait_until(lambda: server.client.llen(TIMES_KEY) == 2, "the job runs", 120, 0.1)
+            ready_at, started_at = map(float, server.client.lrange(TIMES_KEY, 0, -1))
+            waits.append(started_at - ready_at)
+            longest.append(get_longest_call_ms(server))
+    return {"seconds from ready to start": median(waits), "longest call, ms": median(longest)}
+
+
+def measure_busiest(url: str, servers: Sequence[RedisServer], folder: Path) -> tuple[float, float]:
+    """Run three workers. Return the CPU microseconds per job of the busiest server, with a backlog and without."""
+    is_cluster, tool = len(servers) > 1, build_tools(2)["strategies prefork"]
+    options = (
+        {"broker_transport_options": {"partitions": {"jobs": PARTITIONS}}} if is_cluster else {}
+    )
+    env = {**tool.env, "BENCHMARK_SETTINGS": json.dumps(options)}
+
+    def count_done() -> int:
+        return sum(
+            int(value)
+            for server in servers
+            for key in server.client.keys("*{jobs}:stats")
+            for field, value in server.client.hgetall(key).items()
+            if field.startswith("succeeded")
+        )
+
+    def measure(count: int, publish: Callable[[], object]) -> float:
+        expected, before = count_done() + count, list(map(get_redis_cpu_time, servers))
+        publish()
+        wait_until(lambda: count_done() == expected, "all jobs have run", 120, 0.25)
+        used = (get_redis_cpu_time(each) - old for each, old in zip(servers, before, strict=True))
+        return max(used) / count * 1e6
+
+    with ExitStack() as stack, Celery(broker=url, config_source=options) as app:
+        for name in PARTITIONS:
+            command = (*tool.command, "-n", name, *(("--partition", name) if is_cluster else ()))
+            stack.enter_context(run_worker(Tool(command, env), url, folder / f"{name}.log"))
+        wait_until(lambda: len(app.control.ping()) == 3, "the workers are ready", 60)
+        signature = app.signature("job", queue="jobs")
+
+        def trickle() -> None:
+            for _ in range(1500):
+                signature.delay()
+                time.sleep(0.004)
+
+        measure(100, lambda: publish_batch([signature] * 100))
+        return measure(15_000, lambda: publish_batch([signature] * 15_000)), measure(1500, trickle)
+
+
+def measure_partitions(rounds: int = 3) -> Figures:
+    """Compare a queue on one server with the same queue spread over three shards. Neither has replicas."""
+    samples = []
+    for _ in range(rounds):
+        with run_redis() as server:
+            single = measure_busiest(server.url, [server], server.folder)
+            with closing(RedisCluster(server.folder, replicas=False)) as cluster:
+                spread = measure_busiest(cluster.url, cluster.nodes, server.folder)
+        samples.append((*single, *spread, 100 * spread[0] / single[0], 100 * spread[1] / single[1]))
+    kinds = ("single server, µs", "busiest shard, µs", "busiest shard, percent")
+    names = [f"{kind}, {load}" for kind in kinds for load in ("backlog", "near-empty")]
+    return dict(zip(names, map(median, zip(*samples, strict=True)), strict=True))
+
+
+MEASUREMENTS: dict[str, Callable[[], Figures]] = {
+    "queues": measure_queues,
+    "recovery": measure_recovery,
+    "flood": measure_flood,
+    "partitions": measure_partitions,
+    "upkeep": measure_upkeep,  # Last, because it leaves thousands of files open.
+}
+
+
+def main() -> None:
+    """Run the measurements selected on the command line and print their figures."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="default: all")
+    for name in parser.parse_args().names or MEASUREMENTS:
+        for label, value in MEASUREMENTS[name]().items():
+            print(f"{name:11} {label:36} {value:8.1f}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,85 @@
+"""Workers store the same results as Celery's backend does, in fewer round trips."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+
+import pytest
+from celery.app.task import Context
+from celery.backends.redis import RedisBackend
+
+from celery_strategies.backends.storing import add_shortcut
+from celery_strategies.pools.overrides import override_app
+
+STATES = {
+    "STARTED": {"pid": 1},
+    "SUCCESS": 3,
+    "RETRY": ValueError("again"),
+    "FAILURE": KeyError("no"),
+}
+
+
+def observe(redis, backend, states):
+    """Store states, and return what is published, what is stored in the end, and whether that expires."""
+    redis.client.flushall()
+    with redis.client.pubsub() as pubsub:
+        pubsub.subscribe("celery-task-meta-id", "end")
+        assert [pubsub.get_message(timeout=10)["type"] for _ in range(2)] == ["subscribe"] * 2
+        request = Context(
+            id="id", task="work", args=[1], kwargs={}, group="group", parent_id="parent"
+        )
+        for state in states:
+            backend.store_result("id", STATES[state], state, request=request)
+        redis.client.publish("end", "")
+        values = list(iter(lambda: pubsub.get_message(timeout=10)["data"], ""))
+    metas = [json.loads(value) for value in (*values, redis.client.get("celery-task-meta-id"))]
+    comparable = [{**meta, "date_done": bool(meta["date_done"])} for meta in metas]
+    return comparable, round(redis.client.ttl("celery-task-meta-id"), -2)
+
+
+@pytest.mark.parametrize("expires", [1000, None])
+@pytest.mark.parametrize("extended", [False, True])
+def test_every_sequence_of_states_is_stored_and_published_as_by_celery(
+    app, redis, expires, extended
+):
+    app.conf.update(result_expires=expires, result_extended=extended, result_failure_expires=500)
+    stock, ours = (RedisBackend(app=app, url=redis.url) for _ in range(2))
+    for states in product(STATES, repeat=2):
+        assert observe(redis, add_shortcut(ours), states) == observe(redis, stock, states)
+
+
+def count_transactions(redis, backend, task_id):
+    redis.client.config_resetstat()
+    backend.mark_as_done(task_id, 1)
+    assert backend.get_result(task_id) == 1
+    return redis.client.info("commandstats").get("cmdstat_exec", {}).get("calls", 0)
+
+
+def test_the_backend_of_every_thread_has_the_shortcut_while_the_pool_runs(app, redis):
+    with override_app(app), ThreadPoolExecutor(1) as executor:
+        assert count_transactions(redis, app.backend, "main") == 0
+        assert (
+            executor.submit(lambda: count_transactions(redis, app.backend, "thread")).result() == 0
+        )
+    assert count_transactions(redis, app.backend, "afterwards") == 1
+
+
+def test_a_backend_that_overrides_a_method_is_left_alone(app, redis):
+    keys = []
+
+    class Recording(RedisBackend):
+        def set(self, key, value, **options):
+            keys.append(key)
+            return super().set(key, value, **options)
+
+    add_shortcut(Recording(app=app, url=redis.url)).mark_as_done("id", 1)
+    assert keys == [b"celery-task-meta-id"]
+
+
+def test_a_server_without_scripts_gets_celery_s_own_commands(app, start_redis):
+    server = start_redis(*["--user", "default", "on", "nopass", "~*", "&*", "+@all", "-@scripting"])
+    backend = add_shortcut(RedisBackend(app=app, url=server.url))
+    assert [count_transactions(server, backend, task_id) for task_id in "ab"] == [1, 1]
+    assert server.client.acl_log()[0]["count"] == 1
