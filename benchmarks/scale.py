@@ -108,7 +108,7 @@ def create_busy_sidecar(url: str, slots: int, reports: ReportWriter) -> Sidecar:
     return sidecar
 
 
-def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 60) -> Figures:
+def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 80) -> Figures:
     """Run the sidecars of a fleet in which no job ends, while more jobs wait."""
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -130,13 +130,24 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 60) ->
             sidecars.append(create_busy_sidecar(server.url, slots, reports))
             heapq.heappush(schedule, (time.monotonic(), number))
             run_until(time.monotonic())
-        run_until(time.monotonic() + 10)
+        run_until(time.monotonic() + 20)
         server.client.slowlog_reset()
+        server.client.config_resetstat()
         before, start = get_redis_cpu_time(server), time.monotonic()
         run_until(start + seconds)
         share = (get_redis_cpu_time(server) - before) / (time.monotonic() - start)
         assert server.client.hlen("unacked") == workers * slots, "a worker has lost its lease"
-        return {"percent of a core": 100 * share, "longest call, ms": get_longest_call_ms(server)}
+        stats: Any = server.client.info("commandstats")
+        # The time of a script includes that of its commands.
+        busy_us = sum(
+            stats.get(f"cmdstat_{name}", {"usec": 0})["usec"]
+            for name in ("evalsha", "exists", "zcount")
+        )
+        return {
+            "percent of a core": 100 * share,
+            "percent of a core, in commands": busy_us / seconds / 1e4,
+            "longest call, ms": get_longest_call_ms(server),
+        }
 
 
 def measure_queues(count: int = 300, seconds: float = 60) -> Figures:

@@ -85,7 +85,7 @@ class Slot(ABC):
                     deadline = time.monotonic() + (FINAL_ACK_TIMEOUT if has_started else 0)
                 if time.monotonic() >= deadline or self._is_orphan():
                     raise ConnectionLost(str(error)) from error
-                self.log_redis_error(error)
+                self.on_redis_error(error)
                 self.sleep(RETRY_DELAY)
 
     def _is_orphan(self) -> bool:
@@ -108,7 +108,7 @@ class Slot(ABC):
                     if not self.run_once():
                         self.wait_for_work()
                 except REDIS_ERRORS as error:
-                    self.log_redis_error(error)
+                    self.on_redis_error(error)
                     self.sleep(RETRY_DELAY)
         finally:
             self._running = False
@@ -236,6 +236,9 @@ class Slot(ABC):
         """Suspend this slot without blocking other slots."""
         time.sleep(seconds)
 
-    def log_redis_error(self, error: Exception) -> None:
-        """Log why Redis refused a call or a connection, at most once a minute for each worker."""
+    def on_redis_error(self, error: Exception) -> None:
+        """Tell the sidecar about a failed call, and log the reason, at most once a minute for each worker."""
+        if not self.table.worker.has_failed_call:
+            self.table.worker.has_failed_call = True
+            self.context.sidecar_wakeup.notify()
         self.context.log_redis_error(error, self.stores.acquire)

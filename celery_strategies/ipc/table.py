@@ -70,6 +70,8 @@ class WorkerState(SharedStruct):
     warned_about_producer: bool
     #: When the sidecar last reached Redis.
     heartbeat_at: float
+    #: Whether a slot's call to Redis has failed since then.
+    has_failed_call: bool
     #: When the heartbeat after that one is due.
     next_heartbeat_at: float
     #: Whether the current sidecar process has finished loading.

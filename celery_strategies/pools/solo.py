@@ -69,7 +69,7 @@ class SoloPool(SlotPool[TaskSlot]):
                     return
             self.slot.on_idle()
         except REDIS_ERRORS as error:
-            self.slot.log_redis_error(error)
+            self.slot.on_redis_error(error)
             self.hub.call_later(RETRY_DELAY, self.context.slot_wakeup.notify)
 
     def on_stop(self) -> None:

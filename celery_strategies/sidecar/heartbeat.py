@@ -64,16 +64,21 @@ class Heartbeat:
         self.next_run = 0.0
         #: Whether a slot was able to fetch at the last heartbeat.
         self.can_fetch = False
+        self._sent_at = 0.0
         self._reported_stopping = False
         self._reported_locks: LockState | None = None
         self._fetch_count = 0
         self._problems_logged_at: dict[str, float] = {}
 
     def is_due(self, now: float) -> bool:
-        """Return whether the interval has passed, or a shutdown has begun since the last heartbeat."""
-        return (
-            now >= self.next_run or self._context.table.worker.stopping != self._reported_stopping
-        )
+        """Return whether the interval has passed, or a shutdown has begun since the last heartbeat.
+
+        A slot's failed call shortens a long interval, since Redis may have forgotten the worker, or moved its keys.
+        """
+        worker = self._context.table.worker
+        if worker.has_failed_call:
+            self.next_run = min(self.next_run, self._sent_at + HEARTBEAT_INTERVAL)
+        return now >= self.next_run or worker.stopping != self._reported_stopping
 
     def send(self, now: float) -> HeartbeatReply | None:
         """Send a heartbeat and return the reply, or None while the main process is suspended.
@@ -82,11 +87,12 @@ class Heartbeat:
         changed lock state and logs problems.
         """
         context, table = self._context, self._context.table
-        self.next_run = now + HEARTBEAT_INTERVAL
+        self._sent_at, self.next_run = now, now + HEARTBEAT_INTERVAL
+        table.worker.has_failed_call = False
         self._reported_stopping = table.worker.stopping
         if get_process_state(context.info.pid) == "T":
             return None
-        self.can_fetch = self._has_responsive_idle_slot()
+        self.can_fetch, is_ready = self._has_responsive_idle_slot(), table.is_ready()
         # A worker that cannot fetch lets its locks expire, so that another worker can take over.
         reply = send_heartbeat(
             context.store,
@@ -96,7 +102,9 @@ class Heartbeat:
             renew_locks=self.can_fetch,
         )
         table.worker.heartbeat_at = now
-        self.next_run = table.worker.next_heartbeat_at = now + reply.interval
+        if is_ready:  # Until then, a readiness probe is waiting for the next heartbeat.
+            self.next_run = now + reply.interval
+        table.worker.next_heartbeat_at = self.next_run
         if reply.locks != self._reported_locks:
             self._reported_locks = reply.locks
             context.reports.send(reply.locks)

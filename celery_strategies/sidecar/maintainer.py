@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 #: In seconds.
 MAINTENANCE_INTERVAL, WARNING_INTERVAL = 10, 600
 #: The interval grows by a second for each peer or for each ten queues, up to these. A checkpoint is due every 30 s.
-MAX_SHARED_INTERVAL, MAX_SOLE_INTERVAL = 120, 28
+MAX_SHARED_INTERVAL, MAX_SOLE_INTERVAL = 300, 28
 #: Queues for each script call.
 BATCH_SIZE = 25
 

@@ -8,9 +8,9 @@ from celery_strategies.broker.models import PendingWork
 from celery_strategies.sidecar.context import SidecarContext
 
 #: The consumers of a queue poll it about once in this many seconds between them, and each at most with its heartbeat.
-SHARED_INTERVAL = 0.05
+SHARED_INTERVAL = 0.1
 #: The longest time between two polls of one worker, in seconds.
-MAX_INTERVAL = 10
+MAX_INTERVAL = 60
 
 
 class Poller:

@@ -31,6 +31,7 @@ class Recoverer:
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
         self._last_run = self._next_run = 0.0
+        self._last_prune = time.monotonic()
         self._next_stock_restore = time.monotonic() + STOCK_RESTORE_INTERVAL
 
     def is_due(self, now: float, heartbeat_interval: float) -> bool:
@@ -49,9 +50,11 @@ class Recoverer:
         # The interval may grow, but the visibility timeouts were extended for the current one.
         self._last_run = now
         self._next_run = now + (HEARTBEATS_PER_REFRESH - 1) * heartbeat_interval
-        prune_interval_ms = round(1000 * HEARTBEATS_PER_PRUNE * heartbeat_interval)
-        for _ in context.store.prune_running_in_batches(prune_interval_ms):
-            yield
+        prune_interval = HEARTBEATS_PER_PRUNE * heartbeat_interval
+        if now >= self._last_prune + prune_interval:
+            self._last_prune = now
+            for _ in context.store.prune_running_in_batches(round(1000 * prune_interval)):
+                yield
         if now >= self._next_stock_restore:
             self._next_stock_restore = now + STOCK_RESTORE_INTERVAL
             try:

@@ -46,7 +46,7 @@ def run_turn(redis):
 
     def run():
         calls.clear()
-        sidecar._run_duties()
+        sidecar.run_duties()
         assert len(calls) <= MAX_CALLS_PER_TURN, calls
 
     yield run

@@ -18,7 +18,7 @@ local FIRST_OPTIONS_ARGUMENT = 7
 local worker_key, now = keys.worker(worker_id), clock.now_ms
 
 -- A large fleet sends heartbeats less often, so that Redis receives about one in FLEET_INTERVAL_MS.
-local FLEET_INTERVAL_MS, MAX_INTERVAL_MS = 3, 5000
+local FLEET_INTERVAL_MS, MAX_INTERVAL_MS = 10, 10000
 -- As in sidecar/recoverer.py.
 local HEARTBEATS_PER_REFRESH = 8
 -- How long a new worker waits before it recovers others, in case it is the first to reach a server that was down.

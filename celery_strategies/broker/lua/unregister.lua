@@ -111,12 +111,14 @@ while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
     end
   end
   settlement.release(reservation, progress ~= 'not_started')
+  -- Otherwise the last batch would have to read such a field for every slot.
+  call('HDEL', worker_key, select(2, reservations.parse_tag(reservation.tag)) .. ':sequence')
 end
 -- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
 limits.finish()
 if settled == #held and not given_tags and delete_broadcast_queue() then
   workers.set_queues(worker_id, {})
-  call('DEL', worker_key)
+  call('UNLINK', worker_key)
   call('SREM', keys.worker_ids(info.name or ''), worker_id)
   call('ZREM', keys.workers, worker_id)
   if call('EXISTS', keys.workers) == 0 then

@@ -11,8 +11,10 @@ local MAX_TASK_NAME_BYTES = 200
 local SEQUENCE_HEADER = 'x-strategies-sequence'
 -- How far from the end of a message its custom headers usually are.
 local HEADERS_TAIL_BYTES = 500
--- Captures the rest of a string, if no object begins or ends between it and the end of the headers.
-local LAST_HEADERS = '^([^"]*[^"\\])"[^{}]*}, "properties": {"corr'
+-- Matches a header and all after it, unless an object begins or ends among them.
+local LAST_HEADERS = '^ "[^{}]*}, "properties": {"corr'
+-- As in sender.py.
+local SENT_AT_HEADER = ', "fair_sent": '
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
 -- Otherwise return the message unchanged.
@@ -56,32 +58,22 @@ function messages.read_headers(message, options)
   return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[SEQUENCE_HEADER]
 end
 
--- Return a function that gives the results of read_headers() for one message after another. It decodes a message only
--- if the text of its tenant and weight is new, or is not at the end of the headers, where Celery puts custom ones. Its
--- fourth result says whether it has decoded the message.
-function messages.create_header_reader(options)
-  local tenant_name = options.tenant_header and options.tenant_header .. '": "'
-  local weight_name = options.weight_header and options.weight_header .. '": '
-  local has_sequences, tenants, weights = options.ordered or options.single_active, {}, {}
-  local find, match = string.find, string.match
-  return function(message)
-    local tail_start, text = math.max(1, #message - HEADERS_TAIL_BYTES), nil
-    local before, start = find(message, tenant_name or '\0', tail_start, true)
-    if start and message:sub(before - 2, before - 1) == ' "' then
-      text = match(message, LAST_HEADERS, start + 1)
-    end
-    if not text or has_sequences and find(message, SEQUENCE_HEADER, 1, true) then
-      local tenant, weight, retried_in = messages.read_headers(message, options)
-      return tenant, weight, retried_in, true
-    end
-    local _, weight_start = find(message, weight_name or '\0', tail_start, true)
-    text = weight_start and text .. '"' .. match(message, '^[^,}]*', weight_start + 1) or text
-    local is_new = not tenants[text]
-    if is_new then
-      tenants[text], weights[text] = messages.read_headers(message, options)
-    end
-    return tenants[text], weights[text], false, is_new
+-- Return the text from a message's tenant header to the end of its headers, or to the header that this package's
+-- producers add last, and its distance from the end of the message. Return nil unless the text is certainly part of the
+-- headers: Celery puts custom ones last. Messages with the same text have the same tenant.
+function messages.find_tenant_text(message, options)
+  local name = options.tenant_header and options.tenant_header .. '": "'
+  local start = name and message:find(name, math.max(3, #message - HEADERS_TAIL_BYTES), true)
+  local text = start and message:match(LAST_HEADERS, start - 2)
+  if text then
+    local _, varies_from = text:find(SENT_AT_HEADER, 1, true)
+    return text:sub(1, varies_from or -1), #message - start + 2
   end
+end
+
+-- Return whether a message may be a retry that returns to an ordered sequence, without decoding it.
+function messages.may_have_sequence(message)
+  return message:find(SEQUENCE_HEADER, 1, true)
 end
 
 -- Return the task name in a message's headers, or an empty string.

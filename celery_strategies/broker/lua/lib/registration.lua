@@ -19,7 +19,7 @@ local registration = {}
 -- A standby worker polls once in this many polling intervals.
 local STANDBY_BACKOFF_FACTOR = 3
 -- Registering again restores what was deleted from outside. With many workers or queues, that is done less often.
-local MIN_TTL_MS, MAX_TTL_MS, TTL_PER_WORKER_MS, TTL_PER_QUEUE_MS = 10000, 60000, 60, 200
+local MIN_TTL_MS, MAX_TTL_MS, TTL_PER_WORKER_MS, TTL_PER_QUEUE_MS = 10000, 300000, 200, 200
 
 -- Expire the deadlines of a worker and its queues, which a backward step of the server's clock has made too distant.
 local function expire_deadlines(worker_id, queue_names)
