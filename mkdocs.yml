@@ -88,6 +88,7 @@ nav:
           - Consume a queue without Celery: how-to/programs.md
       - Deployment:
           - Choose a Redis server: how-to/redis.md
+          - Use Redis Cluster: how-to/cluster.md
           - Use the dashboard: how-to/dashboard.md
           - Set up monitoring and alerts: how-to/monitoring.md
           - Deploy with Docker: how-to/docker.md
@@ -103,5 +104,6 @@ nav:
   - Internals:
       - How it works: how-it-works.md
       - Guarantees: guarantees.md
+      - Performance: performance.md
       - Architecture: architecture.md
       - Decisions: decisions.md

@@ -29,3 +29,8 @@ strategies_fair_share = "proj.tenants:get_tenant"
 
 # One worker at a time consumes the ledger, in order. The others stand by.
 strategies_single_active_consumer = ["ledger"]
+
+# On a Redis Cluster, the exports are spread over three partitions. The other queues stay in the default partition.
+if "CLUSTER_URL" in os.environ:
+    broker_url = os.environ["CLUSTER_URL"]
+    broker_transport_options = {"partitions": {"exports": ["a", "b", "c"]}}

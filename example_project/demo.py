@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import itertools
 import random
+import subprocess
 import sys
 import time
+from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from processes import CELERY, TIMEOUT, run_program, run_worker
 
 from proj import tasks
+
+if TYPE_CHECKING:
+    from tests.support.redis_cluster import RedisCluster
 
 
 def read_journal(count: int) -> list[str]:
@@ -76,14 +83,38 @@ def show_failover() -> None:
         print_order("primary killed", 3)
 
 
-def serve_dashboard(port: int, history: Path) -> None:
+def run_partition_workers() -> ExitStack:
+    """Run a worker for each partition of the exports during a ``with`` block."""
+    with ExitStack() as stack:
+        for name in ("a", "b", "c"):
+            stack.enter_context(run_worker("exports", "--partition", name, name=name))
+        return stack.pop_all()
+
+
+def show_cluster(cluster: RedisCluster) -> None:
+    """Spread a queue over three shards, and change the cluster while the jobs run."""
+    print("Cluster: 90 exports are spread over three partitions, each on a shard of its own.\n")
+    for customer in ["Acme", "Bolt", "Coil"] * 30:
+        tasks.export_data.delay(customer, 0.3)
+    with run_partition_workers():
+        subprocess.run([*CELERY, "strategies", "status"], cwd=Path(__file__).parent, check=True)
+        print("\nThe primary of partition a hands over to its replica.")
+        cluster.fail_over("a")
+        print("Partition b moves to another shard.")
+        cluster.reshard("b")
+        counts = sorted(Counter(read_journal(90)).items())
+    print("  jobs run          ", *(f"{customer}:{count}" for customer, count in counts))
+
+
+def serve_dashboard(port: int, history: Path, *, cluster: bool) -> None:
     """Run workers and the dashboard under a steady load, until interrupted."""
     web = ("strategies", "web", "--port", str(port), "--history", str(history))
-    queues = "alerts,reports,emails,ledger,exports"
+    queues = "alerts,reports,emails,ledger" + ("" if cluster else ",exports")
     with (
         run_program(*CELERY, *web, ready="http://"),
         run_worker(queues, name="first", slots=2),
         run_worker(queues, name="second", slots=2),
+        run_partition_workers() if cluster else ExitStack(),
     ):
         print(f"\nDashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")
         for second in itertools.count():

@@ -6,7 +6,7 @@ import argparse
 import os
 import signal
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -23,6 +23,11 @@ def main() -> None:
     parser.add_argument(
         "--dashboard", action="store_true", help="keep running under load, and serve the dashboard"
     )
+    parser.add_argument(
+        "--cluster",
+        action="store_true",
+        help="use a Redis Cluster of three primaries with replicas",
+    )
     parser.add_argument("--port", type=int, default=5555, help="the dashboard's port")
     options = parser.parse_args()
     environment.activate("web" if options.dashboard else None)
@@ -32,16 +37,26 @@ def main() -> None:
     for signum in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, signal.default_int_handler)
 
-    with suppress(KeyboardInterrupt), TemporaryDirectory() as state, run_redis(Path(state)) as url:
-        os.environ["REDIS_URL"] = url
-        import demo  # Needs the installed packages and REDIS_URL.
+    with suppress(KeyboardInterrupt), ExitStack() as stack:
+        state = Path(stack.enter_context(TemporaryDirectory()))
+        os.environ["REDIS_URL"] = stack.enter_context(run_redis(state))
+        # The imports below need the installed packages, and the demonstrations need the URLs.
+        if options.cluster:
+            from tests.support.redis_cluster import RedisCluster
 
-        demo.show_strategies()
-        demo.show_priorities()
-        demo.show_fair_share()
-        demo.show_failover()
+            cluster = stack.enter_context(closing(RedisCluster(state, node_timeout=4)))
+            os.environ["CLUSTER_URL"] = cluster.url
+        import demo
+
+        if options.cluster:
+            demo.show_cluster(cluster)
+        else:
+            demo.show_strategies()
+            demo.show_priorities()
+            demo.show_fair_share()
+            demo.show_failover()
         if options.dashboard:
-            demo.serve_dashboard(options.port, Path(state, "history.db"))
+            demo.serve_dashboard(options.port, state / "history.db", cluster=options.cluster)
         else:
             print("\nAdd --dashboard to watch these queues under load in a browser.")
 

@@ -68,9 +68,7 @@ def validate_name(value: object) -> str:
 def validate_partition_name(setting: str, name: object) -> str:
     """Return a partition's name. Raise ImproperlyConfigured if it cannot be part of a hash tag and of a label."""
     if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
-        rule = (
-            "the name of a partition must be 1 to 64 letters, digits, dots, hyphens or underscores"
-        )
+        rule = "must be a name of 1 to 64 letters, digits, dots, hyphens or underscores"
         raise invalid_setting(setting, name, rule)
     return name
 

@@ -1,5 +1,6 @@
 """The example's tasks. Instead of doing real work, each one sleeps and then writes to a journal."""
 
+import os
 import time
 
 from celery import Task
@@ -10,7 +11,7 @@ from proj.celery import app
 #: The Redis list from which ``run.py`` reads the order of the jobs.
 JOURNAL = "example:journal"
 
-redis = Redis.from_url(app.conf.broker_url, decode_responses=True)
+redis = Redis.from_url(os.environ.get("REDIS_URL", app.conf.broker_url), decode_responses=True)
 
 
 def simulate_work(entry: str, seconds: float = 0.02) -> None:

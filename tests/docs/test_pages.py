@@ -7,19 +7,23 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
 from tests.docs.page import PAGES, PageRunner, extract_code
+from tests.support.redis_cluster import RedisCluster
 from tests.support.worker import ROOT
 
 
 @pytest.fixture
-def runner(redis, tmp_path) -> Iterator[PageRunner]:
-    runner = PageRunner(tmp_path, redis)
-    yield runner
-    runner.close()
+def runner(redis, page, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
+    with ExitStack() as stack:
+        if page.name == "cluster.md":
+            cluster = RedisCluster(tmp_path_factory.mktemp("cluster"), replicas=False)
+            redis = stack.enter_context(closing(cluster)).nodes[0]
+        yield stack.enter_context(closing(PageRunner(tmp_path, redis)))
 
 
 @pytest.mark.slow

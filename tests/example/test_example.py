@@ -41,6 +41,14 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
         urlopen(f"http://127.0.0.1:{port}/")
 
 
+@pytest.mark.slow
+def test_example_runs_every_job_on_a_changing_cluster():
+    command = [sys.executable, ROOT / "example_project/run.py", "--cluster"]
+    output = subprocess.check_output(command, text=True)
+    assert len(re.findall(r"(?m)^[abc] +127.0.0.1:\d+ .* 1 +exports", output)) == 3
+    assert "A:30 B:30 C:30" in output
+
+
 @pytest.mark.system
 @pytest.mark.timeout(400)
 def test_example_runs_in_a_fresh_clone_without_redis_or_conda(tmp_path):

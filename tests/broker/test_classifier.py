@@ -1,0 +1,104 @@
+"""The classifier's shortcut for runs of one tenant gives the same result as decoding every message."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import defaultdict
+
+import pytest
+
+from celery_strategies.admin.messages import summarize_message
+from celery_strategies.broker.models import SEQUENCE_HEADER, QueueOptions, QueueSpec, SubqueueId
+from tests.broker.fleet import FAIR, KEYS, Fleet
+
+#: Custom headers that look alike, or that hide a tenant's name in the wrong place.
+HEADERS = [
+    {"fair_key": "a"},
+    {"fair_key": "a", "fair_weight": 3},
+    {"fair_weight": 3, "fair_key": "a"},
+    {"fair_key": "a", "fair_sent": 1.5},
+    {"fair_key": "a", "trace": {"fair_key": "b"}},
+    {"trace": {"fair_key": "a"}, "fair_key": "b"},
+    {"trace": {"fair_key": "a"}},
+    {"trace": {"fair_key": "a", "fair_sent": 1.5}},
+    {"trace": {"inner": {"fair_key": "a"}, "properties": {"correlation_id": 1}}, "fair_key": "b"},
+    {"note": ' "fair_key": "a"}, "properties": {"corr'},
+    {"other_fair_key": "a"},
+    {"fair_key": "a", "note": "x" * 600},
+    {"fair_key": "ab"},
+    {"fair_key": 'a"b'},
+    {"fair_key": "a}"},
+    {"fair_key": "a\nb"},
+    {"fair_key": "ä"},
+    {"fair_key": 7},
+    {"fair_key": None},
+    {},
+]
+
+
+def build(name: object, custom: dict[str, object], size: int = 0) -> str:
+    """Return a message with the layout of Celery's."""
+    headers = {"task": "work", "id": name, "argsrepr": "('fair_key',)", "stamps": {}, **custom}
+    properties = {"correlation_id": name, "delivery_info": {"exchange": "", "routing_key": "jobs"}}
+    return json.dumps({"body": "x" * size, "headers": headers, "properties": properties})
+
+
+def classify_all(fleet: Fleet) -> list[int]:
+    return list(iter(lambda: fleet.store.classify("worker", QueueSpec("jobs")), 0))
+
+
+def read_subqueue(fleet: Fleet, tenant: str | None) -> list[str]:
+    return fleet.client.lrange(KEYS.jobs("jobs", 0, SubqueueId(tenant)), 0, -1)[::-1]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_every_message_reaches_its_tenant_in_order(fleet: Fleet, seed):
+    fleet.store.set_queue_options("jobs", FAIR)
+    rng, expected = random.Random(seed), defaultdict(list)
+    customs = [custom for custom in rng.choices(HEADERS, k=2000) for _ in range(rng.randint(1, 3))]
+    messages = [build(number, custom, rng.randrange(100)) for number, custom in enumerate(customs)]
+    for message in messages:
+        expected[summarize_message(json.loads(message)).get_tenant("fair_key")].append(message)
+    fleet.client.lpush("jobs", *messages)
+    assert sum(classify_all(fleet)) == len(messages)
+    assert {tenant: read_subqueue(fleet, tenant) for tenant in expected} == expected
+
+
+def test_a_flood_takes_few_commands_and_many_tenants_take_small_batches(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", FAIR)
+    fleet.client.lpush(
+        "jobs", *(build(n, {"fair_key": "whale", "fair_sent": n / 7}) for n in range(3000))
+    )
+    fleet.client.config_resetstat()
+    assert classify_all(fleet) == [1000] * 3
+    assert fleet.client.info("commandstats")["cmdstat_lpush"]["calls"] == 3
+
+    fleet.client.lpush("jobs", *(build(n, {"fair_key": f"tenant {n}"}) for n in range(300)))
+    assert classify_all(fleet) == [100] * 3
+
+
+def test_the_latest_weight_of_a_run_counts(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", FAIR)
+    weights = [2, 2, 5, 2, 25]
+    fleet.client.lpush(
+        "jobs", *(build(1, {"fair_key": "a", "fair_weight": each}) for each in weights)
+    )
+    classify_all(fleet)
+    assert fleet.client.hget(KEYS.state("jobs"), "weight:0:a") == "25"
+
+
+def test_a_retry_in_a_run_goes_to_the_front_of_its_group(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key", ordered=True))
+    retry = build("retry", {"retries": 1, SEQUENCE_HEADER: "jobs\n0:a", "fair_key": "a"})
+    first, second, third = (build(n, {"fair_key": "a"}) for n in range(3))
+    fleet.client.lpush("jobs", first, second, retry, third)
+    classify_all(fleet)
+    assert read_subqueue(fleet, "a") == [retry, first, second, third]
+
+
+def test_large_messages_after_small_ones_stay_within_the_byte_budget(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", FAIR)
+    sizes = [0] * 40 + [600_000] * 6
+    fleet.client.lpush("jobs", *(build(n, {"fair_key": "a"}, size) for n, size in enumerate(sizes)))
+    assert classify_all(fleet) == [42, 2, 2]

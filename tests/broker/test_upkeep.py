@@ -1,0 +1,149 @@
+"""G8: the periodic work of a worker does not grow with its slots, its queues or the fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from celery_strategies.broker.models import JobProgress, QueueSpec, TaskLimit, WorkerInfo
+from celery_strategies.broker.queries import get_workers
+from celery_strategies.settings import STRATEGIES, LimitRule
+from tests.broker.fleet import FAIR, Fleet
+from tests.broker.test_order import SINGLE
+from tests.support.waiting import wait_until
+
+
+def count_commands(fleet: Fleet, function: Callable[[], object]) -> int:
+    """Return how many commands a function causes, including those in scripts."""
+    fleet.client.config_resetstat()
+    function()
+    return sum(each["calls"] for each in fleet.client.info("commandstats").values()) - 1
+
+
+def get_names(count: int) -> tuple[str, ...]:
+    return ("jobs", *(f"queue-{number}" for number in range(count - 1)))
+
+
+@pytest.mark.parametrize("is_standby", [False, True])
+def test_a_heartbeat_costs_the_same_for_any_slots_queues_and_fleet(fleet: Fleet, is_standby):
+    def measure(name: str, size: int) -> int:
+        info = WorkerInfo(name, queues=get_names(size), consumer_priority=-is_standby)
+        fleet.publish(f"a*{size}")
+        fleet.declare(info, *[FAIR] * size)
+        assert all(fleet.slot(worker=name).fetch() for _ in range(size))
+        for number in range(size):
+            fleet.heartbeat(f"other {number}", stale_after=600)
+        fleet.heartbeat("worker", queues=info.queues, stale_after=600)
+        assert len(fleet.declare(info, *[FAIR] * size).locks.standby) == size * is_standby
+        return count_commands(fleet, lambda: fleet.declare(info, *[FAIR] * size))
+
+    assert measure("small", 1) == measure("large", 200) < 16
+
+
+def test_workers_that_come_and_go_do_not_make_their_equals_register_again(fleet: Fleet):
+    def heartbeat(name: str, started_at: int) -> int:
+        info = WorkerInfo(name, started_at=started_at, queues=("jobs",))
+        return count_commands(fleet, lambda: fleet.declare(info, FAIR))
+
+    heartbeat("oldest", 1)
+    heartbeat("resident", 2)
+    usual = heartbeat("resident", 2)
+    heartbeat("new", 3)
+    fleet.store.unregister("oldest")
+    assert heartbeat("resident", 2) == usual
+
+
+def test_a_standby_learns_that_the_preferred_worker_has_come_frozen_returned_and_stopped(
+    fleet: Fleet,
+):
+    def is_standby() -> bool:
+        return bool(fleet.heartbeat("standby", queues=["jobs"]).locks.standby)
+
+    def send_preferred(**info: bool) -> None:
+        fleet.heartbeat("preferred", queues=["jobs"], consumer_priority=1, **info)
+
+    assert not is_standby()
+    send_preferred()
+    assert is_standby()
+    wait_until(lambda: not is_standby(), timeout=5)
+    send_preferred()
+    assert is_standby()
+    send_preferred(stopping=True)
+    assert not is_standby()
+
+
+def test_a_large_fleet_gets_longer_intervals_and_leases_unless_a_lock_depends_on_them(fleet: Fleet):
+    assert fleet.heartbeat("worker").interval == 0.5
+    for number in range(299):
+        fleet.heartbeat(f"other {number}", queues=["jobs"])
+    reply = fleet.heartbeat("worker", queues=["jobs"])
+    assert (reply.interval, reply.peers) == (3, 300)
+    [record] = get_workers(fleet.store, 0, "worker")
+    assert fleet.client.zscore("strategies:workers", "worker") - record.last_heartbeat_ms == 12_500
+
+    reply = fleet.declare(WorkerInfo("worker", queues=("jobs", "ledger")), FAIR, SINGLE)
+    assert (reply.interval, reply.peers) == (0.5, 1)
+
+
+def test_a_backward_step_of_the_clock_shortens_the_leases_of_a_large_fleet(fleet: Fleet, set_clock):
+    for number in range(400):
+        fleet.heartbeat(f"other {number}")
+    set_clock(-10)
+    for _ in range(10):
+        fleet.heartbeat("worker")
+    scores = [
+        score for _, score in fleet.client.zrange("strategies:workers", 0, -1, withscores=True)
+    ]
+    assert max(scores) - min(scores) < 30_000
+
+
+def test_recovery_is_linear_in_the_jobs_and_keeps_their_order(fleet: Fleet):
+    def recover(count: int) -> int:
+        fleet.client.flushall()
+        fleet.heartbeat("dead")
+        tenant, slots = f"t{count}-", [fleet.slot(worker="dead") for _ in range(count)]
+        fleet.publish(f"{tenant}*{count}")
+        names = [slot.fetch() for slot in slots]
+        progress = {slots[-1].held.tag: JobProgress.FINISHED}
+        fleet.client.config_resetstat()
+        assert fleet.store.unregister("dead", progress=progress) == (count - 1, 0)
+        reads = fleet.client.info("commandstats")["cmdstat_hgetall"]["calls"]
+        fleet.heartbeat("worker")
+        assert fleet.drain().split() == names[:-1]
+        return reads
+
+    assert recover(30) == recover(600) == 1
+
+
+def test_all_reservations_of_a_large_worker_are_refreshed_in_batches(fleet: Fleet):
+    fleet.publish("a*600")
+    for _ in range(600):
+        fleet.slot().start(TaskLimit("crm", LimitRule(600)))
+    fleet.client.delete("strategies:running")
+    fleet.client.zunionstore("unacked_index", {"unacked_index": 0})
+    corrections = list(fleet.store.refresh_reservations_in_batches("worker"))
+    assert sum(corrections) == 600 > 2 * max(corrections)
+    assert not fleet.store.has_stock_reservations()
+    assert sum(fleet.store.prune_running_in_batches()) == 0
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_empty_queues_are_checked_in_groups_that_hide_no_job(fleet: Fleet, strategy):
+    names = get_names(300)
+    fleet.declare(WorkerInfo("worker", queues=names[::2]), *[FAIR] * 150)
+    slot, specs = fleet.slot(" ".join(names), strategy), [QueueSpec(name) for name in names]
+    assert count_commands(fleet, slot.fetch) < 40
+    assert count_commands(fleet, lambda: fleet.store.promote_scheduled(names)) < 30
+    assert not any(fleet.store.find_pending_work(specs, specs))
+
+    used = [names[number] for number in (15, 16, 298, 299)]
+    for name in used:
+        fleet.publish(f"{name}:*1", name)
+        fleet.classify(name)
+    assert fleet.store.find_pending_work(specs, specs) == (False, False, True, True)
+    assert [slot.fetch() for _ in used] == [f"{name}:1" for name in used]
+    slot.schedule(-1)
+    assert fleet.store.find_pending_work(specs, specs).has_timers
+    fleet.store.promote_scheduled(names)
+    assert slot.fetch() == f"{used[-1]}:1"
