@@ -18,6 +18,7 @@ import sys
 import tempfile
 import time
 import uuid
+from contextlib import ExitStack, closing
 from pathlib import Path
 from statistics import median, quantiles
 from typing import Any, NamedTuple
@@ -108,25 +109,23 @@ class Fleet:
         self.server.close()
 
 
-def compare(pool: str, count: int, rounds: int, jobs: int) -> None:
-    """Print a line for each of the two fleets."""
+def compare(pool: str, count: int, rounds: int, jobs: int) -> dict[str, tuple[Round, int]]:
+    """Return the medians and the connections per worker of each of the two fleets."""
     tools, fleets = build_tools(1), {}
     found: dict[str, list[Round]] = {"celery": [], "strategies": []}
-    try:
+    with ExitStack() as stack:
         for name in found:
-            folder = Path(tempfile.mkdtemp())
-            fleets[name] = Fleet(folder, tools[f"{name} {pool}"], count)
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            fleets[name] = stack.enter_context(
+                closing(Fleet(folder, tools[f"{name} {pool}"], count))
+            )
         for _ in range(rounds):
             for name, fleet in fleets.items():
                 found[name].append(fleet.measure(jobs))
-        for name, fleet in fleets.items():
-            figures = " ".join(
-                f"{median(column):8.2f}" for column in zip(*found[name], strict=True)
-            )
-            print(f"{count:7} {name:10} {figures} {fleet.connections:12}", flush=True)
-    finally:
-        for fleet in fleets.values():
-            fleet.close()
+    return {
+        name: (Round(*map(median, zip(*found[name], strict=True))), fleet.connections)
+        for name, fleet in fleets.items()
+    }
 
 
 def main() -> None:
@@ -141,7 +140,11 @@ def main() -> None:
     args = parser.parse_args()
     print(f"{'workers':>7} {'':10} {'p50 ms':>8} {'p99 ms':>8} {'Redis µs':>8} {'connections':>12}")
     for count in args.workers:
-        compare(args.pool, count, args.rounds, args.jobs)
+        for name, (medians, connections) in compare(
+            args.pool, count, args.rounds, args.jobs
+        ).items():
+            figures = " ".join(f"{value:8.2f}" for value in medians)
+            print(f"{count:7} {name:10} {figures} {connections:12}", flush=True)
 
 
 if __name__ == "__main__":

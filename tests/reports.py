@@ -76,7 +76,8 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "dify#4472, celery#8276",
         "A cluster either works or is refused at startup.",
-        "tests/worker/test_servers.py::test_a_cluster_without_a_hash_tag_is_refused",
+        "tests/worker/test_servers.py::test_a_cluster_with_the_url_of_a_single_server_is_refused",
+        "tests/cluster/test_workers.py::test_the_url_alone_suffices_also_for_a_stock_worker",
         "tests/worker/test_servers.py::test_fair_share_and_admin_commands_work",
     ),
     (

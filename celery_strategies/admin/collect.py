@@ -27,7 +27,7 @@ from celery_strategies.admin.snapshot import (
 )
 from celery_strategies.broker import diagnostics, queries, transfers
 from celery_strategies.broker.browse import MessageReader
-from celery_strategies.broker.cluster import CLUSTER_ERRORS, get_slot
+from celery_strategies.broker.cluster import CLUSTER_ERRORS, Cluster, get_slot
 from celery_strategies.broker.connect import get_cluster
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.keys import DEFAULT_NAMES
@@ -38,6 +38,7 @@ from celery_strategies.broker.models import (
     QueueSpec,
     is_broadcast_queue,
 )
+from celery_strategies.broker.partitions import DEFAULT_PARTITION
 from celery_strategies.broker.queries import JobList, LimitRecord, QueueRecord, WorkerRecord
 from celery_strategies.broker.stats import Stats, get_stats
 from celery_strategies.broker.store import Store
@@ -61,25 +62,38 @@ def collect_snapshot(app: Celery, store: Store) -> Snapshot:
     if store.partition_map is None:
         return _collect_partition(app, store, find_declared_queues(app, store))
     declared, cluster = find_declared_queues(app, store), get_cluster(app.connection_for_read())
-    partitions: list[Partition] = []
-    for each in queries.get_partition_stores(store):
-        name, primary = str(each.partition), None
-        try:
-            with suppress(*CLUSTER_ERRORS):
-                primary = str(cluster.get_primary(get_slot(each.keys.prefix)))
-            in_transit = transfers.count_in_transit(each)
-            snapshot, error = _collect_partition(app, each, declared), None
-        except ConnectionLost as lost:
-            if not partitions:
-                raise
-            snapshot, error, in_transit = None, truncate_line(str(lost)), 0
-        names = declared.union(snapshot.queues if snapshot else ())
-        own = tuple(sorted(queue for queue in names if is_mapped_here(each, queue)))
-        partition = Partition(name, primary, own, snapshot, error, in_transit)
-        is_in_use = snapshot is None or snapshot.workers or snapshot.queues or in_transit
-        if is_in_use or name in store.partition_map.names:
-            partitions.append(partition)
-    return merge_partitions(partitions)
+    partitions = [
+        _read_partition(app, each, declared, cluster)
+        for each in queries.get_partition_stores(store)
+    ]
+    mapped = store.partition_map.names
+    return merge_partitions(
+        [each for each in partitions if each.name in mapped or _is_in_use(each)]
+    )
+
+
+def _read_partition(app: Celery, store: Store, declared: set[str], cluster: Cluster) -> Partition:
+    """Read one partition of a cluster. Raise ConnectionLost only for the default one."""
+    primary = snapshot = error = None
+    in_transit = 0
+    with suppress(*CLUSTER_ERRORS):
+        primary = str(cluster.get_primary(get_slot(store.keys.prefix)))
+    try:
+        in_transit = transfers.count_in_transit(store)
+        snapshot = _collect_partition(app, store, declared)
+    except ConnectionLost as lost:
+        if store.partition == DEFAULT_PARTITION:
+            raise
+        error = truncate_line(str(lost))
+    names = declared.union(snapshot.queues if snapshot else ())
+    queues = tuple(sorted(name for name in names if is_mapped_here(store, name)))
+    return Partition(str(store.partition), primary, queues, snapshot, error, in_transit)
+
+
+def _is_in_use(partition: Partition) -> bool:
+    """Return whether a partition has workers or jobs, or may have, because it is unreachable."""
+    snapshot = partition.snapshot
+    return snapshot is None or bool(snapshot.workers or snapshot.queues or partition.in_transit)
 
 
 def _collect_partition(app: Celery, store: Store, declared: set[str]) -> Snapshot:
@@ -191,7 +205,7 @@ def find_live_workers(store: Store, name: str) -> list[Worker]:
         The workers of that name whose lease has not expired.
     """
     partitions, failure = store.partition_map.names if store.partition_map else [None], None
-    for each in map(store.get_partition, partitions):
+    for each in map(store.for_partition, partitions):
         try:
             diagnostics.probe_writes(each)
             records = queries.get_workers(each, queries.get_time_ms(each), name)

@@ -96,7 +96,7 @@ class Control:
         if queue is None or not self.snapshot.partitions:
             return queries.get_partition_stores(self.store)
         return [
-            self.store.get_partition(name)
+            self.store.for_partition(name)
             for name, partition in self.snapshot.partitions.items()
             if queue in (partition.snapshot.queues if partition.snapshot else partition.queues)
         ]
@@ -288,7 +288,7 @@ class Control:
             )
         for worker in self.snapshot.workers:
             if not worker.is_alive:
-                store = self.store.get_partition(self.snapshot.get_partition_name(worker))
+                store = self.store.for_partition(self.snapshot.get_partition_name(worker))
                 store.unregister(worker.id, only_if_stale=True)
         options = replace(
             state.options,

@@ -14,7 +14,7 @@ from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration
-from celery_strategies.admin.partitions import check_cluster, check_partitions
+from celery_strategies.admin.partitions import check_partition_health, check_partition_placement
 from celery_strategies.admin.repair import repair_partition
 from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
 from celery_strategies.broker import diagnostics
@@ -67,11 +67,11 @@ def run_checks(app: Celery) -> Iterator[Finding]:
             if store.partition_map is None:
                 yield from _check_consumers(app, snapshot)
             else:
-                yield from check_cluster(app, settings, store.partition_map, snapshot)
-                yield from check_partitions(snapshot)
+                yield from check_partition_placement(app, settings, store.partition_map, snapshot)
+                yield from check_partition_health(snapshot)
                 names = {worker.name for worker in snapshot.workers}
                 for partition in snapshot.partitions.values():
-                    yield from _check_partition(app, store, partition, names)
+                    yield from _check_partition_server(app, store, partition, names)
             yield from _check_priorities(app, settings, snapshot)
             for queue in snapshot.queues.values():
                 yield from _check_queue(settings, queue)
@@ -101,14 +101,14 @@ def _check_store(store: Store) -> Iterator[Finding]:
         yield Finding("keys", problem, "celery strategies repair")
 
 
-def _check_partition(
+def _check_partition_server(
     app: Celery, store: Store, partition: Partition, own_workers: Collection[str]
 ) -> Iterator[Finding]:
     """Run the checks of a single server on a partition, unless it is unreachable."""
     if partition.snapshot is None:
         return
-    findings = list(_check_store(store.get_partition(partition.name)))
-    # Stock workers read only the default partition. check_partitions() reports a partition without any worker.
+    findings = list(_check_store(store.for_partition(partition.name)))
+    # Stock workers read only the default partition. check_partition_health() reports a partition without any worker.
     if partition.name == DEFAULT_PARTITION or partition.workers:
         queues = {name: partition.snapshot.queues[name] for name in partition.queues}
         findings += _check_consumers(

@@ -79,7 +79,7 @@ def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
     """
     partition = snapshot.partitions.get(job.partition or "")
     if partition and partition.snapshot:
-        return _explain_in_partition(store.get_partition(partition.name), partition, job)
+        return _explain_in_partition(store.for_partition(partition.name), partition, job)
     description, message = _describe_job(store, snapshot, job) + _describe_key(job), job.stored
     if not isinstance(message, QueuedMessage):
         return Explanation(description, [])

@@ -27,17 +27,13 @@ T = TypeVar("T")
 def merge_partitions(partitions: Sequence[Partition]) -> Snapshot:
     """Return the totals of a cluster. The first partition must be reachable, and gives the time and the retention."""
     snapshots = [partition.snapshot for partition in partitions if partition.snapshot]
-    # A queue's options, limit and lock are those of a partition to which it is mapped, and not of one that it has left.
-    queues = [
-        {
-            name: queue
-            for name, queue in each.snapshot.queues.items()
-            if (name in each.queues) == is_mapped
-        }
-        for is_mapped in (True, False)
-        for each in partitions
-        if each.snapshot
-    ]
+    mapped: list[dict[str, Queue]] = []
+    left_behind: list[dict[str, Queue]] = []
+    for partition in partitions:
+        for name, queue in partition.snapshot.queues.items() if partition.snapshot else ():
+            (mapped if name in partition.queues else left_behind).append({name: queue})
+    # A queue's options, limit and lock are those of its first part.
+    queues = [*mapped, *left_behind]
     return replace(
         snapshots[0],
         workers=sorted(_concatenate(snapshots, "workers"), key=lambda worker: worker.name),
@@ -84,7 +80,7 @@ def _merge_queues(parts: list[Queue]) -> Queue:
         activity=Activity.add_up(part.activity for part in parts),
         activity_by_task=_merge_by_key((part.activity_by_task for part in parts), Activity.add_up),
         latency=get_oldest(part.latency for part in parts),
-        stalled_seconds=min(part.stalled_seconds for part in parts),
+        stalled_seconds=max(part.stalled_seconds for part in parts),
     )
 
 

@@ -22,7 +22,7 @@ from celery_strategies.publishing.partitions import find_spanning_limits
 from celery_strategies.settings import Settings
 
 
-def check_cluster(
+def check_partition_placement(
     app: Celery, settings: Settings, partition_map: PartitionMap, snapshot: Snapshot
 ) -> Iterator[Finding]:
     """Report the settings that cannot span partitions, and how the partitions are placed on the shards."""
@@ -75,7 +75,7 @@ def _find_name(cluster: Cluster, name: str, primary: Address) -> str:
     return next(each for each in candidates if cluster.get_primary(get_slot(each)) == primary)
 
 
-def check_partitions(snapshot: Snapshot) -> Iterator[Finding]:
+def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the partitions that are unreachable, have no workers, have jobs that were left behind, or lack a pause."""
     for name, partition in snapshot.partitions.items():
         if partition.snapshot is None:

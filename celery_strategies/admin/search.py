@@ -20,6 +20,7 @@ from celery_strategies.admin.collect import (
     find_declared_queues,
     get_own_priorities,
     get_paused_limits,
+    is_mapped_here,
     mark_blocked,
 )
 from celery_strategies.admin.messages import summarize_message
@@ -35,6 +36,7 @@ from celery_strategies.broker.browse import (
     get_fingerprint,
     parse_envelope,
 )
+from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause, QueueOptions, UniqueMarker
 from celery_strategies.broker.queries import JobList
 from celery_strategies.broker.store import Store
@@ -79,10 +81,14 @@ class Search:
     ) -> None:
         self._app, self._store, self.selector = app, store, selector
         deadline = time.monotonic() + timeout
-        self.parts = [
-            PartitionSearch(app, each, selector, deadline)
-            for each in queries.get_partition_stores(store)
-        ]
+        self.parts: list[PartitionSearch] = []
+        for each in queries.get_partition_stores(store):
+            try:
+                self.parts.append(PartitionSearch(app, each, selector, deadline))
+            except ConnectionLost:
+                # The jobs of one queue can be handled while a partition of other queues is down.
+                if not self.parts or selector.queue is None or is_mapped_here(each, selector.queue):
+                    raise
         self.now_ms = self.parts[0].now_ms
         if selector.queue is not None:
             self.require_queue(selector.queue)

@@ -388,6 +388,14 @@ class Snapshot:
         Args:
             queue: A queue of this snapshot.
         """
+        if self.partitions:  # A spread queue starves as soon as it does in one partition.
+            parts = filter(None, (each.snapshot for each in self.partitions.values()))
+            found = (
+                part.get_starving_behind(part.queues[queue.name])
+                for part in parts
+                if queue.name in part.queues
+            )
+            return next(filter(None, found), [])
         preferred: dict[str, None] = {}
         for worker in queue.consumers if queue.stalled_seconds >= STARVATION_SECONDS else ():
             busy = {job.queue for job in worker.running_jobs}

@@ -17,6 +17,7 @@ from kombu.utils.url import maybe_sanitize_url
 
 from celery_strategies.broker.cluster import Cluster, RoutingClient
 from celery_strategies.broker.partitions import CLUSTER_SCHEMES
+from celery_strategies.broker.results import read_available
 from celery_strategies.broker.transport import parse_seeds
 
 #: The shortest time between two polls of the results that a process waits for, in seconds.
@@ -36,7 +37,8 @@ class ResultConsumer(celery_redis.ResultConsumer):
         started_at = time.monotonic()
         if started_at < self._next_poll:
             return
-        for value in filter(None, self.backend.mget(list(self.subscribed_to))):
+        # The caller may be waiting for a result on a shard that works, so the others must not raise.
+        for value in read_available(self.backend, list(self.subscribed_to)):
             meta = self.backend.decode_result(value)
             if meta["status"] in states.READY_STATES:
                 self.on_state_change(meta, None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -26,7 +27,9 @@ DEFAULT_FAILOVER_TIMEOUT = 30
 #: In seconds. Without these, a client would wait forever for a primary that is frozen and has been replaced.
 DEFAULT_SOCKET_TIMEOUT, DEFAULT_CONNECT_TIMEOUT = 10, 2
 #: The bounds of the exponential backoff between two attempts, in seconds.
-MIN_RESEND_DELAY, MAX_RESEND_DELAY = 0.01, 0.25
+MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.01, 0.25
+#: Seconds between two attempts while a hash slot is migrating, where there is no backoff.
+REDIRECT_DELAY = 0.05
 #: The shortest time between two ``CLUSTER SLOTS`` of one process, in seconds.
 DISCOVERY_INTERVAL = 0.5
 #: Those of the result backend's commands that are safe to repeat. Its scripts recognize a repeated call.
@@ -80,7 +83,7 @@ class _Topology:
         self.is_stale = True
         self.next_discovery = 0.0
         #: The node to which a connection has failed last.
-        self.suspect: Address | None = None
+        self.last_failed_node: Address | None = None
 
 
 @cache
@@ -162,18 +165,25 @@ class Cluster:
         self._topology.shards = self._discover()
         return {shard.primary: shard for shard in set(self._topology.shards) if shard}
 
+    def has_node(self, address: Address) -> bool:
+        """Ask the cluster whether a node belongs to a shard. Raises as :meth:`get_shard` does."""
+        return any(
+            address in (shard.primary, *shard.replicas) for shard in self.get_shards().values()
+        )
+
     def get_primary(self, slot: int) -> Address:
         """Return the primary of :meth:`get_shard`."""
         return self.get_shard(slot).primary
 
     def get_any_primary(self) -> Address:
         """Return a random primary, preferably one that works. Pub/Sub messages reach every node."""
+        # Sampling is cheaper than listing the shards, and eight samples rarely all hit the failed one.
         primaries = [self.get_primary(_random_slot()) for _ in range(8)]
-        return min(primaries, key=lambda address: address == self._topology.suspect)
+        return min(primaries, key=lambda address: address == self._topology.last_failed_node)
 
     def report_failure(self, address: Address) -> None:
         """Note that a node may be down, and may have been replaced."""
-        self._topology.is_stale, self._topology.suspect = True, address
+        self._topology.is_stale, self._topology.last_failed_node = True, address
 
     def report_move(self, slot: int, target: str, sender: Address) -> None:
         """Follow a ``MOVED`` reply at once. The next discovery finds the other slots that have moved."""
@@ -186,12 +196,12 @@ class Cluster:
         known = {node for shard in shards for node in (shard.primary, *shard.replicas)}
         nodes = [*known, *(seed for seed in self._seeds if seed not in known)]
         random.SystemRandom().shuffle(nodes)
-        for node in sorted(nodes, key=lambda node: node == self._topology.suspect):
+        for node in sorted(nodes, key=lambda node: node == self._topology.last_failed_node):
             try:
                 return self._read_slots(node)
             except exceptions.AuthenticationError:
                 raise
-            except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
+            except exceptions.RedisError as error:
                 failure = error
         raise ClusterUnreachableError(f"no node of the cluster answers: {failure}")
 
@@ -205,11 +215,15 @@ class Cluster:
             connection.send_command("CLUSTER", "SLOTS")
             ranges: Any = connection.read_response()
         except exceptions.ResponseError as error:
+            if _get_error_code(error) == "BUSY":
+                raise
             raise ImproperlyConfigured(
                 f"the URL names a cluster, but {node} refuses CLUSTER SLOTS: {error}"
             ) from None
         finally:
             connection.disconnect()
+        if not ranges:  # As after `redis-cli --cluster del-node`.
+            raise exceptions.ConnectionError(f"{node} is not part of a cluster")
         shards: list[Shard | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
         for first, last, *members in ranges:
             primary, *replicas = (
@@ -336,7 +350,7 @@ def _get_error_code(error: exceptions.RedisError) -> str:
     return next(known, None) or str(error).partition(" ")[0]
 
 
-def resend(operation: Callable[[], T], timeout: float, *, is_idempotent: bool = False) -> T:
+def retry_refused(operation: Callable[[], T], timeout: float, *, is_idempotent: bool = False) -> T:
     """Call *operation* until it does not raise RefusedError, for up to *timeout* seconds.
 
     An idempotent operation is also repeated if a node has failed before it replied.
@@ -352,10 +366,10 @@ def resend(operation: Callable[[], T], timeout: float, *, is_idempotent: bool = 
             if not may_repeat or time.monotonic() + delay >= deadline:
                 raise
         time.sleep(delay)
-        delay = min(max(2 * delay, MIN_RESEND_DELAY), MAX_RESEND_DELAY)
+        delay = min(max(2 * delay, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
 
 
-class ResendingClient(redis.Redis):
+class RetryingClient(redis.Redis):
     """A client that resends refused commands. Every pipeline is a transaction, so that it is refused as a whole."""
 
     #: In seconds.
@@ -363,14 +377,16 @@ class ResendingClient(redis.Redis):
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
         """Run a command."""
-        return resend(partial(super().execute_command, *args, **options), self.failover_timeout)
+        return retry_refused(
+            partial(super().execute_command, *args, **options), self.failover_timeout
+        )
 
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> Any:
         """Return a transaction, whose keys must all have the same hash slot."""
         pipeline: Any = super().pipeline(transaction=True)
         execute = pipeline.execute
 
-        def execute_with_resend(*args: Any, **kwargs: Any) -> Any:
+        def execute_with_retry(*args: Any, **kwargs: Any) -> Any:
             """Run the transaction. A refusal after ``WATCH`` is a WatchError, on which the caller starts over."""
             commands, scripts = list(pipeline.command_stack), set(pipeline.scripts)
 
@@ -379,9 +395,9 @@ class ResendingClient(redis.Redis):
                 pipeline.connection_pool = self.get_pool(commands[0][0] if commands else ())
                 return execute(*args, **kwargs)
 
-            return resend(attempt, self.failover_timeout)
+            return retry_refused(attempt, self.failover_timeout)
 
-        pipeline.execute = execute_with_resend
+        pipeline.execute = execute_with_retry
         return pipeline
 
     def get_pool(self, command: Sequence[Any]) -> redis.ConnectionPool:
@@ -389,7 +405,7 @@ class ResendingClient(redis.Redis):
         return self.connection_pool
 
 
-class RoutingClient(ResendingClient):
+class RoutingClient(RetryingClient):
     """A client for keys in any hash slot. Pub/Sub and commands without a key go to any primary."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -401,7 +417,7 @@ class RoutingClient(ResendingClient):
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
         """Run a command on the primary of its first key."""
-        return resend(
+        return retry_refused(
             lambda: self._get_client(args).execute_command(*args, **options),
             self.failover_timeout,
             is_idempotent=args[0] in IDEMPOTENT_COMMANDS,
@@ -416,18 +432,35 @@ class RoutingClient(ResendingClient):
         keys = [*([keys] if isinstance(keys, str | bytes) else keys), *more]
 
         def attempt() -> list[Any]:
-            keys_by_primary: dict[Address, list[Any]] = {}
-            for key in keys:
-                keys_by_primary.setdefault(self._cluster.get_primary(get_slot(key)), []).append(key)
             values: dict[Any, Any] = {}
-            for address, own_keys in keys_by_primary.items():
-                with self._get_node_client(address).pipeline(transaction=False) as pipeline:
-                    for key in own_keys:
-                        pipeline.get(key)
-                    values.update(zip(own_keys, pipeline.execute(), strict=True))
+            for address, own_keys in self._group_by_primary(keys).items():
+                values.update(zip(own_keys, self._get_from_node(address, own_keys), strict=True))
             return [values[key] for key in keys]
 
-        return resend(attempt, self.failover_timeout, is_idempotent=True)
+        return retry_refused(attempt, self.failover_timeout, is_idempotent=True)
+
+    def get_available(self, keys: Sequence[Any]) -> list[Any]:
+        """Return the values of those keys that exist and can be read at once. Raises no connection error."""
+        values: list[Any] = []
+        with suppress(exceptions.ConnectionError):
+            for address, own_keys in self._group_by_primary(keys).items():
+                with suppress(exceptions.ConnectionError, exceptions.TimeoutError):
+                    values += filter(None, self._get_from_node(address, own_keys))
+        return values
+
+    def _group_by_primary(self, keys: Sequence[Any]) -> dict[Address, list[Any]]:
+        """Return the keys that each primary has."""
+        groups: dict[Address, list[Any]] = {}
+        for key in keys:
+            groups.setdefault(self._cluster.get_primary(get_slot(key)), []).append(key)
+        return groups
+
+    def _get_from_node(self, address: Address, keys: Sequence[Any]) -> list[Any]:
+        """Return the values of some keys of one primary."""
+        with self._get_node_client(address).pipeline(transaction=False) as pipeline:
+            for key in keys:
+                pipeline.get(key)
+            return pipeline.execute()
 
     def register_script(self, script: Any) -> Any:
         """Return a function that runs a script with ``EVAL``, since each node has a script cache of its own."""

@@ -183,7 +183,7 @@ class Broker:
                 other.connection.redirect_timeout = store.connection.redirect_timeout
                 return other
 
-            store.join_cluster(partition_map, get_partition(server), open_partition)
+            store.set_partition(partition_map, get_partition(server), open_partition)
         return store
 
     def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:

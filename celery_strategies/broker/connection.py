@@ -19,7 +19,7 @@ from redis.exceptions import ReadOnlyError as ReadOnlyError
 from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream
-from celery_strategies.broker.cluster import RedirectError, RefusedError
+from celery_strategies.broker.cluster import REDIRECT_DELAY, RedirectError, RefusedError
 from celery_strategies.system import wait_readable
 
 Argument: TypeAlias = str | bytes | int | float
@@ -47,8 +47,6 @@ class ConnectFailed(ConnectionLost):
     """No connection could be opened, or a cluster has refused the command. The command has not run."""
 
 
-#: Seconds between two attempts while a hash slot is migrating.
-REDIRECT_DELAY = 0.05
 #: What any call to Redis may raise.
 REDIS_ERRORS = (ConnectionLost, ResponseError)
 

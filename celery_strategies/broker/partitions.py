@@ -24,6 +24,7 @@ PARTITION_OPTION = "_partition"
 #: The URL schemes of a cluster, and whether each uses TLS.
 CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 MAPPING_SETTING = "broker_transport_options['partitions']"
+NEEDS_CLUSTER = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
 
 
 class PartitionMap:
@@ -91,8 +92,7 @@ def get_partition_map(connection: Connection) -> PartitionMap | None:
     if is_cluster(connection):
         return PartitionMap(options)
     if options.get("partitions"):
-        rule = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
-        raise invalid_setting(MAPPING_SETTING, options["partitions"], rule)
+        raise invalid_setting(MAPPING_SETTING, options["partitions"], NEEDS_CLUSTER)
     return None
 
 

@@ -6,7 +6,7 @@ Every producer imports this module, so it imports redis-py only when it is used.
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -20,6 +20,8 @@ from celery_strategies.broker.scripts import load_script
 
 #: Messages per LPUSH. Redis is single-threaded, so a larger command would delay other clients.
 BATCH_SIZE = 500
+#: Messages per pipeline on a cluster, where every pipeline is a transaction, which delays other clients too.
+TRANSACTION_SIZE = 1000
 
 
 class UniqueCall(NamedTuple):
@@ -66,7 +68,7 @@ Batch: TypeAlias = defaultdict[tuple[str, str], list[str | UniqueCall]]
 
 
 def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishResult]:
-    """Append messages to their lists in a single pipeline, or on a cluster in one for each partition.
+    """Append messages to their lists in a single pipeline, or on a cluster in some for each partition.
 
     Args:
         channel: A channel of Kombu's Redis transport.
@@ -78,14 +80,19 @@ def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishRe
     Raises:
         OperationalError: The connection failed. Some messages may have been written.
     """
-    by_partition = defaultdict[str | None, Batch](lambda: defaultdict(list))
+    # By partition, and by the number of the pipeline.
+    parts = defaultdict[tuple[str | None, int], Batch](lambda: defaultdict(list))
+    counts = Counter[str | None]()
     for (queue, name), messages in batch.items():
         for message in messages:
             key = message.key if isinstance(message, UniqueCall) else None
-            by_partition[_choose_partition(channel, queue, key)][queue, name].append(message)
+            partition = _choose_partition(channel, queue, key)
+            number = counts[partition] // TRANSACTION_SIZE if partition else 0
+            parts[partition, number][queue, name].append(message)
+            counts[partition] += 1
     results = {}
     try:
-        for partition, part in by_partition.items():
+        for (partition, _), part in parts.items():
             results.update(_push_to_partition(channel, partition, part))
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
@@ -126,7 +133,7 @@ def release_unique(channel: Any, marker: UniqueMarker) -> None:
     _run_script(channel, None, "release_unique", marker.encode())
 
 
-def get_channel_partitions(channel: Any) -> PartitionMap | None:
+def get_channel_partition_map(channel: Any) -> PartitionMap | None:
     """Return the partitions of a cluster's channel, or None for any other channel."""
     return getattr(channel, "partition_map", None)
 
@@ -140,7 +147,7 @@ def get_plain_client(channel: Any, partition: str | None = None) -> Any:
     """
     from redis import Redis
 
-    if get_channel_partitions(channel):
+    if get_channel_partition_map(channel):
         return channel.get_plain_client(partition or channel.partition)
     client = vars(channel).get("strategies_client")
     if client is None or client.connection_pool is not channel.pool:
@@ -150,7 +157,7 @@ def get_plain_client(channel: Any, partition: str | None = None) -> Any:
 
 def _choose_partition(channel: Any, queue: str, unique_key: str | None) -> str | None:
     """Return the partition for a new job, or None on a single server."""
-    partition_map = get_channel_partitions(channel)
+    partition_map = get_channel_partition_map(channel)
     return partition_map.choose(queue, unique_key) if partition_map else None
 
 

@@ -12,7 +12,7 @@ from celery_strategies.broker import audit
 from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.models import QueueSpec
-from celery_strategies.broker.publish import get_channel_partitions, get_plain_client
+from celery_strategies.broker.publish import get_channel_partition_map, get_plain_client
 from celery_strategies.broker.store import Store
 
 
@@ -34,12 +34,12 @@ def purge_hidden_jobs(
         OperationalError: The connection failed.
     """
     connection = channel.connection.client
-    partition_map = get_channel_partitions(channel)
+    partition_map = get_channel_partition_map(channel)
     with closing(open_store(connection)) as store:
         priorities = store.keys.get_own_priorities(used_priorities)
         partitions = partition_map.get_partitions(queue) if partition_map else [None]
-        stores = [store.get_partition(partition) for partition in partitions]
-        if not any(_has_traces(channel, each, QueueSpec(queue, priorities)) for each in stores):
+        stores = [store.for_partition(partition) for partition in partitions]
+        if not any(_has_own_keys(channel, each, QueueSpec(queue, priorities)) for each in stores):
             return 0
         try:
             deleted = sum(each.purge(queue, priorities) for each in stores)
@@ -51,12 +51,12 @@ def purge_hidden_jobs(
     return deleted
 
 
-def _has_traces(channel: Any, store: Store, queue: QueueSpec) -> bool:
+def _has_own_keys(channel: Any, store: Store, queue: QueueSpec) -> bool:
     """Return whether a queue has keys that Kombu's purge has left. Asks over the channel, which is connected."""
     keys, name = store.keys, queue.name
-    evidence = [keys.state(name), keys.scheduled(name), keys.stats(name), keys.unique_keys(name)]
+    own_keys = [keys.state(name), keys.scheduled(name), keys.stats(name), keys.unique_keys(name)]
     try:
         client = get_plain_client(channel, store.partition)
-        return bool(client.exists(*evidence, *keys.kombu_lists([queue])))
+        return bool(client.exists(*own_keys, *keys.kombu_lists([queue])))
     except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
         return False

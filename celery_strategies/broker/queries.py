@@ -147,11 +147,11 @@ def get_partition_stores(store: Store) -> list[Store]:
     """Return a store for each partition that is mapped or that ever was. On a single server, return *store* alone."""
     if store.partition_map is None:
         return [store]
-    default, mapped = store.get_partition(), store.partition_map.names
+    default, mapped = store.default_store, store.partition_map.names
     recorded = {
         name.decode() for name in default.connection.execute("SMEMBERS", default.keys.partitions)
     }
-    return [store.get_partition(name) for name in (*mapped, *sorted(recorded - {*mapped}))]
+    return [store.for_partition(name) for name in (*mapped, *sorted(recorded - {*mapped}))]
 
 
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
@@ -282,7 +282,7 @@ def get_bound_queues(store: Store) -> set[str]:
 
     The scan ends after ``BINDING_SCAN_TIMEOUT``, so the result may be incomplete.
     """
-    store = store.get_partition()
+    store = store.default_store
     tables = [
         key
         for key in scan_keys(store, store.keys.kombu_bindings("*"), BINDING_SCAN_TIMEOUT)

@@ -1,11 +1,11 @@
-"""The script with which workers store a job's first state in Celery's Redis result backend."""
+"""The commands that this package adds to those of Celery's Redis result backend."""
 
 from __future__ import annotations
 
 import hashlib
 from typing import Any
 
-from redis.exceptions import NoScriptError
+from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
 
 from celery_strategies.broker.scripts import read_source
 
@@ -13,13 +13,24 @@ _SOURCE = read_source("backend/store_first_state")
 _SHA1 = hashlib.sha1(_SOURCE.encode(), usedforsecurity=False).hexdigest()
 
 
-def store_first_state(client: Any, key: bytes, state: bytes | str, ttl: int) -> bytes | str | None:
-    """Store and publish an encoded state with a redis-py client, or else return the existing state.
+def store_first_state(backend: Any, key: bytes, state: bytes | str, ttl: int) -> bytes | str | None:
+    """Store and publish an encoded state over the client of a Redis backend, or else return the existing state.
 
     Raises:
         redis.RedisError: As the client does.
     """
+    client = backend.client
     try:
         return client.execute_command("EVALSHA", _SHA1, 1, key, state, ttl)
     except NoScriptError:
         return client.execute_command("EVAL", _SOURCE, 1, key, state, ttl)
+
+
+def forbids_scripts(error: ResponseError) -> bool:
+    """Return whether an error of :func:`store_first_state` is permanent, because of an ACL or a proxy."""
+    return isinstance(error, NoPermissionError) or "unknown command" in str(error).lower()
+
+
+def read_available(backend: Any, keys: list[bytes]) -> list[bytes]:
+    """Return the states that a cluster's backend can read at once, among some keys."""
+    return backend.client.get_available(keys)

@@ -65,7 +65,7 @@ class Store(QueueOperations):
 
     # Partitions
 
-    def join_cluster(
+    def set_partition(
         self, partition_map: PartitionMap, partition: str, open_partition: Callable[[str], Store]
     ) -> None:
         """Make this the store of a partition, which opens those of the other partitions with a function."""
@@ -73,8 +73,13 @@ class Store(QueueOperations):
         self._open_partition = open_partition
         self._other_partitions: dict[str, Store] = {}
 
-    def get_partition(self, partition: str | None = DEFAULT_PARTITION) -> Store:
-        """Return the store of a partition, by default of the default one. On a single server, return this store."""
+    @property
+    def default_store(self) -> Store:
+        """The store of the default partition. On a single server, this store."""
+        return self.for_partition(DEFAULT_PARTITION)
+
+    def for_partition(self, partition: str | None) -> Store:
+        """Return the store of a partition. For None, or on a single server, return this store."""
         if self.partition_map is None or partition is None or partition == self.partition:
             return self
         if partition not in self._other_partitions:
@@ -352,6 +357,7 @@ class Store(QueueOperations):
             LockState(held, tuple(sorted(reply["standby"]))),
             reply["interval_ms"] / 1000,
             reply["peers"],
+            reply["needs_refresh"],
             list(reply["problems"]),
             list(reply["queues_to_unblock"]),
         )
@@ -461,9 +467,9 @@ class Store(QueueOperations):
 
     def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
         """Publish (topic, message) pairs with Pub/Sub, without waiting for a reply. Topics get the key prefix."""
-        prefix = (
-            self.get_partition().keys.prefix
-        )  # Any node of a cluster passes a message on to the others.
+        # Any node of a cluster passes a message on to the others, so only the topic is that of the default partition.
+        partitions = self.partition_map
+        prefix = partitions.get_key_prefix(DEFAULT_PARTITION) if partitions else self.keys.prefix
         self.connection.send_nowait(
             *(("PUBLISH", prefix + topic, message) for topic, message in events)
         )

@@ -28,6 +28,6 @@ def deliver_outbox(store: Store) -> int:
         jobs = sorted((fields[1::2] for _, fields in entries), key=lambda job: job[0])
         for partition, group in groupby(jobs, lambda job: job[0]):
             arguments: list[Argument] = [value for job in group for value in job[1:]]
-            store.get_partition(partition.decode()).run_script("receive_jobs", *arguments)
+            store.for_partition(partition.decode()).run_script("receive_jobs", *arguments)
         delivered += execute("XDEL", store.keys.outbox, *(entry_id for entry_id, _ in entries))
     return delivered

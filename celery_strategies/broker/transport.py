@@ -21,14 +21,14 @@ from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.cluster import (
-    MAX_RESEND_DELAY,
+    REDIRECT_DELAY,
     Address,
     Cluster,
     ClusterConnection,
     ClusterSSLConnection,
     RedirectError,
     RefusedError,
-    ResendingClient,
+    RetryingClient,
     get_slot,
 )
 from celery_strategies.broker.keys import Keys, KombuNames
@@ -41,8 +41,13 @@ from celery_strategies.broker.partitions import (
 from celery_strategies.errors import ImproperlyConfigured
 
 T = TypeVar("T")
+#: Seconds between two checks that the node which a channel uses for Pub/Sub is still part of the cluster.
+NODE_CHECK_INTERVAL = 10
+#: What a call raises that does not wait for a failover.
+UNAVAILABLE = (redis.ConnectionError, redis.TimeoutError)
 #: The stubs lack the private methods.
 _KombuChannel: Any = kombu_redis.Channel
+_KombuPoller: Any = kombu_redis.MultiChannelPoller
 
 
 def parse_seeds(urls: list[str]) -> list[Address]:
@@ -65,8 +70,18 @@ def parse_seeds(urls: list[str]) -> list[Address]:
     ]
 
 
-class _PrefixedClient(ResendingClient, kombu_redis.PrefixedStrictRedis):
+class _PrefixedClient(RetryingClient, kombu_redis.PrefixedStrictRedis):
     """Kombu's client for a key prefix, on a cluster."""
+
+    is_ping_optional = False
+
+    def ping(self, **options: Any) -> Any:
+        """Check the connection, as a new channel does. If the ping is optional, any node's answer suffices."""
+        if not self.is_ping_optional:
+            return super().ping(**options)
+        with suppress(RefusedError):
+            return redis.Redis.execute_command(self, "PING")
+        return False
 
 
 class _Destination(NamedTuple):
@@ -92,15 +107,19 @@ class Channel(_KombuChannel):
         self.partition_map = PartitionMap(transport.client.transport_options)
         self.partition = get_partition(transport.client)
         self._partition_pools: dict[str, redis.ConnectionPool] = {}
-        super().__init__(transport, **kwargs)
-        if (
-            self.partition_map.by_queue
+        #: Whether the channel also reaches other partitions, and so is of use while its own is down.
+        self._is_routing = (
+            bool(self.partition_map.by_queue)
             and PARTITION_OPTION not in transport.client.transport_options
-        ):
-            # Lets commands find jobs in a partition that the mapping no longer names. A full server refuses this.
-            with suppress(redis.exceptions.OutOfMemoryError):
-                key = Keys(KombuNames(self.global_keyprefix)).partitions
-                self.get_plain_client(self.partition).sadd(key, *self.partition_map.names)
+        )
+        self._pending_bindings: list[tuple[str, ...]] = []
+        self._next_node_check = time.monotonic() + NODE_CHECK_INTERVAL
+        super().__init__(transport, **kwargs)
+        if self._is_routing:
+            # Lets commands find jobs in a partition that the mapping no longer names. Any later channel may do it, too.
+            with suppress(*UNAVAILABLE, redis.exceptions.OutOfMemoryError):
+                client = redis.Redis(connection_pool=self.pool)
+                client.sadd(self._get_keys().partitions, *self.partition_map.names)
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -109,9 +128,45 @@ class Channel(_KombuChannel):
 
     def get_plain_client(self, partition: str) -> redis.Redis:
         """Return a client for a partition. Unlike Kombu's, it adds no key prefix."""
-        client = ResendingClient(connection_pool=self._get_partition_pool(partition))
+        client = RetryingClient(connection_pool=self._get_partition_pool(partition))
         client.failover_timeout = self.cluster.failover_timeout
         return client
+
+    def _get_keys(self) -> Keys:
+        """Return the names of the keys in the channel's own partition."""
+        return Keys(KombuNames(self.global_keyprefix))
+
+    # Pub/Sub, which any node accepts, even one that has left the cluster and so passes nothing on.
+
+    def _follow_partition(self) -> bool:
+        """If the check is due, send a command that is redirected if the partition has moved, and return True."""
+        if time.monotonic() < self._next_node_check:
+            return False
+        self._next_node_check = time.monotonic() + NODE_CHECK_INTERVAL
+        with suppress(*UNAVAILABLE):
+            redis.Redis(connection_pool=self.pool).exists(self._get_keys().nothing)
+        return True
+
+    def _put_fanout(self, *args: Any, **kwargs: Any) -> None:
+        """Publish a message to all subscribers."""
+        self._follow_partition()
+        super()._put_fanout(*args, **kwargs)
+
+    def check_subscription(self) -> None:
+        """Raise a connection error, on which consumers reconnect, if the subscribed node belongs to no shard any more.
+
+        The subscription does not follow every move of the partition, because messages are lost while reconnecting.
+        """
+        connection = self._in_listen
+        if connection and self._follow_partition():
+            is_member = True
+            with suppress(*UNAVAILABLE):
+                primary = self.cluster.get_primary(get_slot(self.global_keyprefix))
+                is_member = connection.address == primary or self.cluster.has_node(
+                    connection.address
+                )
+            if not is_member:
+                raise redis.ConnectionError(f"{connection.address} no longer belongs to a shard")
 
     # Connections
 
@@ -141,7 +196,7 @@ class Channel(_KombuChannel):
         client = _PrefixedClient(
             global_keyprefix=self.partition_map.get_key_prefix(partition), **kwargs
         )
-        client.failover_timeout = timeout
+        client.failover_timeout, client.is_ping_optional = timeout, self._is_routing
         return client
 
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:
@@ -173,7 +228,9 @@ class Channel(_KombuChannel):
     @contextmanager
     def _send_to(self, partition: str, *, wait: bool = True) -> Iterator[None]:
         """Make Kombu's methods work on a partition inside the block. Without *wait*, a refusal is raised at once."""
-        token = _destination.set(_Destination(partition, wait * self.cluster.failover_timeout))
+        token = _destination.set(
+            _Destination(partition, self.cluster.failover_timeout if wait else 0)
+        )
         try:
             yield
         finally:
@@ -209,11 +266,29 @@ class Channel(_KombuChannel):
         size = 0
         for partition in self.partition_map.get_partitions(queue):
             with (
-                suppress(redis.ConnectionError, redis.TimeoutError),
+                suppress(*UNAVAILABLE),
                 self._send_to(partition, wait=False),
             ):
                 size += super()._size(queue)
         return queue_declare_ok_t(queue, size, 0)
+
+    def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
+        """Store a binding. If the default partition is down, that of a mapped queue waits until it is needed."""
+        if queue not in self.partition_map.by_queue:
+            super()._queue_bind(exchange, routing_key, pattern, queue)
+            return
+        try:
+            with self._send_to(self.partition, wait=False):
+                super()._queue_bind(exchange, routing_key, pattern, queue)
+        except UNAVAILABLE:
+            self._pending_bindings.append((exchange, routing_key, pattern, queue))
+
+    def get_table(self, exchange: str) -> Any:
+        """Return the bindings of an exchange, after storing those that had to wait."""
+        while self._pending_bindings:
+            super()._queue_bind(*self._pending_bindings[0])
+            del self._pending_bindings[0]
+        return super().get_table(exchange)
 
     def _size(self, queue: str) -> int:
         """Return the number of messages in all partitions of a queue."""
@@ -257,8 +332,17 @@ class Channel(_KombuChannel):
         try:
             return super()._brpop_read(**options)
         except RedirectError:
-            time.sleep(MAX_RESEND_DELAY / 5)  # A migration refuses the command until it has ended.
+            time.sleep(REDIRECT_DELAY)  # A migration refuses the command until it has ended.
             raise Empty from None
+
+
+class _Poller(_KombuPoller):
+    """Kombu's poller, which also lets each channel check its subscription."""
+
+    def _register_LISTEN(self, channel: Channel) -> None:  # noqa: N802  # Kombu's name.
+        """Subscribe if necessary. Kombu calls this before every wait."""
+        super()._register_LISTEN(channel)
+        channel.check_subscription()
 
 
 class Transport(kombu_redis.Transport):
@@ -266,3 +350,7 @@ class Transport(kombu_redis.Transport):
 
     Channel = Channel
     supports_batch_publish = False
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.cycle = _Poller()

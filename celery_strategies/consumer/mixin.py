@@ -29,6 +29,7 @@ from celery_strategies.consumer.queues import (
     is_broadcast,
     resolve_queues,
     select_partition,
+    validate_partition_queues,
     validate_queue_names,
 )
 from celery_strategies.errors import invalid_setting, truncate_line
@@ -194,7 +195,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                     rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
             validate_queue_names(queues, slot.context.settings, connection)
-            select_partition(queues, slot.context.settings, connection)
+            validate_partition_queues(queues, slot.context.settings, connection)
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
             context = slot.context

@@ -14,6 +14,7 @@ from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.partitions import (
     DEFAULT_PARTITION,
     MAPPING_SETTING,
+    NEEDS_CLUSTER,
     PartitionMap,
     get_partition_map,
 )
@@ -67,39 +68,55 @@ def select_partition(
     """Return the partition of a cluster that a worker with these queues serves, or None on a single server.
 
     Raises:
-        ImproperlyConfigured: The queues have no partition in common, or several and the settings choose none, or one
-            of them is spread and has a limit or an order.
+        ImproperlyConfigured: The partition in the settings is unknown, or the settings name none and the queues have
+            not exactly one in common.
     """
     partition_map = get_partition_map(connection)
-    if partition_map is None:
-        if settings.partition is not None:
-            rule = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
+    if settings.partition is not None:
+        if partition_map is None:
+            raise invalid_setting("strategies_partition", settings.partition, NEEDS_CLUSTER)
+        if settings.partition not in partition_map.names:
+            rule = f"must be one of {', '.join(partition_map.names)}: see {MAPPING_SETTING}"
             raise invalid_setting("strategies_partition", settings.partition, rule)
-        return None
-    if settings.partition not in (None, *partition_map.names):
-        rule = f"must be one of {', '.join(partition_map.names)}: see {MAPPING_SETTING}"
-        raise invalid_setting("strategies_partition", settings.partition, rule)
-    lists = [queue for queue in queues if not is_broadcast(queue)]
-    candidates = {settings.partition} if settings.partition else set(partition_map.names)
-    for queue in lists:
+    if partition_map is None or settings.partition is not None:
+        return settings.partition
+    places = {
+        queue.name: partition_map.get_partitions(queue.name)
+        for queue in queues
+        if not is_broadcast(queue)
+    }
+    if not places:
+        return DEFAULT_PARTITION
+    common = sorted(set(partition_map.names).intersection(*places.values()))
+    if not common:
+        listed = "; ".join(f"{queue} is in {', '.join(names)}" for queue, names in places.items())
+        raise ImproperlyConfigured(
+            f"a worker can consume only the queues of one partition, but {truncate_line(listed)}. "
+            "Choose its queues with -Q, or map them to one partition, including any that worker_direct adds"
+        )
+    if len(common) > 1:
+        raise ImproperlyConfigured(
+            f"queue {next(iter(places))} is spread over several partitions, and each needs its own workers. "
+            f"Add --partition with one of {', '.join(common)}"
+        )
+    return common[0]
+
+
+def validate_partition_queues(
+    queues: Iterable[Queue], settings: Settings, connection: Connection
+) -> None:
+    """Raise ImproperlyConfigured unless the queues can be consumed in the partition that the settings name."""
+    partition_map = get_partition_map(connection)
+    for queue in queues:
+        if partition_map is None or is_broadcast(queue):
+            continue
         validate_spread_queue(queue, settings, partition_map)
-        candidates.intersection_update(partition_map.get_partitions(queue.name))
-    if not candidates:
-        places = "; ".join(
-            f"{queue.name} is in {', '.join(partition_map.get_partitions(queue.name))}"
-            for queue in lists
-        )
-        own = f"partition {settings.partition}" if settings.partition else "one partition"
-        raise ImproperlyConfigured(
-            f"this worker can consume only the queues of {own}, but {truncate_line(places)}. "
-            "Choose its queues with -Q"
-        )
-    if lists and len(candidates) > 1:
-        raise ImproperlyConfigured(
-            f"queue {lists[0].name} is spread over several partitions, and each needs its own workers. "
-            f"Add --partition with one of {', '.join(sorted(candidates))}"
-        )
-    return candidates.pop() if len(candidates) == 1 else DEFAULT_PARTITION
+        partitions = partition_map.get_partitions(queue.name)
+        if settings.partition not in partitions:
+            raise ImproperlyConfigured(
+                f"this worker can consume only the queues of partition {settings.partition}, "
+                f"but {queue.name} is in {', '.join(partitions)}"
+            )
 
 
 def validate_spread_queue(queue: Queue, settings: Settings, partition_map: PartitionMap) -> None:

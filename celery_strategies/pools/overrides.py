@@ -13,7 +13,7 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
-from celery_strategies.backends.storing import add_shortcut, remove_shortcut
+from celery_strategies.backends.results import patch_store_result, unpatch_store_result
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.pools import upstream
 from celery_strategies.pools.coroutines import defer_retry
@@ -54,9 +54,9 @@ def override_app(app: Celery) -> Iterator[None]:
         # Each thread has a backend of its own.
         create_backend = upstream.get_backend_factory(app)
         stack.enter_context(
-            override_item(vars(app), "_get_backend", lambda: add_shortcut(create_backend()))
+            override_item(vars(app), "_get_backend", lambda: patch_store_result(create_backend()))
         )
-        stack.callback(remove_shortcut, add_shortcut(app.backend))
+        stack.callback(unpatch_store_result, patch_store_result(app.backend))
         # Another worker in this process may connect and disconnect the same function.
         receiver = partial(note_raised_exception)
         signals.task_failure.connect(receiver, weak=False)

@@ -172,14 +172,17 @@ class TaskRunner(Consumer):
 
     def _describe_foreign_limits(self, task: Task) -> str | None:
         """Return why this worker cannot enforce a task's limits, if they are in another partition of a cluster."""
-        partition_map, own = self._partition_map, self.context.config.partition
-        if partition_map is None or (expected := get_task_partitions(task, partition_map)) == (
-            own,
-        ):
+        if self._partition_map is None:
+            return None
+        own, expected = (
+            self.context.config.partition,
+            get_task_partitions(task, self._partition_map),
+        )
+        if expected == (own,):
             return None
         return (
             f"the limits of task {task.name} are in partition {', '.join(expected)}, but the job was published to "
-            f"partition {own}. Route the task to its queue with task_routes"
+            f"partition {own}. Give the task a route that names its queue, whatever its arguments are"
         )
 
     def _check_producer(self, headers: TaskFields, fields: TaskFields) -> None:

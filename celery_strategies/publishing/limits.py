@@ -28,7 +28,7 @@ from celery_strategies.settings import LimitRule, parse_limit_rule, validate_nam
 #: The attribute of a task function or class that holds its limit declarations.
 LIMITS_ATTRIBUTE = "strategies_limits"
 
-#: Minimum ``duration`` in seconds, because running jobs are only refreshed every few seconds.
+#: Minimum ``duration`` in seconds, because a heartbeat notices its end, and those may be as far apart.
 MIN_DURATION = 10
 
 MAX_COST = 10**12

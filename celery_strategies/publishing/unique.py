@@ -27,7 +27,7 @@ from celery_strategies.broker.publish import (
     Batch,
     PublishResult,
     UniqueCall,
-    get_channel_partitions,
+    get_channel_partition_map,
     push_unique,
     release_unique,
 )
@@ -272,7 +272,7 @@ class _Publisher:
         call = self._build_call(queue, priority, envelope)
         # With an exchange, each queue has a key of its own.
         if self._kind == "call" and not envelope["properties"]["delivery_info"]["exchange"]:
-            self._validate_partitions(get_channel_partitions(channel), queue)
+            self._validate_partitions(get_channel_partition_map(channel), queue)
         if (batch := current_batch.get()) is not None:
             batch[queue, list_name].append(call)
         elif (
@@ -288,7 +288,7 @@ class _Publisher:
         if partition_map.get_partitions(queue) != expected:
             raise UniqueKeyError(
                 f"cannot publish task {self._task.name} to queue {queue}, because its keys are in partition "
-                f"{', '.join(expected)}. Route the task to that queue with task_routes"
+                f"{', '.join(expected)}. Give the task a route that names that queue, whatever its arguments are"
             )
 
     def _build_call(self, queue: str, priority: int, envelope: dict[str, Any]) -> UniqueCall:

@@ -20,7 +20,7 @@ class Classifier:
         """Immediately while a queue may have unclassified messages, else never."""
         return 0.0 if self._pending else math.inf
 
-    def run_soon(self) -> None:
+    def find_pending_queues(self) -> None:
         """Find the queues with tenants that have unclassified messages."""
         self._pending = self._context.store.find_queues_with_messages(self._context.tenant_queues)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
@@ -65,20 +66,26 @@ class Heartbeat:
         #: Whether a slot was able to fetch at the last heartbeat.
         self.can_fetch = False
         self._sent_at = 0.0
+        self._is_first = True
         self._reported_stopping = False
         self._reported_locks: LockState | None = None
         self._fetch_count = 0
         self._problems_logged_at: dict[str, float] = {}
 
     def is_due(self, now: float) -> bool:
-        """Return whether the interval has passed, or a shutdown has begun since the last heartbeat.
+        """Return whether the interval has passed, or a shutdown has begun since the last heartbeat."""
+        return (
+            now >= self.next_run or self._context.table.worker.stopping != self._reported_stopping
+        )
 
-        A slot's failed call shortens a long interval, since Redis may have forgotten the worker, or moved its keys.
-        """
-        worker = self._context.table.worker
-        if worker.has_failed_call:
+    def on_connect(self) -> None:
+        """Make a heartbeat due at once."""
+        self.next_run, self._is_first = 0.0, True
+
+    def on_notification(self) -> None:
+        """Shorten a long interval after a slot's failed call. Redis may have forgotten the worker."""
+        if self._context.table.worker.has_failed_call:
             self.next_run = min(self.next_run, self._sent_at + HEARTBEAT_INTERVAL)
-        return now >= self.next_run or worker.stopping != self._reported_stopping
 
     def send(self, now: float) -> HeartbeatReply | None:
         """Send a heartbeat and return the reply, or None while the main process is suspended.
@@ -103,7 +110,12 @@ class Heartbeat:
         )
         table.worker.heartbeat_at = now
         if is_ready:  # Until then, a readiness probe is waiting for the next heartbeat.
-            self.next_run = now + reply.interval
+            # Workers that start or reconnect together must not stay in step.
+            spread = random.uniform(HEARTBEAT_INTERVAL, reply.interval)
+            self.next_run, self._is_first = (
+                now + (spread if self._is_first else reply.interval),
+                False,
+            )
         table.worker.next_heartbeat_at = self.next_run
         if reply.locks != self._reported_locks:
             self._reported_locks = reply.locks

@@ -74,7 +74,7 @@ class Sidecar:
 
     def _connect(self) -> None:
         """Connect, enable tracking, wake a slot, and make a heartbeat due at once."""
-        self.heartbeat.next_run = 0.0
+        self.heartbeat.on_connect()
         self.waker.on_connect()
 
     def _apply(self, command: ControlCommand) -> None:
@@ -98,7 +98,7 @@ class Sidecar:
 
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
         """Start the work whose interval has passed. The intervals grow with the number of workers that share it."""
-        if self.recoverer.is_due(now, reply.interval):
+        if reply.needs_refresh or self.recoverer.is_due(now, reply.interval):
             self.batches.add("repair", self.recoverer.run_periodic_repairs(now, reply.interval))
         if self.maintainer.is_due(now, reply.peers):
             self.batches.add("maintain", self.maintainer.run())
@@ -107,7 +107,7 @@ class Sidecar:
             if work.has_timers:
                 self.promoter.run_soon()  # The worker that scheduled a job may be gone.
             if work.has_unclassified_jobs:
-                self.classifier.run_soon()
+                self.classifier.find_pending_queues()
 
     def _start_requested_work(self, reply: HeartbeatReply) -> None:
         """Start to recover the dead workers, and to re-evaluate the changed queues, that a heartbeat has named."""
@@ -129,7 +129,8 @@ class Sidecar:
         if self.context.connection.wait_for_invalidation(timeout, self._interrupt_fds):
             self.waker.on_invalidation()
         if self.context.sidecar_wakeup.drain(4096):
-            # A slot has become idle, or has scheduled or throttled a job.
+            # A slot has become idle, has scheduled or throttled a job, or could not call Redis.
+            self.heartbeat.on_notification()
             self.promoter.run_soon()
             self.waker.on_slot_idle()
 

@@ -30,14 +30,15 @@ class Recoverer:
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
-        self._last_run = self._next_run = 0.0
+        self._last_run = self._last_interval = 0.0
         self._last_prune = time.monotonic()
         self._next_stock_restore = time.monotonic() + STOCK_RESTORE_INTERVAL
 
     def is_due(self, now: float, heartbeat_interval: float) -> bool:
         """Return whether the repairs must run now, so as not to be late at the next heartbeat."""
-        planned_at = self._last_run + (HEARTBEATS_PER_REFRESH - 1) * heartbeat_interval
-        return now >= min(planned_at, self._next_run)
+        # The visibility timeouts were extended for the interval of the last run, which may have changed since.
+        period = HEARTBEATS_PER_REFRESH * min(heartbeat_interval, self._last_interval)
+        return now + heartbeat_interval >= self._last_run + period
 
     def run_periodic_repairs(self, now: float, heartbeat_interval: float) -> Iterator[None]:
         """Refresh this worker's reservations, and repair the running jobs of limits. Yields between batches.
@@ -47,9 +48,7 @@ class Recoverer:
         context = self._context
         for _ in context.store.refresh_reservations_in_batches(context.worker_id):
             yield
-        # The interval may grow, but the visibility timeouts were extended for the current one.
-        self._last_run = now
-        self._next_run = now + (HEARTBEATS_PER_REFRESH - 1) * heartbeat_interval
+        self._last_run, self._last_interval = now, heartbeat_interval
         prune_interval = HEARTBEATS_PER_PRUNE * heartbeat_interval
         if now >= self._last_prune + prune_interval:
             self._last_prune = now

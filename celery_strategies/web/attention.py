@@ -8,7 +8,7 @@ from typing import Literal
 
 from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
 from celery_strategies.admin.formatting import format_age, format_count, format_pause, format_task
-from celery_strategies.admin.partitions import check_partitions
+from celery_strategies.admin.partitions import check_partition_health
 from celery_strategies.admin.snapshot import Limit
 from celery_strategies.web.rendering import build_url
 
@@ -45,7 +45,7 @@ def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[
 def _check_partitions(snapshot: Snapshot) -> Iterator[Problem]:
     """Report what keeps the jobs of a cluster's partitions from running."""
     url = build_url("queues")
-    for finding in check_partitions(snapshot):
+    for finding in check_partition_health(snapshot):
         yield Problem("partition", "danger", finding.message, url, finding.hint)
     if count := sum(partition.in_transit for partition in snapshot.partitions.values()):
         message = f"{format_count(count)} on the way to another partition"

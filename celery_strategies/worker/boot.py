@@ -23,7 +23,11 @@ from celery_strategies.broker.connect import (
 )
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.partitions import DEFAULT_PARTITION, get_partition_map
-from celery_strategies.consumer.queues import select_partition, validate_queue_names
+from celery_strategies.consumer.queues import (
+    select_partition,
+    validate_partition_queues,
+    validate_queue_names,
+)
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.events.bus import get_subscription_ranks
 from celery_strategies.pools.backoff import get_max_backoff
@@ -71,7 +75,8 @@ def configure_worker(worker: WorkController) -> None:
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
         for task in worker.app.tasks.values():
             get_max_backoff(task)
-        settings = replace(settings, partition=_validate_redis(worker.app, settings))
+        _validate_redis(worker.app, settings)
+        settings = _resolve_partition(worker.app, settings)
         if settings.pool == "prefork":
             _validate_start_method(worker)
             upstream.resolve_auto_concurrency(worker)
@@ -129,12 +134,8 @@ def _uses_strategies(worker: WorkController, settings: Settings) -> bool:
     return bool(selected.__module__ == f"celery.concurrency.{settings.pool}")
 
 
-def _validate_redis(app: Celery, settings: Settings) -> str | None:
-    """Check the broker, and return the worker's partition if the broker is a cluster.
-
-    Raises:
-        ImproperlyConfigured: The broker is unsupported. An unreachable server is accepted: it may start later.
-    """
+def _validate_redis(app: Celery, settings: Settings) -> None:
+    """Raise ImproperlyConfigured for an unsupported broker. An unreachable server is accepted: it may start later."""
     with app.connection_for_read() as connection:
         validate_broker(connection)
         for name, value in (split_failover_list(connection)[0].transport_options or {}).items():
@@ -143,13 +144,24 @@ def _validate_redis(app: Celery, settings: Settings) -> str | None:
                 setting, value, pickle.dumps, "cannot be pickled for the sidecar process"
             )
         validate_queue_names(app.amqp.queues.values(), settings, connection)
-        partition = select_partition(app.amqp.queues.consume_from.values(), settings, connection)
+        with closing(open_store(connection)) as store, suppress(ConnectionLost):
+            validate_server(store)
+
+
+def _resolve_partition(app: Celery, settings: Settings) -> Settings:
+    """Return the settings with the worker's partition, if the broker is a cluster.
+
+    Raises:
+        ImproperlyConfigured: The worker's queues, or a limit of the app, would span partitions.
+    """
+    queues = app.amqp.queues.consume_from.values()
+    with app.connection_for_read() as connection:
+        settings = replace(settings, partition=select_partition(queues, settings, connection))
+        validate_partition_queues(queues, settings, connection)
         if partition_map := get_partition_map(connection):
             for error in find_spanning_limits(app, settings.limits.tasks, partition_map):
                 raise error
-        with closing(open_store(connection)) as store, suppress(ConnectionLost):
-            validate_server(store)
-    return partition
+    return settings
 
 
 def _validate_start_method(worker: WorkController) -> None:

@@ -22,7 +22,7 @@ from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.store import Store
-from celery_strategies.consumer.queues import select_partition, validate_queue_names
+from celery_strategies.consumer.queues import validate_partition_queues, validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.ipc.control_log import (
     ControlCommand,
@@ -84,7 +84,7 @@ def limit(
     for partition in (
         store.partition_map.get_partitions(queue) if queue and store.partition_map else [None]
     ):
-        store.get_partition(partition).override_limit(limit_id, override, context.worker_id)
+        store.for_partition(partition).override_limit(limit_id, override, context.worker_id)
     return ok("the limit has changed")
 
 
@@ -166,7 +166,7 @@ class ControlHandlers:
         queues = {queue: Queue.from_dict(queue, **options), **self.pool.app.amqp.queues}
         settings, server = self.context.settings, self.context.broker.servers[0]
         validate_queue_names(queues.values(), settings, server)
-        select_partition([queues[queue]], settings, server)
+        validate_partition_queues([queues[queue]], settings, server)
 
     def list_scheduled(self) -> list[dict[str, object]]:
         """Return the scheduled jobs of the worker's queues, in the format of ``inspect scheduled``."""
@@ -248,7 +248,7 @@ class ControlHandlers:
 
     def _get_revoke_stores(self) -> list[Store]:
         """Return where revokes are kept. The default partition keeps them for partitions that have no worker yet."""
-        return list(dict.fromkeys([self.context.store, self.context.store.get_partition()]))
+        return list(dict.fromkeys([self.context.store, self.context.store.default_store]))
 
     def _sends_task_events(self) -> bool:
         """Return whether the main process's event dispatcher sends task events."""

@@ -23,6 +23,7 @@ HEADERS = [
     {"trace": {"fair_key": "a"}},
     {"trace": {"fair_key": "a", "fair_sent": 1.5}},
     {"trace": {"inner": {"fair_key": "a"}, "properties": {"correlation_id": 1}}, "fair_key": "b"},
+    {"fair_key": "b", "trace": {"id": 1, "fair_key": "a", "fair_sent": 1.5}},
     {"note": ' "fair_key": "a"}, "properties": {"corr'},
     {"other_fair_key": "a"},
     {"fair_key": "a", "note": "x" * 600},
@@ -78,11 +79,12 @@ def test_a_flood_takes_few_commands_and_many_tenants_take_small_batches(fleet: F
     assert classify_all(fleet) == [100] * 3
 
 
-def test_the_latest_weight_of_a_run_counts(fleet: Fleet):
+@pytest.mark.parametrize("first", ["fair_key", "fair_weight"])
+def test_the_latest_weight_of_a_run_counts(fleet: Fleet, first):
     fleet.store.set_queue_options("jobs", FAIR)
     weights = [2, 2, 5, 2, 25]
     fleet.client.lpush(
-        "jobs", *(build(1, {"fair_key": "a", "fair_weight": each}) for each in weights)
+        "jobs", *(build(1, {first: None, "fair_key": "a", "fair_weight": each}) for each in weights)
     )
     classify_all(fleet)
     assert fleet.client.hget(KEYS.state("jobs"), "weight:0:a") == "25"
@@ -102,3 +104,11 @@ def test_large_messages_after_small_ones_stay_within_the_byte_budget(fleet: Flee
     sizes = [0] * 40 + [600_000] * 6
     fleet.client.lpush("jobs", *(build(n, {"fair_key": "a"}, size) for n, size in enumerate(sizes)))
     assert classify_all(fleet) == [42, 2, 2]
+
+
+def test_a_malformed_message_does_not_cost_the_next_ones_their_tenant(fleet: Fleet):
+    fleet.store.set_queue_options("jobs", FAIR)
+    healthy = [build(n, {"fair_key": "a"}) for n in range(3)]
+    fleet.client.lpush("jobs", healthy[0].replace('"stamps": {}', '"stamps": }'), *healthy)
+    classify_all(fleet)
+    assert read_subqueue(fleet, "a") == healthy

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
 from celery_strategies.broker.models import JobProgress, QueueSpec, TaskLimit, WorkerInfo
-from celery_strategies.broker.queries import get_workers
+from celery_strategies.broker.queries import get_time_ms, get_workers
 from celery_strategies.settings import STRATEGIES, LimitRule
 from tests.broker.fleet import FAIR, Fleet
 from tests.broker.test_order import SINGLE
@@ -30,6 +31,7 @@ def test_a_heartbeat_costs_the_same_for_any_slots_queues_and_fleet(fleet: Fleet,
     def measure(name: str, size: int) -> int:
         info = WorkerInfo(name, queues=get_names(size), consumer_priority=-is_standby)
         fleet.publish(f"a*{size}")
+        fleet.heartbeat("worker")  # It consumes nothing while the slots fetch.
         fleet.declare(info, *[FAIR] * size)
         assert all(fleet.slot(worker=name).fetch() for _ in range(size))
         for number in range(size):
@@ -147,3 +149,43 @@ def test_empty_queues_are_checked_in_groups_that_hide_no_job(fleet: Fleet, strat
     assert fleet.store.find_pending_work(specs, specs).has_timers
     fleet.store.promote_scheduled(names)
     assert slot.fetch() == f"{used[-1]}:1"
+
+
+def test_the_last_consumers_of_a_queue_learn_that_its_periodic_work_is_theirs(fleet: Fleet):
+    for number in range(40):
+        fleet.heartbeat(f"leaving {number}", queues=["jobs"])
+        fleet.heartbeat(f"elsewhere {number}", queues=["reports"])
+    assert fleet.heartbeat("worker", queues=["jobs"]).peers == 41
+    for number in range(40):
+        fleet.store.unregister(f"leaving {number}")
+    assert fleet.heartbeat("worker", queues=["jobs"]).peers == 1
+
+
+def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
+    for number in range(300):
+        fleet.heartbeat(f"other {number}", stale_after=600)
+    fleet.heartbeat("worker", stale_after=600)
+    locked = WorkerInfo("locked", queues=("ledger",), stale_after=2)
+    fleet.declare(locked, SINGLE)
+    lease_ms = fleet.client.zscore("strategies:workers", "locked")
+    wait_until(lambda: get_time_ms(fleet.store) > lease_ms, "no heartbeat has arrived for a lease")
+    assert not fleet.heartbeat("worker", stale_after=600).stale_workers
+    assert not fleet.heartbeat("other 0", stale_after=600).stale_workers
+    wait_until(lambda: "locked" in fleet.heartbeat("worker", stale_after=600).stale_workers)
+
+
+def test_a_heartbeat_asks_for_a_refresh_after_a_duration_and_after_a_new_limit(fleet: Fleet):
+    info = WorkerInfo("worker", queues=("jobs",))
+    fleet.declare(info, FAIR)
+    fleet.publish("a*1")
+    fleet.slot().start(TaskLimit("crm", LimitRule(1), duration_ms=700))
+    assert not fleet.declare(info, FAIR).needs_refresh
+    wait_until(lambda: fleet.declare(info, FAIR).needs_refresh)
+    assert sum(fleet.store.refresh_reservations_in_batches("worker")) == 1
+
+    fleet.declare(WorkerInfo("alone", queues=("elsewhere",)), FAIR)
+    assert not fleet.declare(info, FAIR).needs_refresh
+    fleet.declare(
+        WorkerInfo("new", started_at=1, queues=("jobs",)), replace(FAIR, queue_limit=LimitRule(1))
+    )
+    assert fleet.declare(info, FAIR).needs_refresh

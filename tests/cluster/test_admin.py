@@ -28,7 +28,7 @@ def store(cluster, app):
 
     def open_partition(name):
         stores.append(connect(app))
-        return stores[-1].__enter__().get_partition(name)
+        return stores[-1].__enter__().for_partition(name)
 
     yield open_partition
     for each in stores:
@@ -244,7 +244,7 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     map_queues(jobs=["a", "b"], reports="b")
     send("r", "reports")
     with connect(app) as store:
-        register(store.get_partition("b"), "worker@b", "reports")
+        register(store.for_partition("b"), "worker@b", "reports")
     cluster.get_primary("a").stop(signal.SIGKILL)
 
     assert "unreachable, and missing from all figures" in command("status")
@@ -253,6 +253,8 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     assert "unreachable" in command("alive worker@a", 1)
     assert "unreachable" in command("pause jobs", 1)
     command("pause reports")
+    assert "unreachable" in command("jobs list", 1)
+    assert "paused" in command("jobs list --queue reports")
     assert get_metric(app, "partition_up", partition="a") == 0
     assert get_metric(app, "slots_wanted", queue="jobs") is None
     assert get_metric(app, "jobs", queue="reports", state="paused") == 1

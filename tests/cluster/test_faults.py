@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import threading
 from collections import Counter
@@ -168,3 +169,48 @@ def test_while_a_primary_is_down_its_spread_queue_and_the_other_partitions_work(
     wait_until(lambda: log.read()[-30:] == names, "all jobs have run")
     with pytest.raises(OperationalError, match="does not answer"):
         send("lost", "reports")
+
+
+def test_producers_and_remote_control_survive_the_removal_of_the_only_seed(
+    start_cluster, app, start_worker, send, log
+):
+    cluster = start_cluster(replicas=False, node_timeout=4)
+    seed = cluster.get_primary("default")
+    app.conf.broker_url = app.conf.result_backend = f"redis-cluster://127.0.0.1:{seed.port}"
+    worker = wait_for_remote_control(app, start_worker())
+    send("before")
+    log.wait(1)
+    cluster.reshard("default")
+    cluster.remove_shard(seed)
+    worker.wait_for_line("no longer belongs to a shard")
+    wait_for_remote_control(app, worker)
+    send("after")
+    assert log.wait(2) == ["before", "after"]
+    assert not seed.client.pubsub_numpat()
+
+
+def test_a_result_arrives_while_the_slot_of_another_is_migrating(start_cluster, app):
+    cluster = start_cluster(replicas=False)
+    app.conf.result_backend_transport_options = {"failover_timeout": 1}
+    pending, ready = (
+        app.tasks["add"].apply_async((1, 2), task_id=name) for name in ("pending", "ready")
+    )
+    meta = {"status": "SUCCESS", "result": 3, "task_id": "ready"}
+    key = app.backend.get_key_for_task("ready").decode()
+    # No message announces this result, so only the poll can find it.
+    store = threading.Timer(1.5, cluster.get_primary(key).client.set, (key, json.dumps(meta)))
+    migrating = app.backend.get_key_for_task(pending.id).decode()
+    assert cluster.get_primary(migrating) is not cluster.get_primary(key)
+    with cluster.migrating(migrating):
+        store.start()
+        assert ready.get(20) == 3
+
+
+def test_a_new_producer_reaches_the_other_partitions_while_the_default_one_is_down(
+    start_cluster, app, map_queues, send
+):
+    cluster = start_cluster(replicas=False)
+    map_queues(jobs=["a", "c"])
+    cluster.get_primary("default").stop(signal.SIGKILL)
+    send("x y z")
+    assert cluster.get_primary("a").client.llen("{a}:jobs") == 3

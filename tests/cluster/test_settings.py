@@ -11,7 +11,7 @@ from kombu.common import Broadcast
 from celery_strategies import ImproperlyConfigured, limit
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.partitions import PartitionMap, get_partition_map
-from celery_strategies.consumer.queues import select_partition
+from celery_strategies.consumer.queues import select_partition, validate_partition_queues
 from celery_strategies.publishing.partitions import find_spanning_limits, get_task_queue
 from celery_strategies.settings import load_settings
 
@@ -22,7 +22,9 @@ def select(queues, **settings):
     connection = Connection("redis-cluster://", transport_options={"partitions": MAPPING})
     queues = [Queue(each) if isinstance(each, str) else each for each in queues]
     conf = {f"strategies_{name}": value for name, value in settings.items()}
-    return select_partition(queues, load_settings(conf), connection)
+    partition = select_partition(queues, load_settings(conf), connection)
+    validate_partition_queues(queues, load_settings(conf, partition=partition), connection)
+    return partition
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,11 @@ import pytest
 import redis
 from celery.backends.redis import RedisBackend
 from kombu.transport.redis import Channel as KombuChannel
+from kombu.transport.redis import MultiChannelPoller
 
 from celery_strategies.backends.cluster import ClusterBackend
 from celery_strategies.broker.cluster import ClusterConnection
-from celery_strategies.broker.transport import Channel
+from celery_strategies.broker.transport import Channel, _Poller
 
 
 @pytest.mark.parametrize(
@@ -19,6 +20,12 @@ from celery_strategies.broker.transport import Channel
             Channel,
             KombuChannel,
             "_get_client _connparams _disconnect_pools _put _get _size _has_queue _purge _delete _brpop_read",
+        ),
+        (Channel, KombuChannel, "_queue_bind _put_fanout"),
+        (
+            _Poller,
+            MultiChannelPoller,
+            "_register_LISTEN",
         ),
         (ClusterBackend, RedisBackend, "_params_from_url _create_client"),
         (ClusterConnection, redis.Connection, "_connect"),

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 from celery import chain, chord, group
-from kombu import Connection, Queue
+from kombu import Connection, Exchange, Queue
 
 from celery_strategies import ImproperlyConfigured, StrategyConsumerMixin, UniqueKeyError, publish
 from tests.cluster.project import add_tasks
@@ -170,6 +170,35 @@ def test_a_revoke_reaches_a_partition_whose_first_worker_starts_later(
     app.control.revoke("revoked", reply=True, destination=[worker.name], timeout=10)
     start("reports", pool="solo")
     assert log.wait(1) == ["kept"]
+
+
+def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
+    cluster, app, map_queues, start_worker, send, log
+):
+    map_queues(jobs="a", reports="b")
+    app.conf.strategies_priority_levels = 3
+    topic = Exchange("topic", "topic")
+    with app.connection_for_write() as connection:
+        for name in ("jobs", "reports"):
+            Queue(name, topic, "orders.#")(connection).declare()
+    send("normal")
+    send("urgent", priority=0)
+    app.tasks["work"].apply_async(["routed"], exchange=topic, routing_key="orders.new", priority=9)
+    start_worker(pool="solo")
+    assert log.wait(3) == ["urgent", "normal", "routed"]
+    worker = start_worker("reports", pool="solo")
+    assert log.wait(4)[3] == "routed"
+
+    options = {
+        "exchange_type": "fanout",
+        "reply": True,
+        "destination": [worker.name],
+        "timeout": 10,
+    }
+    wait_for_remote_control(app, worker)
+    app.control.add_consumer("news", exchange="news", **options)
+    news = Exchange("news", "fanout")
+    wait_until(lambda: send("copy", Queue("news", news)) or "copy" in log.read(), interval=0.5)
 
 
 def test_purge_reaches_every_partition_of_a_queue(cluster, app, map_queues, start, send, command):

@@ -10,7 +10,7 @@ import pytest
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
 
-from celery_strategies.backends.storing import add_shortcut
+from celery_strategies.backends.results import patch_store_result
 from celery_strategies.pools.overrides import override_app
 
 STATES = {
@@ -47,7 +47,7 @@ def test_every_sequence_of_states_is_stored_and_published_as_by_celery(
     app.conf.update(result_expires=expires, result_extended=extended, result_failure_expires=500)
     stock, ours = (RedisBackend(app=app, url=redis.url) for _ in range(2))
     for states in product(STATES, repeat=2):
-        assert observe(redis, add_shortcut(ours), states) == observe(redis, stock, states)
+        assert observe(redis, patch_store_result(ours), states) == observe(redis, stock, states)
 
 
 def count_transactions(redis, backend, task_id):
@@ -57,7 +57,7 @@ def count_transactions(redis, backend, task_id):
     return redis.client.info("commandstats").get("cmdstat_exec", {}).get("calls", 0)
 
 
-def test_the_backend_of_every_thread_has_the_shortcut_while_the_pool_runs(app, redis):
+def test_the_backend_of_every_thread_uses_the_script_while_the_pool_runs(app, redis):
     with override_app(app), ThreadPoolExecutor(1) as executor:
         assert count_transactions(redis, app.backend, "main") == 0
         assert (
@@ -74,12 +74,12 @@ def test_a_backend_that_overrides_a_method_is_left_alone(app, redis):
             keys.append(key)
             return super().set(key, value, **options)
 
-    add_shortcut(Recording(app=app, url=redis.url)).mark_as_done("id", 1)
+    patch_store_result(Recording(app=app, url=redis.url)).mark_as_done("id", 1)
     assert keys == [b"celery-task-meta-id"]
 
 
 def test_a_server_without_scripts_gets_celery_s_own_commands(app, start_redis):
     server = start_redis(*["--user", "default", "on", "nopass", "~*", "&*", "+@all", "-@scripting"])
-    backend = add_shortcut(RedisBackend(app=app, url=server.url))
+    backend = patch_store_result(RedisBackend(app=app, url=server.url))
     assert [count_transactions(server, backend, task_id) for task_id in "ab"] == [1, 1]
     assert server.client.acl_log()[0]["count"] == 1

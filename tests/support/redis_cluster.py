@@ -191,6 +191,21 @@ class RedisCluster:
                 call(node, "CLUSTER", "SETSLOT", slot, "NODE", self._ids[target])
             self.wait_until_stable()
 
+    def remove_shard(self, primary: RedisServer) -> None:
+        """Make a primary leave a cluster without replicas, but keep running. Another gets its slots, without keys."""
+        target, third = (node for node in self.nodes if node is not primary)
+        for node in (target, third):
+            call(node, "CLUSTER", "FORGET", self._ids[primary])
+        primary.client.flushall()
+        call(primary, "CLUSTER", "RESET")
+        taken = {
+            slot
+            for first, last, *_ in call(target, "CLUSTER", "SLOTS")
+            for slot in range(first, last + 1)
+        }
+        call(target, "CLUSTER", "ADDSLOTS", *(set(range(REDIS_CLUSTER_HASH_SLOTS)) - taken))
+        wait_until(lambda: "cluster_slots_ok:16384" in call(third, "CLUSTER", "INFO"), timeout=60)
+
     def flush(self) -> None:
         """Delete all keys."""
         for node in self.get_primaries():

@@ -131,5 +131,6 @@ if #to_acquire > 0 or next(expiry) then
 end
 reservation.admitted = true
 reservations.save(reservation)
+reservations.plan_refresh(reservation)
 limits.finish()
 return 1

@@ -69,7 +69,7 @@ local function run_now(priority, subqueue, message)
 end
 
 -- Leave a job in the outbox, from which transfers.py delivers it to another partition. Its unique key is freed.
-local function send(partition, destination, priority, message, number)
+local function add_to_outbox(partition, destination, priority, message, number)
   local key, hash = unique.find(unique.get_marker(message))
   if key then
     message = unique.take_pending(hash) or message
@@ -91,7 +91,7 @@ for i = 3, #ARGV, ARGUMENTS_PER_JOB do
     elseif destination == '' then
       run_now(priority, subqueue, replacement)
     elseif partition ~= '' then
-      send(partition, destination, destination_priority, replacement, removed)
+      add_to_outbox(partition, destination, destination_priority, replacement, removed)
     else
       subqueues.push_to_kombu(destination, destination_priority, replacement)
       queues.enable_subqueues(destination) -- Commands list the queues that have options.

@@ -23,24 +23,26 @@ local FLEET_INTERVAL_MS, MAX_INTERVAL_MS = 10, 10000
 local HEARTBEATS_PER_REFRESH = 8
 -- How long a new worker waits before it recovers others, in case it is the first to reach a server that was down.
 local STARTUP_GRACE_MS = 1000
+local MIN_OUTAGE_MS = 1500
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
 
-local FIELDS = { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id' }
-local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id =
+local FIELDS = { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at' }
+local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at =
   unpack(call('HMGET', worker_key, unpack(FIELDS)))
-local last_time, revision, clamp_cursor = unpack(redis.call('MGET', keys.clock, keys.revision, keys.clamp_cursor))
+local last_time, revision, clamp_cursor, outage_start =
+  unpack(redis.call('MGET', keys.clock, keys.revision, keys.clamp_cursor, keys.outage))
 local registration = registered and commands.decode(encoded, worker_key)
 local silence_ms = tonumber(last_heartbeat) and now - last_heartbeat
-local was_absent = not workers.is_recent(last_heartbeat, last_interval_ms)
+local missed_heartbeat = not workers.is_recent(last_heartbeat, last_interval_ms)
 
 -- Return whether the result of the worker's last registration still holds.
 local function is_registration_current()
-  if not registration or was_absent or silence_ms < 0 or now >= (tonumber(registration.expires_at) or 0) then
+  if not registration or missed_heartbeat or silence_ms < 0 or now >= (tonumber(registration.expires_at) or 0) then
     return false
   end
   for _, other in ipairs(registration.preferred) do
-    if not workers.is_present(other) then
+    if not workers.has_recent_heartbeat(other) then
       return false
     end
   end
@@ -67,7 +69,7 @@ local function renew_lease(interval_ms)
   -- With a longer interval, the worker must still survive an outage of the same length.
   local lease_ms = registration.stale_after_ms + interval_ms - workers.MIN_INTERVAL_MS
   grace_until = (silence_ms or 0) >= 0 and tonumber(grace_until) or 0
-  if was_absent and (silence_ms or 0) >= 0 then
+  if missed_heartbeat and (silence_ms or 0) >= 0 then
     grace_until = math.max(grace_until, now + math.min(silence_ms or STARTUP_GRACE_MS, lease_ms))
   end
   local visibility_seconds = math.ceil((lease_ms + HEARTBEATS_PER_REFRESH * interval_ms) / 1000)
@@ -90,10 +92,20 @@ local function refresh_locks()
   return held
 end
 
+-- An outage may fall between two heartbeats of a worker with a long interval, so in a large fleet, a time without any
+-- heartbeat counts as one. For as long again, up to MAX_INTERVAL_MS, leases that ended after its start stay valid.
+local function detect_outage()
+  local gap_ms = now - (tonumber(last_time) or now)
+  if gap_ms > MIN_OUTAGE_MS then
+    outage_start = last_time
+    call('SET', keys.outage, outage_start, 'PX', math.min(gap_ms, MAX_INTERVAL_MS))
+  end
+end
+
 -- Return the names, by id, of up to 100 workers whose lease has expired.
 local function find_stale_workers()
-  local stale = {}
-  for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', now, 'LIMIT', 0, 100)) do
+  local stale, latest = {}, math.min(now, tonumber(outage_start) or now)
+  for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, 100)) do
     stale[id] = workers.get_info(id).name or id
   end
   return stale
@@ -107,8 +119,11 @@ clamp_cursor = (tonumber(last_time) or now) > now and '0' or clamp_cursor
 if clamp_cursor then
   clamp_leases(clamp_cursor)
 end
+-- A limit's duration may have passed, or a new limit may apply to the jobs that are running.
+local needs_refresh = now >= (tonumber(refresh_at) or math.huge)
 local queues_to_unblock = {}
 if encoded_info then
+  needs_refresh = needs_refresh or not registration or registration.revision ~= revision
   lease_id = registered and lease_id or clock.now_us
   call('HSET', worker_key, 'registered', 1, 'lease_id', lease_id)
   if task_names ~= '' then
@@ -118,22 +133,27 @@ if encoded_info then
     digest = digest,
     encoded_info = encoded_info,
     options = { unpack(ARGV, FIRST_OPTIONS_ARGUMENT) },
-    was_absent = was_absent,
+    missed_heartbeat = missed_heartbeat,
     clock_stepped = (silence_ms or 0) < 0,
   })
 end
 local fleet_size = call('ZCARD', keys.workers)
 -- Locks expire after two seconds, and a standby for one of them must be ready as soon.
-local is_urgent = #registration.single_active > 0
-local fleet_interval_ms = is_urgent and 0 or math.min(MAX_INTERVAL_MS, fleet_size * FLEET_INTERVAL_MS)
+local has_single_active = #registration.single_active > 0
+local fleet_interval_ms = has_single_active and 0 or math.min(MAX_INTERVAL_MS, fleet_size * FLEET_INTERVAL_MS)
 local interval_ms = math.max(workers.MIN_INTERVAL_MS, fleet_interval_ms)
+if fleet_size * FLEET_INTERVAL_MS > workers.MIN_INTERVAL_MS then
+  detect_outage()
+end
+local may_recover = renew_lease(interval_ms)
 return cjson.encode({
   lease_id = lease_id,
   interval_ms = interval_ms,
-  stale_workers = renew_lease(interval_ms) and find_stale_workers() or {},
+  stale_workers = may_recover and find_stale_workers() or {},
   held = refresh_locks(),
   standby = registration.standby,
   peers = math.min(registration.peers, fleet_size),
+  needs_refresh = needs_refresh,
   problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),
   queues_to_unblock = queues_to_unblock,
 })

@@ -12,6 +12,7 @@ local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
+local queues = require('queues')
 local stats = require('stats')
 local subqueues = require('subqueues')
 
@@ -77,6 +78,9 @@ for i = 2, #ARGV, 2 do
     break
   end
   stats.checkpoint(queue)
+  if call('HGET', keys.queues, queue) == '{}' then
+    queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
+  end
   call('ZREMRANGEBYSCORE', keys.unique_keys(queue), '-inf', clock.now_ms)
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end

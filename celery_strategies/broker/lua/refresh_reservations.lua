@@ -62,6 +62,9 @@ local function refresh_limits(reservation)
 end
 
 local visibility_seconds = tonumber(call('HGET', worker_key, 'visibility_seconds')) or 0
+if ARGV[3] == '0' then
+  call('HDEL', worker_key, 'refresh_at')
+end
 local cursor, fields = unpack(call('HSCAN', worker_key, ARGV[3], 'COUNT', 200))
 for _, reservation in ipairs(reservations.decode_all(worker_id, fields)) do
   reservations.extend_visibility(reservation.tag, visibility_seconds)
@@ -71,6 +74,7 @@ for _, reservation in ipairs(reservations.decode_all(worker_id, fields)) do
       corrections = corrections + 1
     end
   end
+  reservations.plan_refresh(reservation)
 end
 limits.finish()
 return { cursor, corrections }

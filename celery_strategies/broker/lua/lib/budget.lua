@@ -8,9 +8,13 @@ function budget.spend(message)
   remaining_bytes = remaining_bytes - #message
 end
 
--- Count a number of bytes against the budget, and return how many are left.
+-- Count a number of bytes against the budget.
 function budget.spend_bytes(count)
   remaining_bytes = remaining_bytes - count
+end
+
+-- Return how many bytes are left.
+function budget.get_remaining()
   return remaining_bytes
 end
 

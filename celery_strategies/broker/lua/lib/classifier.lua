@@ -17,8 +17,6 @@ local classifier = {}
 local MAX_READ, MAX_SMALL_BYTES = 32, 10000
 -- Decoding a message, and listing a new tenant, take ten times as long as moving a message.
 local MAX_DECODED = 100
--- By how many bytes the properties of one message may be longer than those of the previous one.
-local PROPERTIES_SLACK = 16
 -- Only a message with a unique key has this before its last byte.
 local QUOTE = 34
 
@@ -29,35 +27,41 @@ Batch.__index = Batch
 -- Return an empty batch.
 local function create_batch(queue, priority, options)
   local batch = { queue = queue, priority = priority, options = options, decoded = 0 }
-  -- `arrivals` has an array of messages for each tenant, in the order of their first ones. `known` has the results of
-  -- read_headers() by the result of find_tenant_text().
-  batch.arrivals, batch.by_tenant, batch.known = {}, {}, {}
+  -- `lists` has an array of messages for each tenant, in the order of their first ones. `headers_cache` has the
+  -- results of read_headers() by the result of find_tenant_fragment().
+  batch.lists, batch.by_tenant, batch.headers_cache = {}, {}, {}
   return setmetatable(batch, Batch)
 end
 
 -- Push the messages, record their weight headers, list new tenants in the index, and empty the batch.
 function Batch:flush()
   local queue, priority = self.queue, self.priority
-  for _, arrival in ipairs(self.arrivals) do
-    local tenant = arrival.tenant
-    fair_share.record_weight(queue, priority, tenant, arrival.first_weight)
-    if call('LPUSH', keys.jobs(queue, priority, tenant), unpack(arrival)) == #arrival then
+  for _, list in ipairs(self.lists) do
+    local tenant = list.tenant
+    fair_share.record_weight(queue, priority, tenant, list.first_weight)
+    if call('LPUSH', keys.jobs(queue, priority, tenant), unpack(list)) == #list then
       subqueues.register(queue, priority, tenant)
     end
-    if arrival.last_weight ~= arrival.first_weight then
-      fair_share.record_weight(queue, priority, tenant, arrival.last_weight)
+    if list.last_weight ~= list.first_weight then
+      fair_share.record_weight(queue, priority, tenant, list.last_weight)
     end
   end
-  self.arrivals, self.by_tenant = {}, {}
+  self.lists, self.by_tenant = {}, {}
 end
 
--- Add a message, decoding it unless its `text` is known. A retry that returns to its ordered sequence is pushed to the
--- front at once. Otherwise returns the tenant's array, to which messages with the same text may be appended.
-function Batch:add(message, text)
-  local queue, priority, headers = self.queue, self.priority, self.known[text]
+-- Add a message, decoding it unless its fragment, which may be nil, is cached. A retry that returns to its ordered
+-- sequence is pushed to the front at once. Returns the array to which messages with the same fragment may be appended,
+-- or nil.
+function Batch:add(message, fragment)
+  local queue, priority, headers = self.queue, self.priority, self.headers_cache[fragment]
   if not headers then
     headers, self.decoded = { messages.read_headers(message, self.options) }, self.decoded + 1
-    self.known[text or false] = text and headers
+    -- A weight that precedes the tenant is not part of the fragment, and may differ in the next message. And a message
+    -- that has a fragment but no tenant may be malformed elsewhere.
+    local is_complete = fragment and (not headers[2] or fragment:find(self.options.weight_header, 1, true))
+    if is_complete and headers[1] ~= ids.NO_TENANT then
+      self.headers_cache[fragment] = headers
+    end
   end
   local tenant, weight, retried_in = headers[1], headers[2], headers[3]
   if
@@ -72,53 +76,74 @@ function Batch:add(message, text)
     end
     return nil
   end
-  local arrival = self.by_tenant[tenant]
-  if not arrival then
-    arrival = { tenant = tenant, first_weight = weight }
-    self.arrivals[#self.arrivals + 1], self.by_tenant[tenant] = arrival, arrival
+  local list = self.by_tenant[tenant]
+  if not list then
+    list = { tenant = tenant, first_weight = weight }
+    self.lists[#self.lists + 1], self.by_tenant[tenant] = list, list
   end
-  arrival[#arrival + 1], arrival.last_weight = message, weight or arrival.last_weight
-  return arrival
+  list[#list + 1], list.last_weight = message, weight or list.last_weight
+  return self.headers_cache[fragment] and list
 end
 
--- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
--- that returns to its job's ordered sequence goes to the front. Returns the number moved. Stops early when the byte
--- budget is spent, or after MAX_DECODED.
---
--- A flood has long runs of one tenant. For those, the inner loop only searches for the previous message's text.
-function classifier.classify(queue, priority, options, batch_size)
-  if batch_size <= 0 then
-    return 0
+-- Return an iterator over chunks of up to `limit` messages in all, from the oldest end of one of Kombu's lists. A chunk
+-- has its oldest message last. Chunks grow while the messages are small.
+local function read_oldest(list, limit)
+  local count, size = 0, 1
+  return function()
+    if count >= limit then
+      return nil
+    end
+    local chunk = commands.call_list('LRANGE', list, -math.min(count + size, limit), -count - 1) or {}
+    count, size = count + #chunk, math.min(2 * size, MAX_READ)
+    for i = 1, #chunk do
+      size = #chunk[i] > MAX_SMALL_BYTES and 1 or size
+    end
+    return chunk[1] and chunk
   end
-  local source, batch = keys.kombu_list(queue, priority), create_batch(queue, priority, options)
-  local has_sequences, find, byte = options.ordered or options.single_active, string.find, string.byte
-  local count, bytes, max_bytes, read_size = 0, 0, budget.spend_bytes(0), 1
-  local run, text, distance
-  while count < batch_size and bytes < max_bytes and batch.decoded < MAX_DECODED do
-    local unread = commands.call_list('LRANGE', source, -math.min(count + read_size, batch_size), -count - 1) or {}
-    batch_size, read_size = #unread < read_size and count + #unread or batch_size, math.min(2 * read_size, MAX_READ)
-    for i = #unread, 1, -1 do
-      local message = unread[i]
+end
+
+-- Add up to `limit` of a list's oldest messages to a batch, and return their number and their size in bytes. Stops
+-- early when the byte budget is spent, or after MAX_DECODED.
+--
+-- A flood has long runs of one tenant. For those, the loop only searches for the previous message's fragment.
+local function fill_batch(batch, list, limit)
+  local has_sequences = batch.options.ordered or batch.options.single_active
+  local has_fragment, byte = messages.has_fragment, string.byte
+  local count, bytes, max_bytes = 0, 0, budget.get_remaining()
+  local run, fragment, distance
+  for chunk in read_oldest(list, limit) do
+    for i = #chunk, 1, -1 do
+      local message = chunk[i]
       local may_be_retry = has_sequences and messages.may_have_sequence(message)
-      if run and not may_be_retry and find(message, text, -distance - PROPERTIES_SLACK, true) then
+      if run and not may_be_retry and has_fragment(message, fragment, distance) then
         run[#run + 1] = message
+      elseif may_be_retry or limit == 1 then
+        batch:add(message)
+        run = nil
       else
-        text, distance = nil, nil
-        if not may_be_retry and batch_size > 1 then
-          text, distance = messages.find_tenant_text(message, options)
-        end
-        run = batch:add(message, text)
-        run = text and run
+        fragment, distance = messages.find_tenant_fragment(message, batch.options)
+        run = batch:add(message, fragment)
       end
       if byte(message, -2) == QUOTE then
         require('unique').on_classified(message)
       end
-      count, bytes, read_size = count + 1, bytes + #message, #message > MAX_SMALL_BYTES and 1 or read_size
+      count, bytes = count + 1, bytes + #message
       if bytes >= max_bytes or batch.decoded == MAX_DECODED then
-        break
+        return count, bytes
       end
     end
   end
+  return count, bytes
+end
+
+-- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
+-- that returns to its job's ordered sequence goes to the front. Returns the number moved.
+function classifier.classify(queue, priority, options, batch_size)
+  if batch_size <= 0 or not budget.has_remaining() then
+    return 0
+  end
+  local source, batch = keys.kombu_list(queue, priority), create_batch(queue, priority, options)
+  local count, bytes = fill_batch(batch, source, batch_size)
   batch:flush()
   if count > 0 then
     budget.spend_bytes(bytes)

@@ -12,8 +12,9 @@ local STRICTNESS_SCALE = 1e13
 
 -- Replace the configured options of a queue with `encoded` (JSON) and wake its workers, unless they are already stored.
 -- Pauses and overrides stay. Returns `needs_unblock`, which is truthy (true or 'in progress') if unblock_tenants.lua
--- must run. That is stored too, because the reply may be lost.
-function declarations.apply(queue, encoded)
+-- must run. That is stored too, because the reply may be lost. The queue's consumers other than `worker_id`, which may
+-- be nil, then register again.
+function declarations.apply(queue, encoded, worker_id)
   local stored = call('HGET', keys.queues, queue)
   local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil
   if previous and previous.digest == digest or not stored and not digest then
@@ -33,7 +34,9 @@ function declarations.apply(queue, encoded)
     call('HDEL', keys.state(queue), 'share_by_time')
   end
   queues.wake_workers(queue)
-  commands.increment_revision()
+  if call('ZCARD', keys.consumers(queue)) > (worker_id and 1 or 0) then
+    commands.increment_revision()
+  end
   return options.needs_unblock
 end
 
@@ -48,7 +51,7 @@ function declarations.declare(queue, encoded, worker_id, started_at_ms)
   end
   local winner = call('ZREVRANGE', key, 0, 0)[1] or worker_id
   if winner == worker_id then
-    return declarations.apply(queue, encoded)
+    return declarations.apply(queue, encoded, worker_id)
   elseif not call('ZSCORE', keys.workers, winner) then
     call('ZREM', key, winner) -- The worker's own keys were deleted from outside.
     commands.increment_revision()

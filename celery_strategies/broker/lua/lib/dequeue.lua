@@ -19,8 +19,6 @@ local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
 
 -- How many more subqueues this call may block. A new limit may apply to thousands; the next fetch continues.
 local blocks_left = 100
--- The delivery tag that the job of this call gets.
-local tag
 
 -- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
 -- The second result is the tenant's first unblocked subqueue, if any. In an ordered sequence, unblocked jobs precede
@@ -84,15 +82,16 @@ end
 local function acquire_limits(reservation, states)
   for limit_id, state in pairs(states) do
     if state.has_rule then
-      limits.acquire(limit_id, tag, state)
+      limits.acquire(limit_id, reservation.tag, state)
       reservation.limits = reservation.limits or {}
       table.insert(reservation.limits, limit_id)
     end
   end
 end
 
--- Pop the next job of the tenant whose turn it is and acquire its limits, or else block the subqueue that has the job.
--- Returns the message and a partial reservation, or nil. Either way, marks the limits that it checks as changed.
+-- Pop the next job of the tenant whose turn it is, or else block the subqueue that has the job. Returns the message, a
+-- partial reservation and the states of the limits to acquire, or nil. Either way, marks the limits that it checks as
+-- changed.
 local function serve_tenant(queue, priority, tenant, finish_time, options)
   local subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
   local _, throttled_by = ids.parse_subqueue(subqueue)
@@ -113,24 +112,23 @@ local function serve_tenant(queue, priority, tenant, finish_time, options)
     local message, reservation = pop_and_charge(queue, priority, subqueue, finish_time)
     if message then
       reservation.share_by_time = options.share_by_time
-      acquire_limits(reservation, states)
-      return message, reservation
+      return message, reservation, states
     end
   end
 end
 
--- Pop the next job of a priority's subqueues in fair share order, blocking those that must wait. Returns the message
--- and a partial reservation, or nil. Also gives up when `blocks_left` runs out; limits.finish() then wakes the workers.
+-- Pop the next job of a priority's subqueues in fair share order, blocking those that must wait. Returns what
+-- serve_tenant() does. Also gives up when `blocks_left` runs out; limits.finish() then wakes the workers.
 local function pop_eligible(queue, priority, options)
   while true do
     local tenant, finish_time = fair_share.peek(queue, priority)
     if not tenant then
       return nil
     end
-    local message, reservation = serve_tenant(queue, priority, tenant, finish_time, options)
+    local message, reservation, states = serve_tenant(queue, priority, tenant, finish_time, options)
     subqueues.remove_tenant_if_idle(queue, priority, tenant)
     if message then
-      return message, reservation
+      return message, reservation, states
     end
     limits.unblock_changed()
     blocks_left = blocks_left - 1
@@ -153,11 +151,10 @@ local function classify_new(queue, priorities, lists, options)
 end
 
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
--- each. Returns the message and a reservation without tag and queue, or nil if no job may run. The caller stores the
+-- each. Returns the message and a reservation without its queue, or nil if no job may run. The caller stores the
 -- reservation, acquires the lock if there is a fencing token, and calls limits.finish(). On the way, this may classify
 -- new messages, block the queue or its subqueues, and drop unused empty options.
-function dequeue.pop(worker_id, delivery_tag, queue, priorities, lists, options)
-  tag = delivery_tag
+function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   local fencing_token = options.single_active and require('locks').check(queue, worker_id)
   if options.single_active and not fencing_token then
     return nil
@@ -175,7 +172,7 @@ function dequeue.pop(worker_id, delivery_tag, queue, priorities, lists, options)
   end
   for i, list in ipairs(lists) do
     local priority = priorities:sub(i, i)
-    local message, reservation = pop_eligible(queue, priority, options)
+    local message, reservation, states = pop_eligible(queue, priority, options)
     if not message and blocks_left <= 0 and fair_share.peek(queue, priority) then
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
@@ -186,6 +183,8 @@ function dequeue.pop(worker_id, delivery_tag, queue, priorities, lists, options)
     if message then
       reservation.priority, reservation.fencing_token = priority, fencing_token
       reservation.ordered = queues.keeps_order(options, (ids.parse_subqueue(reservation.subqueue))) or nil
+      reservation.tag = tag
+      acquire_limits(reservation, states or {})
       acquire_limits(reservation, queue_states)
       return message, reservation
     end

@@ -43,6 +43,7 @@ local function define_other_keys()
   keys.problems = root .. 'problems'
   keys.clock = root .. 'clock'
   keys.clamp_cursor = root .. 'clamp_cursor'
+  keys.outage = root .. 'outage'
   keys.revision = root .. 'revision'
   keys.pruned = root .. 'pruned'
   keys.overrides = root .. 'overrides'

@@ -15,6 +15,13 @@ local HEADERS_TAIL_BYTES = 500
 local LAST_HEADERS = '^ "[^{}]*}, "properties": {"corr'
 -- As in sender.py.
 local SENT_AT_HEADER = ', "fair_sent": '
+-- Matches that header's value, if the headers end with it. Only a fragment that ends with that header ends with a
+-- space.
+local AFTER_SENT_AT, SPACE = '^[%d.]*}, "properties": {"corr', 32
+-- By how many bytes the properties of one message may be longer than those of the previous one.
+local PROPERTIES_SLACK = 16
+
+local byte, find = string.byte, string.find
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
 -- Otherwise return the message unchanged.
@@ -61,7 +68,7 @@ end
 -- Return the text from a message's tenant header to the end of its headers, or to the header that this package's
 -- producers add last, and its distance from the end of the message. Return nil unless the text is certainly part of the
 -- headers: Celery puts custom ones last. Messages with the same text have the same tenant.
-function messages.find_tenant_text(message, options)
+function messages.find_tenant_fragment(message, options)
   local name = options.tenant_header and options.tenant_header .. '": "'
   local start = name and message:find(name, math.max(3, #message - HEADERS_TAIL_BYTES), true)
   local text = start and message:match(LAST_HEADERS, start - 2)
@@ -69,6 +76,12 @@ function messages.find_tenant_text(message, options)
     local _, varies_from = text:find(SENT_AT_HEADER, 1, true)
     return text:sub(1, varies_from or -1), #message - start + 2
   end
+end
+
+-- Return whether a message has a fragment of find_tenant_fragment() about as far from its end, and in its headers.
+function messages.has_fragment(message, fragment, distance)
+  local _, last = find(message, fragment, -distance - PROPERTIES_SLACK, true)
+  return last and (byte(fragment, -1) ~= SPACE or find(message, AFTER_SENT_AT, last + 1))
 end
 
 -- Return whether a message may be a retry that returns to an ordered sequence, without decoding it.

@@ -50,7 +50,9 @@ local function update_standby(worker_id, info, queue_names)
     local other = workers.find_preferred_consumer(queue, info.consumer_priority)
     if other then
       standby.queues[queue] = true
-      preferred[#preferred + 1], is_listed[other] = not is_listed[other] and other or nil, true
+    end
+    if other and not is_listed[other] then
+      preferred[#preferred + 1], is_listed[other] = other, true
     end
   end
   if next(standby.queues) then
@@ -85,7 +87,8 @@ local function count_peers(queue_names)
 end
 
 -- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether
--- the worker was_absent or the clock_stepped. Returns the stored registration, and the queues for unblock_tenants.lua.
+-- the worker missed_heartbeat or the clock_stepped. Returns the stored registration, and the queues for
+-- unblock_tenants.lua.
 function registration.register(worker_id, request)
   local info = cjson.decode(request.encoded_info)
   call('HSET', keys.worker(worker_id), 'info', request.encoded_info)
@@ -95,7 +98,7 @@ function registration.register(worker_id, request)
   end
   -- A stopping worker no longer counts as a consumer of its queues.
   local consumed = info.stopping and {} or info.queues
-  workers.set_queues(worker_id, consumed, info.consumer_priority, request.was_absent)
+  workers.set_queues(worker_id, consumed, info.consumer_priority, request.missed_heartbeat)
   local queues_to_unblock = declare_options(worker_id, info, consumed, request.options)
   local standby, preferred = update_standby(worker_id, info, consumed)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)

@@ -64,6 +64,16 @@ function reservations.save(reservation)
   call('HSET', keys.worker(worker_id), slot, cjson.encode(reservation))
 end
 
+-- Make a heartbeat ask for refresh_reservations.lua when the first of a reservation's limit durations has passed.
+function reservations.plan_refresh(reservation)
+  for _, limit_id in ipairs(reservation.limit_expiry and reservation.limits or {}) do
+    local key, expiry = keys.worker((reservations.parse_tag(reservation.tag))), reservation.limit_expiry[limit_id]
+    if expiry and expiry < (tonumber(call('HGET', key, 'refresh_at')) or math.huge) then
+      call('HSET', key, 'refresh_at', expiry)
+    end
+  end
+end
+
 -- Return the text that follows the message in Kombu's `unacked` record, the JSON array [message, exchange, queue].
 local function record_suffix(queue)
   return ',"",' .. cjson.encode(queue) .. ']'

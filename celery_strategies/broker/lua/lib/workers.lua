@@ -14,6 +14,8 @@ local workers = {
 local MAX_DELAY_MS = 1000
 -- How many consumers of a higher priority are checked for a recent heartbeat.
 local MAX_CANDIDATES = 100
+-- Fewer consumers than this all do a queue's periodic work at the usual intervals.
+local MIN_PEAK = 5
 
 -- Return the description from a worker's last heartbeat (WorkerInfo in models.py), or an empty table.
 function workers.get_info(worker_id)
@@ -28,7 +30,7 @@ function workers.is_recent(heartbeat_at, interval_ms)
 end
 
 -- Return whether a worker has sent a recent heartbeat.
-function workers.is_present(worker_id)
+function workers.has_recent_heartbeat(worker_id)
   return workers.is_recent(unpack(call('HMGET', keys.worker(worker_id), 'heartbeat_at', 'interval_ms')))
 end
 
@@ -39,28 +41,44 @@ local function notify_standby(queue, consumer_priority)
   end
 end
 
+-- Record the number of a queue's consumers, if that is large and the largest since it last halved.
+local function record_peak(queue)
+  local count = call('ZCARD', keys.consumers(queue))
+  if count >= MIN_PEAK and count > (tonumber(call('HGET', keys.state(queue), 'peak_consumers')) or 0) then
+    call('HSET', keys.state(queue), 'peak_consumers', count)
+  end
+end
+
 -- Remove a worker from the consumers of a queue, and withdraw the options that it has declared.
 local function leave_queue(worker_id, queue)
   notify_standby(queue, call('ZSCORE', keys.consumers(queue), worker_id))
+  local had_precedence = call('ZREVRANK', keys.declarations(queue), worker_id) == 0
   call('ZREM', keys.consumers(queue), worker_id)
-  if call('ZREVRANK', keys.declarations(queue), worker_id) == 0 then
-    commands.increment_revision() -- Another worker's options now apply.
-  end
   call('ZREM', keys.declarations(queue), worker_id)
+  -- The others do less of the periodic work the more they are, so they must learn when their number has halved.
+  local count = call('ZCARD', keys.consumers(queue))
+  local has_halved = count <= (tonumber(call('HGET', keys.state(queue), 'peak_consumers')) or -1) / 2
+  if has_halved then
+    call('HSET', keys.state(queue), 'peak_consumers', count)
+  end
+  if count > 0 and (had_precedence or has_halved) then
+    commands.increment_revision()
+  end
 end
 
 -- Register a worker as a consumer of exactly these queues, with its consumer priority. For each new queue, requests a
--- timer review and takes a checkpoint of the counters. `was_absent` says that its heartbeat is late.
-function workers.set_queues(worker_id, queue_names, consumer_priority, was_absent)
+-- timer review and takes a checkpoint of the counters. `missed_heartbeat` says that its heartbeat is late.
+function workers.set_queues(worker_id, queue_names, consumer_priority, missed_heartbeat)
   local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
   for _, queue in ipairs(queue_names) do
     consumed[queue] = true
     local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
     if is_new then
+      record_peak(queue)
       require('queues').request_timer_review(queue)
       require('stats').checkpoint(queue)
     end
-    if is_new or was_absent then
+    if is_new or missed_heartbeat then
       notify_standby(queue, consumer_priority)
     end
   end
@@ -79,7 +97,7 @@ end
 function workers.find_preferred_consumer(queue, consumer_priority)
   local key, lowest = keys.consumers(queue), '(' .. consumer_priority
   for _, consumer in ipairs(call('ZREVRANGEBYSCORE', key, '+inf', lowest, 'LIMIT', 0, MAX_CANDIDATES)) do
-    if workers.is_present(consumer) then
+    if workers.has_recent_heartbeat(consumer) then
       return consumer
     end
   end
