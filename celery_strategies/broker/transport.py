@@ -6,6 +6,7 @@ private names here are pinned by ``tests/cluster/test_upstream.py``.
 
 from __future__ import annotations
 
+import logging
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -39,6 +40,8 @@ from celery_strategies.broker.partitions import (
     get_partition,
 )
 from celery_strategies.errors import ImproperlyConfigured
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 #: Seconds between two checks that the node which a channel uses for Pub/Sub is still part of the cluster.
@@ -166,7 +169,11 @@ class Channel(_KombuChannel):
                     connection.address
                 )
             if not is_member:
-                raise redis.ConnectionError(f"{connection.address} no longer belongs to a shard")
+                reason = f"{connection.address} no longer belongs to a shard"
+                logger.warning(
+                    "Reconnecting, because %s", reason
+                )  # Celery logs only the error's type.
+                raise redis.ConnectionError(reason)
 
     # Connections
 

@@ -193,7 +193,7 @@ def test_a_result_arrives_while_the_slot_of_another_is_migrating(start_cluster, 
     cluster = start_cluster(replicas=False)
     app.conf.result_backend_transport_options = {"failover_timeout": 1}
     pending, ready = (
-        app.tasks["add"].apply_async((1, 2), task_id=name) for name in ("pending", "ready")
+        app.tasks["add"].apply_async((1, 2), task_id=name) for name in ("migrating", "ready")
     )
     meta = {"status": "SUCCESS", "result": 3, "task_id": "ready"}
     key = app.backend.get_key_for_task("ready").decode()

@@ -183,7 +183,8 @@ def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
             Queue(name, topic, "orders.#")(connection).declare()
     send("normal")
     send("urgent", priority=0)
-    app.tasks["work"].apply_async(["routed"], exchange=topic, routing_key="orders.new", priority=9)
+    route = {"exchange": topic, "routing_key": "orders.new", "declare": [topic]}
+    app.tasks["work"].apply_async(["routed"], priority=9, **route)
     start_worker(pool="solo")
     assert log.wait(3) == ["urgent", "normal", "routed"]
     worker = start_worker("reports", pool="solo")
