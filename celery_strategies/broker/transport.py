@@ -27,7 +27,6 @@ from celery_strategies.broker.cluster import (
     Cluster,
     ClusterConnection,
     ClusterSSLConnection,
-    RedirectError,
     RefusedError,
     RetryingClient,
     get_slot,
@@ -335,10 +334,10 @@ class Channel(_KombuChannel):
             )
 
     def _brpop_read(self, **options: Any) -> Any:
-        """Read the reply to ``BRPOP``. After a redirect, Kombu's poller reconnects and sends the command again."""
+        """Read the reply to ``BRPOP``. After a refusal, Kombu's poller reconnects and sends the command again."""
         try:
             return super()._brpop_read(**options)
-        except RedirectError:
+        except RefusedError:
             time.sleep(REDIRECT_DELAY)  # A migration refuses the command until it has ended.
             raise Empty from None
 

@@ -183,9 +183,10 @@ def test_jobs_that_a_changed_mapping_has_left_behind_are_found_and_moved(
         "jobs has 119 jobs in partition a, to which it is no longer mapped"
     ]
     assert "no longer mapped" in command("explain 005")
-    assert command(hint.removeprefix("celery strategies ") + " -f") == "119 jobs moved to jobs\n"
-    assert command("jobs move -Q jobs --to jobs -f").startswith("0 jobs")
-    assert command("jobs retry -f") == "1 job retried\n"
+    output = command(hint.removeprefix("celery strategies ") + " -f")
+    assert output.strip() == "119 jobs moved to jobs"
+    assert command("jobs move -Q jobs --to jobs -f").strip().startswith("0 jobs")
+    assert command("jobs retry -f").strip() == "1 job retried"
     jobs = list_jobs(app)
     assert sorted(job.id for job in jobs) == names
     assert {job.partition for job in jobs} == set(mapping.get("jobs", ["default"]))

@@ -197,9 +197,9 @@ def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
         "timeout": 10,
     }
     wait_for_remote_control(app, worker)
-    app.control.add_consumer("news", exchange="news", **options)
-    news = Exchange("news", "fanout")
-    wait_until(lambda: send("copy", Queue("news", news)) or "copy" in log.read(), interval=0.5)
+    app.control.add_consumer("news", exchange="news", routing_key="news", **options)
+    news = Queue("news", Exchange("news", "fanout"), routing_key="news")
+    wait_until(lambda: send("copy", news) or "copy" in log.read(), interval=0.5)
 
 
 def test_purge_reaches_every_partition_of_a_queue(cluster, app, map_queues, start, send, command):
