@@ -247,8 +247,13 @@ def measure_busiest(url: str, servers: Sequence[RedisServer], folder: Path) -> t
                 signature.delay()
                 time.sleep(0.004)
 
+        def build_backlog() -> None:
+            app.control.cancel_consumer("jobs", reply=True, limit=3, timeout=30)
+            publish_batch([signature] * 15_000)
+            app.control.add_consumer("jobs", reply=True, limit=3, timeout=30)
+
         measure(100, lambda: publish_batch([signature] * 100))
-        return measure(15_000, lambda: publish_batch([signature] * 15_000)), measure(1500, trickle)
+        return measure(15_000, build_backlog), measure(1500, trickle)
 
 
 def measure_partitions(rounds: int = 3) -> Figures:

@@ -272,7 +272,8 @@ class Jobs:
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
-            StrategiesError: The queue is unknown or a broadcast queue, or the selector includes only failed jobs.
+            StrategiesError: The queue is unknown, unreachable or a broadcast queue, or the selector includes only
+            failed jobs.
             ValueError: The queue's name is invalid.
         """
         operation = _Operation(self, "move", selector, set(JobState) - {JobState.FAILED}, to=to)
@@ -283,6 +284,12 @@ class Jobs:
             raise StrategiesError(f"cannot move jobs to {to}, which is a broadcast queue")
         if selector.queue == to and self.store.partition_map is None:
             raise StrategiesError(f"the jobs are already in {to}")
+        if (partition_map := self.store.partition_map) and not dry_run:
+            reachable = {part.store.partition: part.store for part in search.parts}
+            if down := ", ".join(sorted({*partition_map.get_partitions(to)} - reachable.keys())):
+                raise StrategiesError(f"cannot move jobs to {to}: partition {down} is unreachable")
+            for store in reachable.values():  # Finish any move that was interrupted.
+                transfers.deliver_outbox(store)
         for part in search.parts:
             in_place = to if is_mapped_here(part.store, to) else None
             part.queues = [
@@ -393,7 +400,7 @@ class _Operation:
             self._changed += len(self._plan([job]))
 
     def _edit_all(self) -> None:
-        """Change the selected jobs of all partitions, after finishing any move between them that was interrupted."""
+        """Change the selected jobs of all partitions."""
         last_failures = [
             {
                 queue: part.reader.get_last_failure_id(queue)
@@ -403,8 +410,6 @@ class _Operation:
         ]
         self._plan(self.search.iter_running())
         for part, own_failures in zip(self.search.parts, last_failures, strict=True):
-            if part.store.partition is not None:
-                transfers.deliver_outbox(part.store)
             self._edit_partition(part, own_failures)
 
     def _edit_partition(

@@ -57,8 +57,9 @@ def _store_result(
     method = type(backend)._store_result
     store_as_usual = partial(method, backend, task_id, result, state, traceback, request, **options)
     methods = (method, *(getattr(backend, name) for name in BYPASSED_METHODS))
-    # A failure may have an expiry of its own.
-    if state == states.FAILURE or not all(map(_is_stock, methods)):
+    # A failure may have an expiry of its own, and a subclass may keep a timedelta.
+    has_plain_expiry = state != states.FAILURE and isinstance(backend.expires, int | None)
+    if not has_plain_expiry or not all(map(_is_stock, methods)):
         return store_as_usual()
     meta = backend._get_result_meta(
         result=result, state=state, traceback=traceback, request=request

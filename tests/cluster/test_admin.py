@@ -260,3 +260,48 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     assert get_metric(app, "slots_wanted", queue="jobs") is None
     assert get_metric(app, "jobs", queue="reports", state="paused") == 1
     assert "which are unreachable: a" in get_page(app, tmp_path, "/queues")
+
+
+def test_a_large_move_does_not_double_the_jobs_of_an_interrupted_one(
+    cluster, app, map_queues, send, command, monkeypatch
+):
+    map_queues(large="a", small="b", jobs="c")
+    send("x y z", "small")
+    send("x", "large")
+    source = cluster.get_primary("a").client
+    model = json.loads(source.rpop("{a}:large"))
+    copies = (model | {"headers": model["headers"] | {"id": str(n)}} for n in range(10_100))
+    source.lpush("{a}:large", *map(json.dumps, copies))
+    run_script = Store.run_script
+
+    def lose_reply(self, name, *arguments, **options):
+        reply = run_script(self, name, *arguments, **options)
+        if name == "receive_jobs":
+            raise ConnectionLost("the reply was lost")
+        return reply
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "run_script", lose_reply)
+        with pytest.raises(StrategiesError), connect(app) as store:
+            Jobs(app, store).move(JobSelector(queue="small"), "jobs")
+    command("jobs move -Q large --to jobs -f")
+    command("repair")
+    assert cluster.get_primary("c").client.llen("{c}:jobs") == 10_103
+
+
+def test_a_destination_that_is_down_neither_takes_jobs_nor_blocks_their_source(
+    start_cluster, app, map_queues, send, command
+):
+    cluster = start_cluster(replicas=False)
+    map_queues(jobs="a", reports="b")
+    send("x y z")
+    source = cluster.get_primary("a").client
+    cluster.get_primary("b").stop(signal.SIGKILL)
+    assert "unreachable" in command("jobs move -Q jobs --to reports -f", 1)
+    assert source.llen("{a}:jobs") == 3
+
+    # As after a move during which the destination failed.
+    job = {"partition": "b", "token": "t", "queue": "reports", "priority": 0, "message": "{}"}
+    source.xadd("{a}:strategies:outbox", job)
+    assert command("jobs delete -Q jobs -f").strip() == "3 jobs deleted"
+    assert any("of an interrupted move" in each for each in get_findings(command))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from itertools import product
 
 import pytest
@@ -83,3 +84,10 @@ def test_a_server_without_scripts_gets_celery_s_own_commands(app, start_redis):
     backend = patch_store_result(RedisBackend(app=app, url=server.url))
     assert [count_transactions(server, backend, task_id) for task_id in "ab"] == [1, 1]
     assert server.client.acl_log()[0]["count"] == 1
+
+
+def test_an_expiry_that_is_no_number_is_accepted_as_by_celery(app, redis):
+    backend = patch_store_result(RedisBackend(app=app, url=redis.url))
+    backend.expires = timedelta(hours=1)
+    backend.mark_as_done("id", 1)
+    assert 3500 < redis.client.ttl("celery-task-meta-id") <= 3600

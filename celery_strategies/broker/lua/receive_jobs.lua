@@ -1,7 +1,7 @@
 -- Enqueue jobs from the outbox of another partition. See transfers.py.
 -- ARGV: prefix, then for each job: token, queue, priority, message
 -- Returns: nothing
--- Safe to repeat: the tokens of the latest jobs are remembered, and a job with a known token is skipped.
+-- Safe to repeat: tokens are remembered for a week, and a job with a known token is skipped.
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
@@ -9,8 +9,10 @@ local limits = require('limits')
 local queues = require('queues')
 local subqueues = require('subqueues')
 
--- Far more than the batches that interrupted operations can have left in the outboxes.
-local MAX_TOKENS = 10000
+-- How long a job that an interrupted move has left in an outbox is still recognized.
+local TOKEN_TTL_MS = 7 * 24 * 3600 * 1000
+-- More than a call adds, so that the expired tokens dwindle.
+local MAX_TRIMMED = 200
 
 for i = 2, #ARGV, 4 do
   local token, queue, priority, message = unpack(ARGV, i, i + 3)
@@ -19,5 +21,9 @@ for i = 2, #ARGV, 4 do
     queues.enable_subqueues(queue) -- Commands list the queues that have options.
   end
 end
-call('ZREMRANGEBYRANK', keys.received, 0, -MAX_TOKENS - 1)
+local expired = call('ZCOUNT', keys.received, '-inf', clock.now_ms - TOKEN_TTL_MS)
+if expired > 0 then
+  call('ZREMRANGEBYRANK', keys.received, 0, math.min(expired, MAX_TRIMMED) - 1)
+end
+call('PEXPIRE', keys.received, TOKEN_TTL_MS)
 limits.finish()
