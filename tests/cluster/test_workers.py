@@ -88,7 +88,9 @@ def test_tls_and_an_acl_work(start_cluster, app, map_queues, start, command, tmp
     run_canvas(app)
     assert not [each for each in json.loads(command("doctor --json")) if each["is_error"]]
     assert "secret" not in worker.log() + app.backend.as_uri()
-    assert not any(node.client.acl_log() for node in cluster.nodes)
+    refused = {entry["object"] for node in cluster.nodes for entry in node.client.acl_log()}
+    # Before Redis 7, all of CLIENT counts as @admin, and workers poll without it. Later versions log the subcommand.
+    assert refused <= {"client"}
 
 
 def test_each_partition_of_a_spread_queue_shares_by_weight(
