@@ -2,7 +2,7 @@
 
     python3 benchmarks/report.py [--rounds 3] [PART ...]
 
-All parts take about 25 minutes, and need a machine that does nothing else. The figures are kept in results.json, so
+All parts take about 17 minutes, and need a machine that does nothing else. The figures are kept in results.json, so
 that naming some parts repeats only those, and ``--draw`` none.
 """
 
