@@ -9,10 +9,11 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from itertools import islice
 from typing import TypeAlias
 
-from celery import Celery
+from celery import Celery, Task
 
 from celery_strategies.admin.collect import (
     get_consumed_priorities,
@@ -44,7 +45,9 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, suggest_name
-from celery_strategies.settings import validate_name
+from celery_strategies.publishing.limits import get_limit_names
+from celery_strategies.publishing.partitions import get_task_partitions
+from celery_strategies.settings import LimitRule, load_settings, validate_name
 
 ALL_JOBS = JobSelector()
 #: The audit log names up to this many ids.
@@ -263,6 +266,7 @@ class Jobs:
 
         A job keeps its tenant and its ETA. It keeps its priority too, or gets the next higher one that the queue has.
         On a cluster, the jobs of *to* itself are moved too if they are in a partition to which it is no longer mapped.
+        A job is skipped if its revoke, its limits or its unique key would not apply in the partition of *to*.
 
         Args:
             selector: The jobs to move. Failed and broadcast jobs are not considered, and running ones are skipped.
@@ -272,8 +276,7 @@ class Jobs:
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
-            StrategiesError: The queue is unknown, unreachable or a broadcast queue, or the selector includes only
-            failed jobs.
+            StrategiesError: The queue is unknown, unreachable or for broadcasts, or only failed jobs are selected.
             ValueError: The queue's name is invalid.
         """
         operation = _Operation(self, "move", selector, set(JobState) - {JobState.FAILED}, to=to)
@@ -290,6 +293,7 @@ class Jobs:
                 raise StrategiesError(f"cannot move jobs to {to}: partition {down} is unreachable")
             for store in reachable.values():  # Finish any move that was interrupted.
                 transfers.deliver_outbox(store)
+            queries.record_partitions(self.store)
         for part in search.parts:
             in_place = to if is_mapped_here(part.store, to) else None
             part.queues = [
@@ -303,7 +307,7 @@ class Jobs:
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
             return Edit(message, rewrite_message(message.raw, queue=to), to, priority)
 
-        return operation.run(move, dry_run, on_progress, applies_to_all=True)
+        return operation.run(move, dry_run, on_progress, applies_to_all=partition_map is None)
 
     def delete(
         self,
@@ -482,14 +486,16 @@ class _Operation:
                 "running" if isinstance(message, ReservedMessage) else self._verb(job, message)
             )
             if isinstance(decision, Edit):
-                edits.append(self._route(job, decision))
+                decision = self._route(job, decision)
+            if isinstance(decision, Edit):
+                edits.append(decision)
                 self._unchanged_ids.discard(job.id)
             elif decision is not None and not self._was_changed(job):
                 self._skipped[decision].add(get_fingerprint(message.raw))
         return edits
 
-    def _route(self, job: Job, edit: Edit) -> Edit:
-        """On a cluster, send an edit's replacement to a partition of its queue, as a producer would."""
+    def _route(self, job: Job, edit: Edit) -> Edit | str:
+        """On a cluster, send an edit's replacement to a partition of its queue, or return why that is not possible."""
         partition_map = self._jobs.store.partition_map
         if partition_map is None or edit.queue is None:
             return edit
@@ -500,7 +506,32 @@ class _Operation:
             UniqueMarker.from_envelope(parse_envelope(raw)) if UniqueMarker.may_be_in(raw) else None
         )
         partition = partition_map.choose(edit.queue, marker.key if marker else None)
-        return edit if partition == job.partition else edit._replace(partition=partition)
+        if partition == job.partition:
+            return edit
+        if (
+            job.is_revoked
+        ):  # The destination may have forgotten the revoke, since it had no such job.
+            return "revoked"
+        task = self._tasks.get(job.task)
+        if (
+            task
+            and edit.queue != job.queue
+            and (job.unique or get_limit_names(task, self._configured_limits))
+            and partition not in get_task_partitions(task, partition_map)
+        ):
+            return "limit or unique key in another partition"
+        return edit._replace(partition=partition)
+
+    @cached_property
+    def _tasks(self) -> dict[str | None, Task]:
+        """The app's tasks by name."""
+        app = self._jobs.app
+        return {name: app.tasks[name] for name in import_task_names(app)}
+
+    @cached_property
+    def _configured_limits(self) -> Mapping[str, LimitRule]:
+        """The task limits in the settings."""
+        return load_settings(self._jobs.app.conf).limits.tasks
 
     def _was_changed(self, job: Job) -> bool:
         """Return whether a job that was selected by its id has been changed, after which it may be seen again."""

@@ -154,6 +154,13 @@ def get_partition_stores(store: Store) -> list[Store]:
     return [store.for_partition(name) for name in (*mapped, *sorted(recorded - {*mapped}))]
 
 
+def record_partitions(store: Store) -> None:
+    """Make :func:`get_partition_stores` return the mapped partitions even after the mapping has changed."""
+    if store.partition_map is not None:
+        default = store.default_store
+        default.connection.execute("SADD", default.keys.partitions, *store.partition_map.names)
+
+
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
     """Return those queues that have queued, scheduled or failed jobs, or have had subqueues."""
     keys = store.keys

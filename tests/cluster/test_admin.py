@@ -305,3 +305,31 @@ def test_a_destination_that_is_down_neither_takes_jobs_nor_blocks_their_source(
     source.xadd("{a}:strategies:outbox", job)
     assert command("jobs delete -Q jobs -f").strip() == "3 jobs deleted"
     assert any("of an interrupted move" in each for each in get_findings(command))
+
+
+def test_a_move_skips_the_jobs_whose_revoke_limit_or_key_would_stay_behind(
+    cluster, app, map_queues, send, command
+):
+    map_queues(jobs="a", reports="b", other="c")
+    add_tasks(app)
+    send("plain")
+    send("revoked", task_id="revoked")
+    cluster.get_primary("a").client.zadd("{a}:strategies:revoked", {"revoked": 2**40})
+    app.tasks["save"].delay("draft")
+    send("limited", "reports", task="limited")
+    skipped = {"revoked": 1, "limit or unique key in another partition": 2}
+    for dry_run in (True, False):
+        with connect(app) as store:
+            result = Jobs(app, store).move(JobSelector(), "other", dry_run=dry_run)
+        assert (result.changed, result.skipped) == (1, skipped)
+
+
+def test_moved_jobs_are_found_after_the_mapping_is_reverted(
+    cluster, app, map_queues, send, command
+):
+    map_queues(jobs="a")
+    send("x y z")
+    map_queues(jobs="b")
+    command("jobs move -Q jobs --to jobs -f")
+    map_queues(jobs="a")
+    assert [job.partition for job in list_jobs(app)] == ["b"] * 3
