@@ -508,9 +508,8 @@ class _Operation:
         partition = partition_map.choose(edit.queue, marker.key if marker else None)
         if partition == job.partition:
             return edit
-        if (
-            job.is_revoked
-        ):  # The destination may have forgotten the revoke, since it had no such job.
+        # The destination may have forgotten the revoke, since it had no such job.
+        if job.is_revoked:
             return "revoked"
         task = self._tasks.get(job.task)
         if (

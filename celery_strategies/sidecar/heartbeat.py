@@ -112,10 +112,8 @@ class Heartbeat:
         if is_ready:  # Until then, a readiness probe is waiting for the next heartbeat.
             # Workers that start or reconnect together must not stay in step.
             spread = random.uniform(HEARTBEAT_INTERVAL, reply.interval)
-            self.next_run, self._is_first = (
-                now + (spread if self._is_first else reply.interval),
-                False,
-            )
+            self.next_run = now + (spread if self._is_first else reply.interval)
+            self._is_first = False
         table.worker.next_heartbeat_at = self.next_run
         if reply.locks != self._reported_locks:
             self._reported_locks = reply.locks
