@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import signal
 from typing import Any
 
 from celery import VERSION
@@ -17,6 +16,7 @@ from tests.compatibility.scenarios import (
     NOT_SOLO,
     get_reply,
     scenario,
+    send_sigquit,
     start_extra_worker,
     wait_for_exit,
 )
@@ -214,7 +214,7 @@ def automatic_concurrency(deployment: Deployment) -> Any:
 def a_soft_shutdown_of_an_idle_worker(deployment: Deployment) -> Any:
     settings = {"worker_soft_shutdown_timeout": 0.1, "worker_enable_soft_shutdown_on_idle": True}
     worker = start_extra_worker(deployment, **settings)
-    worker.process.send_signal(signal.SIGQUIT)
+    send_sigquit(deployment, worker)
     return [wait_for_exit(deployment, worker), "Initiating Soft Shutdown" in worker.log()]
 
 

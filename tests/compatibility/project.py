@@ -18,6 +18,7 @@ from typing import Any
 import redis
 from celery import Celery, Task, chain, group, signals
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.worker.control import control_command
 from celery.worker.request import Request
 
 from tests.support.project import make_app as make_common_app
@@ -425,3 +426,4 @@ if "TEST_PROJECT" in os.environ:
     app = make_app(**kwargs)
     app.set_current()
     record_signals(kwargs["log_url"])
+    control_command(name="raise_sigquit")(lambda _: signal.raise_signal(signal.SIGQUIT))

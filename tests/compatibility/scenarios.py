@@ -354,6 +354,19 @@ def start_extra_worker(deployment: Deployment, *options: str, **kwargs: Any) -> 
     return deployment.start("life", *options, **kwargs)
 
 
+def send_sigquit(deployment: Deployment, worker: Any) -> None:
+    """Start a soft or cold shutdown.
+
+    A stock worker stops its pool inside the signal handler, which deadlocks if the signal interrupts the holder of a
+    lock, such as the ``submit`` call for the task that has just started. So that worker signals itself, in a command.
+    """
+    if deployment.stock:
+        wait_until(lambda: deployment.control("ping", to=worker, timeout=1), "remote control works")
+        deployment.app.control.broadcast("raise_sigquit", destination=[worker.name])
+    else:
+        worker.process.send_signal(signal.SIGQUIT)
+
+
 def wait_for_exit(deployment: Deployment, worker: Any, *results: Any) -> Any:
     """Wait for a worker to exit. Return its exit code, signals, events, remaining messages and task states."""
     code = worker.wait()
@@ -386,7 +399,7 @@ def a_soft_shutdown(deployment: Deployment) -> Any:
     """Running tasks get a grace period."""
     worker = start_extra_worker(deployment, worker_soft_shutdown_timeout=3)
     gate, running = deployment.start_blocked_task("hold_late", queue="life")
-    worker.process.send_signal(signal.SIGQUIT)
+    send_sigquit(deployment, worker)
     wait_until(lambda: "Initiating Soft Shutdown" in worker.log(), "the shutdown has begun")
     deployment.open_gate(gate)
     return wait_for_exit(deployment, worker, running)
@@ -397,7 +410,7 @@ def a_cold_shutdown(deployment: Deployment) -> Any:
     """Running tasks are cancelled, and requeued if they use late acknowledgement."""
     worker = start_extra_worker(deployment)
     gate, running = deployment.start_blocked_task("hold_late", queue="life")
-    worker.process.send_signal(signal.SIGQUIT)
+    send_sigquit(deployment, worker)
     observed = wait_for_exit(deployment, worker, running)
     deployment.open_gate(gate)
     return observed
