@@ -199,21 +199,23 @@ class TrackingConnection(RedisConnection):
         [reply] = self.pipeline(("CLIENT", "TRACKING", "ON", "OPTIN"))
         return not isinstance(reply, ResponseError)
 
-    def track(
-        self, lists: Sequence[str], counters: Sequence[str]
+    def check_queues(
+        self, lists: Sequence[str], counters: Sequence[str], *, track: bool
     ) -> tuple[bool, list[bytes | None]]:
-        """Ask Redis to report the next change to each of these keys.
+        """Read these keys and, with *track*, ask Redis to report the next change to each.
 
         Without a successful :meth:`enable_tracking`, this only reads them.
 
         Returns:
             Whether any of the lists has messages, and the values of the counters.
         """
-        # CACHING applies to the next command only, and not to keys that a script reads.
-        caching = ("CLIENT", "CACHING", "YES")
-        _, count, _, values = self.pipeline(
-            caching, ("EXISTS", *lists), caching, ("MGET", *counters)
-        )
+        exists, read = ("EXISTS", *lists), ("MGET", *counters)
+        if track:
+            # CACHING applies to the next command only, and not to keys that a script reads.
+            caching = ("CLIENT", "CACHING", "YES")
+            _, count, _, values = self.pipeline(caching, exists, caching, read)
+        else:
+            count, values = self.pipeline(exists, read)
         for reply in (count, values):
             if isinstance(reply, ResponseError):
                 raise reply
@@ -223,12 +225,15 @@ class TrackingConnection(RedisConnection):
         """Return the values of counters without tracking them."""
         return self.execute("MGET", *counters)
 
-    def wait_for_invalidation(self, timeout: float, interrupt_fds: Sequence[int] = ()) -> bool:
+    def wait_for_invalidation(
+        self, timeout: float, interrupt_fds: Sequence[int] = (), *, listen: bool = True
+    ) -> bool:
         """Wait until a tracked key changes, and return whether one did.
 
         Args:
             timeout: The longest wait, in seconds.
             interrupt_fds: File descriptors that end the wait when they become readable.
+            listen: If false, a change does not end the wait, but is still reported.
 
         Raises:
             ConnectionLost: The connection failed.
@@ -238,7 +243,9 @@ class TrackingConnection(RedisConnection):
             raise ConnectionLost("not connected")
         try:
             # An invalidation may have arrived with the last reply, and be in the parser's buffer.
-            if not self._invalidated and not raw.can_read(0):
+            if not listen:
+                wait_readable(interrupt_fds, timeout)
+            elif not self._invalidated and not raw.can_read(0):
                 wait_readable((upstream.get_fileno(raw), *interrupt_fds), timeout)
             while raw.can_read(0):
                 upstream.read_push(raw)

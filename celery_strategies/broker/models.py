@@ -416,6 +416,8 @@ class HeartbeatReply(NamedTuple):
     interval: float
     #: Each of the worker's queues has at least this many consumers, which share its periodic work.
     peers: int
+    #: The most other consumers that any of the worker's queues has.
+    competitors: int
     #: Whether the worker's reservations must be refreshed before that is next due.
     needs_refresh: bool
     #: Log lines about damaged and foreign keys that scripts have recently met.

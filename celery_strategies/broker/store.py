@@ -357,6 +357,7 @@ class Store(QueueOperations):
             LockState(held, tuple(sorted(reply["standby"]))),
             reply["interval_ms"] / 1000,
             reply["peers"],
+            reply["competitors"],
             reply["needs_refresh"],
             list(reply["problems"]),
             list(reply["queues_to_unblock"]),

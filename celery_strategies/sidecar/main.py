@@ -88,6 +88,7 @@ class Sidecar:
         self.context.control_log.replay(self._apply)
         now = time.monotonic()
         if self.heartbeat.is_due(now) and (reply := self.heartbeat.send(now)):
+            self.waker.on_heartbeat(reply)
             self._start_requested_work(reply)
             self._start_periodic_work(now, reply)
         self.promoter.run_if_due(now)
@@ -125,8 +126,10 @@ class Sidecar:
 
         A changed key then wakes a slot. A notification makes the promoter due, and plans when tracking resumes.
         """
-        timeout = self.next_run - time.monotonic()
-        if self.context.connection.wait_for_invalidation(timeout, self._interrupt_fds):
+        timeout, listen = self.next_run - time.monotonic(), self.waker.is_listening
+        if self.context.connection.wait_for_invalidation(
+            timeout, self._interrupt_fds, listen=listen
+        ):
             self.waker.on_invalidation()
         if self.context.sidecar_wakeup.drain(4096):
             # A slot has become idle, has scheduled or throttled a job, or could not call Redis.

@@ -6,91 +6,136 @@ import math
 import random
 import time
 
+from celery_strategies.broker.models import HeartbeatReply
 from celery_strategies.sidecar.context import SidecarContext
 
 #: The bounds of the exponential backoff after a wakeup that found no job, in seconds.
 MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
+#: The longest backoff under contention, in seconds for each other consumer.
+BACKOFF_PER_COMPETITOR = 0.02
+#: The bounds of the time that a worker leaves others to fetch a new job under contention, in seconds.
+MIN_DEFERRAL, MAX_DEFERRAL = 0.003, 0.008
 
 
 class Waker:
     """Track the worker's queues with ``CLIENT TRACKING``, or poll them where Redis refuses that.
 
     The waker wakes one slot. A slot that finds a job wakes the next slot. A slot that finds none notifies the sidecar,
-    which then resumes tracking.
+    which then checks the queues and resumes tracking. If the wakeup found no job, a random backoff precedes that check.
+
+    Redis notifies every worker of a new message, but only one gets the job. The others are under *contention* until
+    they next find a job. They ignore notifications during the backoff, and back off again if jobs were taken meanwhile.
+    Between backoffs they defer to the other workers, by checking the queues a moment after a notification.
     """
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
         self._worker = context.table.worker
         self._can_track = False
-        self._resume_at = 0.0
+        self._check_at = 0.0
         self._backoff = 0.0
-        #: Whether the last wakeup should have found a job.
-        self._expects_job = False
-        #: The values of the queues' wakeup counters from before the last fetch.
+        self._max_contention_backoff = 0.0
+        #: False if one queue has fewer consumers than another. Its jobs may then depend on this worker.
+        self._may_ignore = False
+        #: Whether a slot was woken and has not yet become idle again, and whether it should find a job.
+        self._awaits_slot = self._expects_job = False
+        #: Whether a notification has arrived under contention since the last check.
+        self._was_notified = False
+        #: What the last check has read: whether Kombu's lists had messages, and the queues' wakeup counters.
+        self._had_messages = False
         self._counters: list[bytes | None] = []
 
     @property
     def next_run(self) -> float:
-        """When to resume tracking. Never while tracking is active, or all slots are busy."""
+        """When to check the queues. Never while tracking is active, or all slots are busy."""
         is_needed = not self._worker.tracking and self._context.table.has_idle_slot()
-        return self._resume_at if is_needed and self._context.control_log.queues else math.inf
+        return self._check_at if is_needed and self._context.control_log.queues else math.inf
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether a notification must end the sidecar's sleep."""
+        return self._worker.tracking or not (self._has_contention and self._may_ignore)
+
+    @property
+    def _has_contention(self) -> bool:
+        """Whether the backoff is due to other workers, rather than to messages that a pause or a limit holds back."""
+        return self._backoff > 0 and not self._had_messages
 
     def on_connect(self) -> None:
         """Enable tracking on a new connection, and wake a slot for jobs that arrived while disconnected."""
         self._can_track = self._context.connection.enable_tracking()
         self._counters = []
-        self._wake_slot()
+        self._wake_slot(expects_job=False)
+
+    def on_heartbeat(self, reply: HeartbeatReply) -> None:
+        """Adapt the backoff to the number of consumers, so that a few of them take over from each other quickly."""
+        self._max_contention_backoff = min(reply.competitors * BACKOFF_PER_COMPETITOR, MAX_BACKOFF)
+        self._may_ignore = reply.peers > reply.competitors
 
     def on_queues_changed(self) -> None:
         """Mark tracking as off, so that :meth:`run_if_due` tracks the new queues as soon as a slot is idle."""
-        self._worker.tracking = False
-        self._resume_at = 0.0
+        self._worker.tracking = self._was_notified = False
+        self._check_at = self._backoff = 0.0
         self._counters = []
 
     def on_invalidation(self) -> None:
-        """Wake a slot, because a tracked key has changed, and suspend tracking until a slot is idle again."""
+        """Suspend tracking, because a tracked key has changed. Wake a slot, or under contention defer that."""
+        if self._has_contention:
+            if self.is_listening and not self._was_notified:
+                self._check_at = time.monotonic() + random.uniform(MIN_DEFERRAL, MAX_DEFERRAL)
+            self._worker.tracking, self._was_notified = False, True
+            return
         if any(self._counters):
             # Read before the slot fetches, so that any later increment is noticed.
             self._counters = self._context.connection.read_counters(self._get_counter_keys())
-        self._wake_slot()
+        self._wake_slot(expects_job=True)
 
     def on_slot_idle(self) -> None:
-        """Plan when to resume tracking, with a random backoff if the last wakeup found no job.
-
-        Redis notifies every idle worker of a new message, but only one worker gets the job.
-        """
-        if self._expects_job and not self._worker.wakeup_found_job:
-            self._backoff = min(max(2 * self._backoff, MIN_BACKOFF), MAX_BACKOFF)
-        else:
-            self._backoff = 0.0
-        self._expects_job = False
-        self._resume_at = time.monotonic() + self._backoff * random.random()
+        """Plan the next check: after a backoff if the last wakeup should have found a job and did not, else at once."""
+        is_deferring = self._was_notified and self.is_listening
+        if self._worker.wakeup_found_job or (self._awaits_slot and not self._expects_job):
+            self._check_at = self._backoff = 0.0
+            self._was_notified = False
+        elif self._awaits_slot and not is_deferring:
+            self._back_off()
+        self._awaits_slot = False
 
     def run_if_due(self, now: float) -> None:
-        """Resume tracking the queues, and wake a slot if they changed while they were not tracked.
+        """Check the queues. Wake a slot if they may have a job, back off if others have taken one, or else track them.
 
         Does nothing before ``next_run``. Where Redis refuses tracking, this is one poll, and plans the next.
         """
         if now < self.next_run:
             return
-        context, previous = self._context, self._counters
-        self._worker.tracking = True
-        lists = context.store.keys.kombu_lists(context.control_log.queues)
-        has_messages, self._counters = context.connection.track(lists, self._get_counter_keys())
-        if has_messages or self._counters != previous:
-            self._wake_slot()
+        context, previous, has_contention = self._context, self._counters, self._has_contention
+        was_notified, self._was_notified = self._was_notified, False
+        self._worker.tracking = not was_notified
+        self._had_messages, self._counters = context.connection.check_queues(
+            context.store.keys.kombu_lists(context.control_log.queues),
+            self._get_counter_keys(),
+            # A worker that listens during a backoff must not hear of the busy queues again.
+            track=self._may_ignore or not was_notified,
+        )
+        if self._had_messages or self._counters != previous:
+            # A changed counter may refer to a job that a slot has already fetched, which must not start a backoff.
+            self._wake_slot(expects_job=self._had_messages or has_contention)
+        elif was_notified:
+            self._back_off()
         elif not self._can_track:
             self._worker.tracking = False
-            self._resume_at = time.monotonic() + context.info.polling_interval
-        # A changed counter may refer to a job that a slot has already fetched.
-        self._expects_job = has_messages
+            self._check_at = time.monotonic() + context.info.polling_interval
 
-    def _wake_slot(self) -> None:
+    def _back_off(self) -> None:
+        """Double the backoff up to its limit, and plan the next check after a random part of it."""
+        limit = MAX_BACKOFF if self._had_messages else self._max_contention_backoff
+        self._backoff = min(max(2 * self._backoff, MIN_BACKOFF), limit)
+        self._check_at = time.monotonic() + self._backoff * random.random()
+
+    def _wake_slot(self, *, expects_job: bool) -> None:
         """Wake one idle slot, and suspend tracking until a slot is idle again."""
-        self._worker.tracking = self._worker.wakeup_found_job = False
-        self._expects_job = True
-        self._resume_at = time.monotonic() + MAX_BACKOFF  # In case the woken slot dies.
+        self._worker.tracking = self._worker.wakeup_found_job = self._was_notified = False
+        self._awaits_slot, self._expects_job = True, expects_job
+        self._check_at = time.monotonic() + MAX_BACKOFF  # In case the woken slot dies.
         self._context.slot_wakeup.notify()
 
     def _get_counter_keys(self) -> list[str]:

@@ -85,7 +85,7 @@ def test_a_large_fleet_gets_longer_intervals_and_leases_unless_a_lock_depends_on
     assert fleet.client.zscore("strategies:workers", "worker") - record.last_heartbeat_ms == 12_500
 
     reply = fleet.declare(WorkerInfo("worker", queues=("jobs", "ledger")), FAIR, SINGLE)
-    assert (reply.interval, reply.peers) == (0.5, 1)
+    assert (reply.interval, reply.peers, reply.competitors) == (0.5, 1, 299)
 
 
 def test_a_backward_step_of_the_clock_shortens_the_leases_of_a_large_fleet(fleet: Fleet, set_clock):

@@ -153,6 +153,7 @@ return cjson.encode({
   held = refresh_locks(),
   standby = registration.standby,
   peers = math.min(registration.peers, fleet_size),
+  competitors = math.min(registration.competitors or 0, fleet_size - 1),
   needs_refresh = needs_refresh,
   problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),
   queues_to_unblock = queues_to_unblock,

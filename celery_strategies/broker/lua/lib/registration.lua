@@ -6,6 +6,7 @@
 --   stale_after_ms, standby       the worker's lease, and the queues on which it is a standby
 --   single_active                 its queues with a single active consumer
 --   peers                         the fewest consumers that any of its queues has; 1 if it must poll by itself
+--   competitors                   the most other consumers that any of its queues has
 local call = require('commands').call
 local clock = require('clock')
 local declarations = require('declarations')
@@ -77,13 +78,14 @@ local function release_surplus_locks(worker_id, queue_names, standby)
   return single_active
 end
 
--- Return the fewest consumers that any of these queues has.
-local function count_peers(queue_names)
-  local fewest
+-- Return the fewest and the most consumers that any of these queues has. Both are 1 if there is no queue.
+local function count_consumers(queue_names)
+  local fewest, most = nil, 1
   for _, queue in ipairs(queue_names) do
-    fewest = math.min(fewest or math.huge, call('ZCARD', keys.consumers(queue)))
+    local count = call('ZCARD', keys.consumers(queue))
+    fewest, most = math.min(fewest or count, count), math.max(most, count)
   end
-  return fewest or 1
+  return fewest or 1, most
 end
 
 -- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether
@@ -103,6 +105,7 @@ function registration.register(worker_id, request)
   local standby, preferred = update_standby(worker_id, info, consumed)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)
   local ttl_ms = math.max(MIN_TTL_MS, call('ZCARD', keys.workers) * TTL_PER_WORKER_MS, #consumed * TTL_PER_QUEUE_MS)
+  local fewest_consumers, most_consumers = count_consumers(consumed)
   local result = {
     digest = request.digest,
     revision = redis.call('MGET', keys.revision)[1],
@@ -112,7 +115,8 @@ function registration.register(worker_id, request)
     stale_after_ms = math.floor(info.stale_after * 1000),
     standby = standby,
     single_active = single_active,
-    peers = (#single_active > 0 or #preferred > 0) and 1 or count_peers(consumed),
+    peers = (#single_active > 0 or #preferred > 0) and 1 or fewest_consumers,
+    competitors = most_consumers - 1,
   }
   call('HSET', keys.worker(worker_id), 'registration', cjson.encode(result))
   return result, queues_to_unblock

@@ -1,0 +1,142 @@
+"""The waker's decisions, step by step, with a real tracking connection and a slot that the test plays."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from kombu import Connection
+
+from celery_strategies.broker.connect import Broker
+from celery_strategies.broker.connection import TrackingConnection
+from celery_strategies.broker.models import QueueSpec
+from celery_strategies.sidecar import waker as module
+from celery_strategies.sidecar.waker import MAX_BACKOFF, MAX_DEFERRAL, Waker
+
+
+class IdleWorker:
+    """A worker of the queues ``shared`` and ``own``, which has just begun to track them."""
+
+    def __init__(self, redis, peers, competitors):
+        self.client = redis.client
+        self.state = SimpleNamespace(tracking=False, wakeup_found_job=False)
+        self.store = Broker([Connection(redis.url)]).open_store(TrackingConnection)
+        self.notify = Mock()
+        context = SimpleNamespace(
+            table=SimpleNamespace(worker=self.state, has_idle_slot=lambda: True),
+            store=self.store,
+            connection=self.store.connection,
+            control_log=SimpleNamespace(queues=[QueueSpec("shared"), QueueSpec("own")]),
+            queue_names=("shared", "own"),
+            slot_wakeup=SimpleNamespace(notify=self.notify),
+        )
+        self.waker = Waker(context)
+        self.waker.on_connect()
+        self.waker.on_heartbeat(SimpleNamespace(peers=peers, competitors=competitors))
+        for _ in range(2):  # The first check wakes a slot, because it has no counters to compare.
+            self.waker.on_slot_idle()
+            self.check()
+        assert self.state.tracking
+        self.notify.reset_mock()
+
+    def check(self):
+        self.waker.run_if_due(self.waker.next_run)
+
+    def publish(self, queue="shared", *, is_taken=False):
+        """Push a job, which another worker may take at once. Return whether Redis notifies this worker."""
+        self.client.lpush(queue, "job")
+        if is_taken:
+            self.client.rpop(queue)
+        self.store.connection.execute("PING")  # Any notification precedes the reply.
+        if is_notified := self.store.connection.wait_for_invalidation(0):
+            self.waker.on_invalidation()
+        return is_notified
+
+    def lose_race(self):
+        assert self.publish(is_taken=True)
+        self.notify.assert_called_once()
+        self.notify.reset_mock()
+        self.waker.on_slot_idle()
+
+
+@pytest.fixture
+def start(redis, monkeypatch):
+    monkeypatch.setattr(
+        module.random, "random", lambda: 1.0
+    )  # Every backoff is as long as it may be.
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    workers = []
+
+    def start(peers=100, competitors=99):
+        workers.append(IdleWorker(redis, peers, competitors))
+        return workers[-1]
+
+    yield start
+    for worker in workers:
+        worker.store.close()
+
+
+@pytest.mark.parametrize(
+    ("consumers", "expected"),
+    [(2, [0.02] * 6), (6, [0.1] * 6), (100, [0.1, 0.2, 0.4, 0.8, MAX_BACKOFF, MAX_BACKOFF])],
+)
+def test_the_backoff_grows_without_a_fetch_while_others_take_the_jobs(start, consumers, expected):
+    worker = start(consumers, consumers - 1)
+    worker.lose_race()
+    worker.check()
+    delays = []
+    for _ in expected:
+        assert worker.publish(is_taken=True)
+        worker.check()
+        assert not worker.waker.is_listening
+        delays.append(worker.waker.next_run)
+    assert delays == pytest.approx(expected)
+    worker.notify.assert_not_called()
+
+
+def test_a_job_that_no_other_worker_takes_ends_the_contention(start):
+    worker = start()
+    worker.lose_race()
+    worker.check()
+    worker.publish()
+    worker.notify.assert_not_called()
+    assert worker.waker.next_run <= MAX_DEFERRAL
+    worker.check()
+    worker.notify.assert_called_once()
+
+    worker.client.rpop("shared")
+    worker.state.wakeup_found_job = True
+    worker.waker.on_slot_idle()
+    worker.check()
+    worker.publish()
+    assert worker.notify.call_count == 2
+
+
+def test_a_queue_with_fewer_consumers_does_not_wait_for_the_backoff_of_a_busy_one(start):
+    worker = start(peers=1)
+    worker.lose_race()
+    worker.check()
+    worker.publish(is_taken=True)
+    worker.check()
+    assert worker.waker.next_run > MAX_DEFERRAL
+    assert worker.waker.is_listening
+    assert not worker.publish(is_taken=True)
+    assert worker.publish("own")
+    assert worker.waker.next_run <= MAX_DEFERRAL
+    worker.check()
+    worker.notify.assert_called_once()
+
+
+def test_messages_that_may_not_start_do_not_delay_those_of_another_queue(start):
+    worker = start()
+    worker.publish()  # As if the queue were paused, the slot finds nothing.
+    for _ in range(8):
+        worker.waker.on_slot_idle()
+        worker.check()
+    worker.waker.on_slot_idle()
+    assert worker.waker.next_run == MAX_BACKOFF
+    assert worker.waker.is_listening
+    worker.notify.reset_mock()
+    worker.publish("own")
+    worker.notify.assert_called_once()
