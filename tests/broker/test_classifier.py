@@ -90,6 +90,22 @@ def test_the_latest_weight_of_a_run_counts(fleet: Fleet, first):
     assert fleet.client.hget(KEYS.state("jobs"), "weight:0:a") == "25"
 
 
+@pytest.mark.parametrize("between", [{}, {"note": "x" * 600}], ids=["adjacent", "distant"])
+@pytest.mark.parametrize("earlier", ["a", "b"])
+def test_a_weight_that_precedes_the_tenant_counts_among_jobs_without_one(
+    fleet: Fleet, between, earlier
+):
+    fleet.store.set_queue_options("jobs", FAIR)
+    customs = [
+        {"fair_key": "a"},
+        {"fair_key": earlier},
+        {"fair_weight": 7, **between, "fair_key": "a"},
+    ]
+    fleet.client.lpush("jobs", *(build(1, custom) for custom in customs))
+    classify_all(fleet)
+    assert fleet.client.hget(KEYS.state("jobs"), "weight:0:a") == "7"
+
+
 def test_a_retry_in_a_run_goes_to_the_front_of_its_group(fleet: Fleet):
     fleet.store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key", ordered=True))
     retry = build("retry", {"retries": 1, SEQUENCE_HEADER: "jobs\n0:a", "fair_key": "a"})

@@ -56,8 +56,8 @@ function Batch:add(message, fragment)
   local queue, priority, headers = self.queue, self.priority, self.headers_cache[fragment]
   if not headers then
     headers, self.decoded = { messages.read_headers(message, self.options) }, self.decoded + 1
-    -- A weight that precedes the tenant is not part of the fragment, and may differ in the next message. And a message
-    -- that has a fragment but no tenant may be malformed elsewhere.
+    -- A weight whose header name is escaped may precede the fragment unnoticed, and differ in the next message. And a
+    -- message that has a fragment but no tenant may be malformed elsewhere.
     local is_complete = fragment and (not headers[2] or fragment:find(self.options.weight_header, 1, true))
     if is_complete and headers[1] ~= ids.NO_TENANT then
       self.headers_cache[fragment] = headers
@@ -115,7 +115,7 @@ local function fill_batch(batch, list, limit)
     for i = #chunk, 1, -1 do
       local message = chunk[i]
       local may_be_retry = has_sequences and messages.may_have_sequence(message)
-      if run and not may_be_retry and has_fragment(message, fragment, distance) then
+      if run and not may_be_retry and has_fragment(message, fragment, distance, batch.options) then
         run[#run + 1] = message
       elseif may_be_retry or limit == 1 then
         batch:add(message)

@@ -65,23 +65,31 @@ function messages.read_headers(message, options)
   return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[SEQUENCE_HEADER]
 end
 
+-- Return whether a message may have a weight header before a position.
+local function has_weight_before(message, position, options)
+  return (options.weight_header and find(message, options.weight_header, 1, true) or position) < position
+end
+
 -- Return the text from a message's tenant header to the end of its headers, or to the header that this package's
 -- producers add last, and its distance from the end of the message. Return nil unless the text is certainly part of the
--- headers: Celery puts custom ones last. Messages with the same text have the same tenant.
+-- headers, where Celery puts custom ones last, and no weight precedes it. Messages with the same text have the same
+-- tenant and weight.
 function messages.find_tenant_fragment(message, options)
   local name = options.tenant_header and options.tenant_header .. '": "'
   local start = name and message:find(name, math.max(3, #message - HEADERS_TAIL_BYTES), true)
   local text = start and message:match(LAST_HEADERS, start - 2)
-  if text then
+  if text and not has_weight_before(message, start, options) then
     local _, varies_from = text:find(SENT_AT_HEADER, 1, true)
     return text:sub(1, varies_from or -1), #message - start + 2
   end
 end
 
 -- Return whether a message has a fragment of find_tenant_fragment() about as far from its end, and in its headers.
-function messages.has_fragment(message, fragment, distance)
-  local _, last = find(message, fragment, -distance - PROPERTIES_SLACK, true)
-  return last and (byte(fragment, -1) ~= SPACE or find(message, AFTER_SENT_AT, last + 1))
+function messages.has_fragment(message, fragment, distance, options)
+  local first, last = find(message, fragment, -distance - PROPERTIES_SLACK, true)
+  return last
+    and (byte(fragment, -1) ~= SPACE or find(message, AFTER_SENT_AT, last + 1))
+    and not has_weight_before(message, first, options)
 end
 
 -- Return whether a message may be a retry that returns to an ordered sequence, without decoding it.
