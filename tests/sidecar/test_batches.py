@@ -78,3 +78,17 @@ def test_a_large_worker_is_recovered_over_many_turns(fleet, run_turn):
     wait_until(
         lambda: run_turn() or fleet.client.llen("other") == 600, "all are requeued", interval=0
     )
+
+
+def test_hundreds_of_dead_workers_do_not_slow_down_their_recovery(fleet):
+    fleet.heartbeat("survivor")
+    for number in range(250):
+        fleet.heartbeat(f"dead {number}")
+    fleet.client.zadd("strategies:workers", {f"dead {number}": 0 for number in range(250)})
+    wait_until(lambda: fleet.heartbeat("survivor").stale_workers, "the grace period is over")
+    intervals = []
+    while (reply := fleet.heartbeat("survivor")).stale_workers:
+        intervals.append(reply.interval)
+        for worker_id in reply.stale_workers:
+            fleet.store.unregister(worker_id, only_if_stale=True)
+    assert intervals == [0.5, 0.5, 0.52]

@@ -26,6 +26,7 @@ local STARTUP_GRACE_MS = 1000
 local MIN_OUTAGE_MS = 1500
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
+local MAX_STALE_WORKERS = 100
 
 local FIELDS = { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at' }
 local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at =
@@ -102,13 +103,14 @@ local function detect_outage()
   end
 end
 
--- Return the names, by id, of up to 100 workers whose lease has expired.
+-- Return the names, by id, of up to MAX_STALE_WORKERS workers whose lease has expired, and whether there may be more.
 local function find_stale_workers()
   local stale, latest = {}, math.min(now, tonumber(outage_start) or now)
-  for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, 100)) do
+  local worker_ids = call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)
+  for _, id in ipairs(worker_ids) do
     stale[id] = workers.get_info(id).name or id
   end
-  return stale
+  return stale, #worker_ids == MAX_STALE_WORKERS
 end
 
 if not encoded_info and not is_registration_current() then
@@ -145,11 +147,15 @@ local interval_ms = math.max(workers.MIN_INTERVAL_MS, fleet_interval_ms)
 if fleet_size * FLEET_INTERVAL_MS > workers.MIN_INTERVAL_MS then
   detect_outage()
 end
-local may_recover = renew_lease(interval_ms)
+local stale_workers, has_more_stale = {}, false
+if renew_lease(interval_ms) then
+  stale_workers, has_more_stale = find_stale_workers()
+end
 return cjson.encode({
   lease_id = lease_id,
-  interval_ms = interval_ms,
-  stale_workers = may_recover and find_stale_workers() or {},
+  -- Dead workers count toward the fleet's size, so a few survivors would otherwise be slow to recover them all.
+  interval_ms = has_more_stale and workers.MIN_INTERVAL_MS or interval_ms,
+  stale_workers = stale_workers,
   held = refresh_locks(),
   standby = registration.standby,
   peers = math.min(registration.peers, fleet_size),
