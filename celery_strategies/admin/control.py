@@ -110,6 +110,7 @@ class Control:
             until_ms: When to resume automatically, as a Unix time in milliseconds.
         """
         self.get_queue(queue, tenant)
+        queries.record_partitions(self.store)  # For resume(), in case the mapping changes.
         for store in self._get_stores(queue):
             store.pause(queue, tenant, until_ms)
         self._audit("pause", queue=queue, tenant=tenant, until_ms=until_ms)
@@ -126,7 +127,10 @@ class Control:
         """
         state = self.get_queue(queue, tenant)
         target = state if tenant is None else state.tenants.get(tenant)
-        for store in self._get_stores(queue):
+        # A partition that once had the queue must not keep a pause, which would apply if the queue returns.
+        unreachable = {name for name, each in self.snapshot.partitions.items() if each.error}
+        others = [store for store in self._get_stores() if store.partition not in unreachable]
+        for store in dict.fromkeys([*others, *self._get_stores(queue)]):
             store.resume(queue, tenant)
         self._audit("resume", queue=queue, tenant=tenant)
         return target is not None and target.limit.paused_until_ms is not None

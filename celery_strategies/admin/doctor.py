@@ -69,6 +69,10 @@ def run_checks(app: Celery) -> Iterator[Finding]:
             else:
                 yield from check_partition_placement(app, settings, store.partition_map, snapshot)
                 yield from check_partition_health(snapshot)
+                if store.partition_map.by_queue and diagnostics.requires_full_coverage(store):
+                    message = "all partitions stop while any shard has no primary"
+                    hint = "set cluster-require-full-coverage to no"
+                    yield Finding("partitions", message, hint, is_error=False)
                 names = {worker.name for worker in snapshot.workers}
                 for partition in snapshot.partitions.values():
                     yield from _check_partition_server(app, store, partition, names)

@@ -76,7 +76,7 @@ def _find_name(cluster: Cluster, name: str, primary: Address) -> str:
 
 
 def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the partitions that are unreachable, have no workers, have jobs that were left behind, or lack a pause."""
+    """Report the partitions that are unreachable, have jobs that were left behind, or lack workers or a setting."""
     for name, partition in snapshot.partitions.items():
         if partition.snapshot is None:
             message = f"partition {name} is unreachable: {partition.error}"
@@ -95,6 +95,11 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
             message = f"{queue} has {format_count(jobs)} in partition {name}, to which it is no longer mapped"
             hint = f"celery strategies jobs move --queue {queue} --to {queue}"
             yield Finding("partitions", message, hint)
+        if partition.queues and partition.snapshot.retention != snapshot.retention:
+            message = (
+                f"partition {name} has another retention of failed jobs than the default partition"
+            )
+            yield Finding("partitions", message, "set it again with `celery strategies retention`")
         yield from _check_pauses(snapshot, partition)
 
 

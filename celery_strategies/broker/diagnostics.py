@@ -41,6 +41,12 @@ def get_server_info(store: Store) -> ServerInfo:
     )
 
 
+def requires_full_coverage(store: Store) -> bool:
+    """Return whether a cluster stops when one shard is down. False if ``CONFIG`` is refused, as managed services do."""
+    [reply] = store.connection.pipeline(("CONFIG", "GET", "cluster-require-full-coverage"))
+    return isinstance(reply, list) and b"yes" in reply
+
+
 def probe_writes(store: Store) -> None:
     """Send a write that changes nothing.
 

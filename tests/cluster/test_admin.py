@@ -164,6 +164,40 @@ def test_doctor_names_missing_workers_shared_shards_and_missing_pauses(
     assert cluster.get_primary(findings[shared].split()[-1]) is cluster.get_primary("c")
 
 
+def test_doctor_names_a_partition_that_lacks_the_retention(map_queues, store, command):
+    map_queues(jobs="a")
+    command("retention --jobs 70000")
+    map_queues(jobs=["a", "b"])
+    for name in "ab":
+        register(store(name), name)
+    assert get_findings(command).keys() == {
+        "partition b has another retention of failed jobs than the default partition"
+    }
+    command("retention --jobs 70000")
+    assert get_findings(command, 0) == {}
+
+
+def test_doctor_warns_if_one_shard_can_stop_the_others(start_cluster, map_queues, store, command):
+    start_cluster("--cluster-require-full-coverage", "yes")
+    map_queues(jobs=["a", "b"])
+    for name in "ab":
+        register(store(name), name)
+    assert list(get_findings(command, 0).values()) == ["set cluster-require-full-coverage to no"]
+
+
+def test_a_queue_that_was_resumed_elsewhere_returns_to_its_partition_unpaused(
+    map_queues, store, send, command
+):
+    map_queues(jobs="a")
+    command("pause jobs")
+    map_queues(jobs="b")
+    command("resume jobs")
+    map_queues(jobs="a")
+    send("first")
+    register(store("a"), "worker")
+    assert store("a").fetch("worker", 0, [QueueSpec("jobs")])
+
+
 @pytest.mark.parametrize("mapping", [{"jobs": "b"}, {}, {"jobs": ["b", "c"]}], ids=str)
 def test_jobs_that_a_changed_mapping_has_left_behind_are_found_and_moved(
     app, map_queues, store, send, command, mapping
