@@ -7,6 +7,8 @@ here are pinned by ``tests/cluster/test_upstream.py``.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 from celery import states
@@ -30,6 +32,11 @@ class ResultConsumer(celery_redis.ResultConsumer):
     """Wait for results with Pub/Sub, and also poll them: nodes do not resend messages, for example after a failover."""
 
     _next_poll = 0.0
+
+    def _reconnect_pubsub(self) -> None:
+        """Subscribe again. Results on a shard that is down are left to the poll, since ``.delay()`` may be waiting."""
+        with self.backend.client.skipping_unavailable():
+            super()._reconnect_pubsub()
 
     def drain_events(self, timeout: float | None = None) -> None:
         """Wait for one message, for up to *timeout* seconds, and poll if that is due."""
@@ -59,6 +66,25 @@ class ClusterBackend(celery_redis.RedisBackend):
     def get_key_for_group(self, group_id: Any, key: str = "") -> Any:
         """Return one of a group's keys. They share a hash tag, because a chord changes several of them at once."""
         return super().get_key_for_group(group_id and f"{{{bytes_to_str(group_id)}}}", key)
+
+    @cached_property
+    def _chord_part_return_script(self) -> Callable[..., list[Any]]:
+        """The script with which Celery counts a chord's member from version 5.7 on, made safe to repeat.
+
+        The last member's call claims the right to publish the body. If its reply is lost, the repeated call is refused
+        that claim, and the chord would never end.
+        """
+        script = self.client.register_script(vars(celery_redis)["CHORD_PART_RETURN_LUA"])
+
+        def run(keys: list[Any], args: list[Any], client: Any) -> list[Any]:
+            """Run the script, and also report a claim that already has this call's token."""
+            ready, difference, size, is_claimed = script(keys=keys, args=args, client=client)
+            if not is_claimed and size and ready == int(size) + int(difference or 0):
+                claim_key, token = keys[-1], args[-1]
+                is_claimed = bytes_to_str(self.get(claim_key)) == token
+            return [ready, difference, size, is_claimed]
+
+        return run
 
     def _params_from_url(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
         """Let Celery parse the first URL, as that of a single server."""

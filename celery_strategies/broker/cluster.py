@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -32,8 +33,10 @@ MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.01, 0.25
 REDIRECT_DELAY = 0.05
 #: The shortest time between two ``CLUSTER SLOTS`` of one process, in seconds.
 DISCOVERY_INTERVAL = 0.5
-#: Those of the result backend's commands that are safe to repeat. Its scripts recognize a repeated call.
+#: Those of the result backend's commands that are safe to repeat. For scripts, see ``ClusterBackend``.
 IDEMPOTENT_COMMANDS = ("GET", "SET", "DEL", "EXPIRE", "EVAL", "EVALSHA")
+
+_skips_unavailable = ContextVar("skips_unavailable", default=False)
 
 
 class RefusedError(exceptions.ConnectionError):
@@ -430,6 +433,8 @@ class RoutingClient(RetryingClient):
     def mget(self, keys: Any, *more: Any) -> Any:
         """Return the values of keys in any slots, with one round trip to each primary."""
         keys = [*([keys] if isinstance(keys, str | bytes) else keys), *more]
+        if _skips_unavailable.get():
+            return self.get_available(keys)
 
         def attempt() -> list[Any]:
             values: dict[Any, Any] = {}
@@ -438,6 +443,15 @@ class RoutingClient(RetryingClient):
             return [values[key] for key in keys]
 
         return retry_refused(attempt, self.failover_timeout, is_idempotent=True)
+
+    @contextmanager
+    def skipping_unavailable(self) -> Iterator[None]:
+        """Make :meth:`mget` act as :meth:`get_available` during the block, for the calling thread only."""
+        token = _skips_unavailable.set(True)
+        try:
+            yield
+        finally:
+            _skips_unavailable.reset(token)
 
     def get_available(self, keys: Sequence[Any]) -> list[Any]:
         """Return the values of those keys that exist and can be read at once. Raises no connection error."""

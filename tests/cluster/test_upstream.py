@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 import redis
 from celery.backends.redis import RedisBackend
+from celery.backends.redis import ResultConsumer as CeleryResultConsumer
 from kombu.transport.redis import Channel as KombuChannel
 from kombu.transport.redis import MultiChannelPoller
 
-from celery_strategies.backends.cluster import ClusterBackend
+from celery_strategies.backends.cluster import ClusterBackend, ResultConsumer
 from celery_strategies.broker.cluster import ClusterConnection
 from celery_strategies.broker.transport import Channel, _Poller
 
@@ -28,6 +29,7 @@ from celery_strategies.broker.transport import Channel, _Poller
             "_register_LISTEN",
         ),
         (ClusterBackend, RedisBackend, "_params_from_url _create_client"),
+        (ResultConsumer, CeleryResultConsumer, "_reconnect_pubsub"),
         (ClusterConnection, redis.Connection, "_connect"),
     ],
 )
