@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -21,6 +22,7 @@ from celery_strategies.broker import audit
 from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.queries import get_partition_stores
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import validate_partition_queues, validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
@@ -43,6 +45,8 @@ logger = get_logger(__name__)
 ETA_TIMER_PRIORITY = 6
 #: For how many seconds, and up to what number, Redis keeps revoked task ids: the same as a worker does.
 REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
+#: Seconds for which revokes skip another partition after an error, because each attempt blocks the main process.
+PARTITION_RETRY_DELAY = 60
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that concern jobs or tasks rather than the worker that receives them.
@@ -101,6 +105,8 @@ class ControlHandlers:
         self.pool: SlotPool[SlotHandle] = consumer.pool
         self.context = self.pool.context
         self._known_revoked: set[str] = set()
+        #: When to store revokes again in a partition that has failed, in ``time.monotonic()`` seconds.
+        self._retry_at: dict[str | None, float] = {}
         self._sent_commands: list[ControlCommand] = []
         self._task_limits = task_limits
 
@@ -244,7 +250,23 @@ class ControlHandlers:
                     error,
                 )
                 return
+            if queues:
+                self._copy_revoked(new, queues)
         self._known_revoked = revoked
+
+    def _copy_revoked(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
+        """Store revokes in the other partitions, which may have no worker. Producers and commands read them there."""
+        now = time.monotonic()
+        for store in get_partition_stores(self.context.store):
+            if store in self._get_revoke_stores() or now < self._retry_at.get(store.partition, now):
+                continue
+            try:
+                store.add_revoked(task_ids, *REVOKE_RETENTION, queues)
+            except REDIS_ERRORS as error:
+                self._retry_at[store.partition] = time.monotonic() + PARTITION_RETRY_DELAY
+                logger.warning(
+                    "Cannot store revoked task ids in partition %s: %s", store.partition, error
+                )
 
     def _get_revoke_stores(self) -> list[Store]:
         """Return where revokes are kept. The default partition keeps them for partitions that have no worker yet."""
