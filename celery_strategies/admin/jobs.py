@@ -506,16 +506,20 @@ class _Operation:
             UniqueMarker.from_envelope(parse_envelope(raw)) if UniqueMarker.may_be_in(raw) else None
         )
         partition = partition_map.choose(edit.queue, marker.key if marker else None)
-        if partition == job.partition:
+        # Later calls look for the key where it is now, unless the mapping of their queue has changed.
+        must_keep_key = job.unique and edit.queue != job.queue
+        if partition == job.partition or (
+            must_keep_key and job.partition in partition_map.get_partitions(edit.queue)
+        ):
             return edit
         # The destination may have forgotten the revoke, since it had no such job.
         if job.is_revoked:
             return "revoked"
         task = self._tasks.get(job.task)
-        if (
+        if must_keep_key or (
             task
             and edit.queue != job.queue
-            and (job.unique or get_limit_names(task, self._configured_limits))
+            and get_limit_names(task, self._configured_limits)
             and partition not in get_task_partitions(task, partition_map)
         ):
             return "limit or unique key in another partition"

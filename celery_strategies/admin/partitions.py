@@ -95,12 +95,26 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
             message = f"{queue} has {format_count(jobs)} in partition {name}, to which it is no longer mapped"
             hint = f"celery strategies jobs move --queue {queue} --to {queue}"
             yield Finding("partitions", message, hint)
+        yield from _check_failed_jobs(partition)
         if partition.queues and partition.snapshot.retention != snapshot.retention:
             message = (
                 f"partition {name} has another retention of failed jobs than the default partition"
             )
             yield Finding("partitions", message, "set it again with `celery strategies retention`")
         yield from _check_pauses(snapshot, partition)
+
+
+def _check_failed_jobs(partition: Partition) -> Iterator[Finding]:
+    """Report the failed jobs of unmapped queues that may await Celery's failure path, which only their workers take."""
+    assert partition.snapshot is not None
+    for name, queue in partition.snapshot.queues.items():
+        if name not in partition.queues and queue.failed_not_run:
+            message = (
+                f"{name} has {format_count(queue.failed_not_run, 'failed job')} in partition {partition.name}, to "
+                "which it is no longer mapped. Their results and chords may still be pending"
+            )
+            hint = f"celery strategies jobs retry --queue {name}, or delete them"
+            yield Finding("partitions", message, hint)
 
 
 def _check_pauses(snapshot: Snapshot, partition: Partition) -> Iterator[Finding]:

@@ -358,6 +358,45 @@ def test_a_move_skips_the_jobs_whose_revoke_limit_or_key_would_stay_behind(
         assert (result.changed, result.skipped) == (1, skipped)
 
 
+def test_a_move_out_of_a_spread_queue_keeps_every_unique_key(cluster, app, map_queues):
+    map_queues(jobs=["a", "b", "c"], urgent="a")
+    once = add_tasks(app).tasks["once"]
+    ids = [once.delay(f"{n}").id for n in range(12)]
+    in_a = sum(job.partition == "a" for job in list_jobs(app))
+    with connect(app) as store:
+        result = Jobs(app, store).move(JobSelector(queue="jobs"), "urgent")
+    assert (result.changed, sum(result.skipped.values())) == (in_a, 12 - in_a)
+    assert [once.delay(f"{n}").id for n in range(12)] == ids
+
+
+def test_the_jobs_of_a_former_partitions_last_worker_are_found_after_its_death(
+    cluster, app, map_queues, store, send, command
+):
+    map_queues(jobs="a")
+    for name in ("late", "early"):
+        send(name, task_id=name)
+    old = store("a")
+    register(old, "worker")
+    _, early = (old.fetch("worker", slot, [QueueSpec("jobs")]) for slot in range(2))
+    old.ack_early(early.tag)
+    map_queues(jobs="b")
+    register(store("b"), "new")
+    assert command("repair") == "Nothing to repair.\n"
+    old.connection.execute("ZADD", old.keys.workers, 0, "worker")
+
+    assert list(get_findings(command).values()) == ["celery strategies repair"]
+    command("repair")
+    hints = list(get_findings(command).values())
+    assert hints == [
+        "celery strategies jobs move --queue jobs --to jobs",
+        "celery strategies jobs retry --queue jobs, or delete them",
+    ]
+    command("jobs move --queue jobs --to jobs -f")
+    command("jobs retry --queue jobs -f")
+    assert [(job.id, job.partition) for job in list_jobs(app)] == [("late", "b"), ("early", "b")]
+    assert get_findings(command, 0) == {}
+
+
 def test_moved_jobs_are_found_after_the_mapping_is_reverted(
     cluster, app, map_queues, send, command
 ):

@@ -7,14 +7,18 @@ import signal
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import count, cycle, islice
 
 import pytest
-from celery import chord
+from celery import VERSION, chord
+from celery.app.task import Context
 from kombu import Connection
 from kombu.exceptions import OperationalError
+from redis import Redis
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
+from celery_strategies.broker.cluster import RefusedError
 from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectFailed
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
@@ -214,3 +218,57 @@ def test_a_new_producer_reaches_the_other_partitions_while_the_default_one_is_do
     cluster.get_primary("default").stop(signal.SIGKILL)
     send("x y z")
     assert cluster.get_primary("a").client.llen("{a}:jobs") == 3
+
+
+@pytest.mark.skipif(
+    VERSION < (5, 7), reason="earlier versions count a chord's members without a script"
+)
+def test_a_chord_runs_its_body_once_although_the_replies_to_its_scripts_are_lost(
+    cluster, app, monkeypatch
+):
+    execute, lost = Redis.execute_command, set()
+
+    def lose_first_reply(self, *command, **options):
+        reply = execute(self, *command, **options)
+        if command[0] == "EVAL" and command not in lost:
+            lost.add(command)
+            raise RedisTimeoutError
+        return reply
+
+    monkeypatch.setattr(Redis, "execute_command", lose_first_reply)
+    body = add_tasks(app).tasks["total"].s()
+    app.backend.set_chord_size("group", 2)
+    for index in (0, 1, 1):
+        request = Context(id=f"member {index}", group="group", group_index=index, chord=body)
+        app.backend.on_chord_part_return(request, "SUCCESS", 1)
+    assert cluster.get_primary("default").client.llen("{default}:jobs") == 1
+
+
+def test_a_result_subscription_is_restored_while_a_shard_is_down(start_cluster, app):
+    cluster = start_cluster(replicas=False)
+    app.conf.result_backend_transport_options = {"failover_timeout": 0.5}
+    consumer, task_ids = app.backend.result_consumer, [f"job {n}" for n in range(20)]
+    for task_id in task_ids:
+        consumer.consume_from(task_id)
+    cluster.nodes[0].close()
+
+    def reconnect():
+        with suppress(RefusedError):  # The first attempt may choose the node that is down.
+            consumer._reconnect_pubsub()
+            return True
+
+    wait_until(reconnect, "the subscription is on a live node", 10)
+    assert len(consumer.subscribed_to) == 20
+
+
+def test_a_revoke_does_not_wait_again_for_a_partition_that_is_down(
+    start_cluster, app, map_queues, start_worker
+):
+    cluster = start_cluster(replicas=False)
+    map_queues(jobs="a", reports="b")
+    worker = wait_for_remote_control(app, start_worker(pool="solo"))
+    cluster.get_primary("b").close()
+    for task_id in ("first", "second"):
+        assert app.control.revoke(task_id, reply=True, destination=[worker.name], timeout=20)
+    assert cluster.nodes[2].client.zrange("{a}:strategies:revoked", 0, -1) == ["first", "second"]
+    assert worker.log().count("Cannot store revoked task ids in partition b") == 1

@@ -12,7 +12,14 @@ import pytest
 from celery import chain, chord, group
 from kombu import Connection, Exchange, Queue
 
-from celery_strategies import ImproperlyConfigured, StrategyConsumerMixin, UniqueKeyError, publish
+from celery_strategies import (
+    ImproperlyConfigured,
+    StrategyConsumerMixin,
+    UniqueKeyError,
+    publish,
+    unique,
+)
+from celery_strategies.events import EventBus
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
 from tests.support.waiting import wait_until
@@ -172,6 +179,31 @@ def test_a_revoke_reaches_a_partition_whose_first_worker_starts_later(
     app.control.revoke("revoked", reply=True, destination=[worker.name], timeout=10)
     start("reports", pool="solo")
     assert log.wait(1) == ["kept"]
+
+
+def test_a_revoke_frees_a_unique_key_in_a_partition_without_workers(
+    cluster, app, map_queues, start
+):
+    map_queues(jobs="a", reports="b")
+    worker = wait_for_remote_control(app, start("reports", pool="solo"))
+    first = app.tasks["once"].delay("x")
+    app.control.revoke(first.id, reply=True, destination=[worker.name], timeout=10)
+    assert app.tasks["once"].delay("x").id != first.id
+
+
+def test_the_unique_key_of_an_event_handler_is_in_the_partition_of_its_queue(
+    cluster, app, map_queues
+):
+    map_queues(billing="a")
+    bus = EventBus(app)
+
+    @bus.on("orders.*", queue="billing")
+    @unique()
+    def bill(topic, payload): ...
+
+    [first], [second] = (bus.publish("orders.created", 17) for _ in range(2))
+    assert first.id == second.id
+    assert cluster.get_primary("a").client.llen("{a}:billing") == 1
 
 
 def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
