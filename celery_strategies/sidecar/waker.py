@@ -59,7 +59,7 @@ class Waker:
     @property
     def _has_contention(self) -> bool:
         """Whether the backoff is due to other workers, rather than to messages that a pause or a limit holds back."""
-        return self._backoff > 0 and not self._had_messages
+        return self._backoff > 0 and not (self._had_messages or self._worker.has_found_job)
 
     def on_connect(self) -> None:
         """Enable tracking on a new connection, and wake a slot for jobs that arrived while disconnected."""
@@ -69,7 +69,9 @@ class Waker:
 
     def on_heartbeat(self, reply: HeartbeatReply) -> None:
         """Adapt the backoff to the number of consumers, so that a few of them take over from each other quickly."""
-        self._max_contention_backoff = min(reply.competitors * BACKOFF_PER_COMPETITOR, MAX_BACKOFF)
+        # No other worker can take the jobs of a queue whose lock this one holds.
+        competitors = 0 if reply.locks.held else reply.competitors
+        self._max_contention_backoff = min(competitors * BACKOFF_PER_COMPETITOR, MAX_BACKOFF)
         self._may_ignore = reply.peers > reply.competitors
 
     def on_queues_changed(self) -> None:
@@ -93,7 +95,7 @@ class Waker:
     def on_slot_idle(self) -> None:
         """Plan the next check: after a backoff if the last wakeup should have found a job and did not, else at once."""
         is_deferring = self._was_notified and self.is_listening
-        if self._worker.wakeup_found_job or (self._awaits_slot and not self._expects_job):
+        if self._worker.has_found_job or (self._awaits_slot and not self._expects_job):
             self._check_at = self._backoff = 0.0
             self._was_notified = False
         elif self._awaits_slot and not is_deferring:
@@ -133,7 +135,11 @@ class Waker:
 
     def _wake_slot(self, *, expects_job: bool) -> None:
         """Wake one idle slot, and suspend tracking until a slot is idle again."""
-        self._worker.tracking = self._worker.wakeup_found_job = self._was_notified = False
+        self._worker.tracking = self._was_notified = False
+        if (
+            not self._awaits_slot
+        ):  # Otherwise the cause may be the fetch of the slot that was woken before.
+            self._worker.has_found_job = False
         self._awaits_slot, self._expects_job = True, expects_job
         self._check_at = time.monotonic() + MAX_BACKOFF  # In case the woken slot dies.
         self._context.slot_wakeup.notify()

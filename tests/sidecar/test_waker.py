@@ -10,7 +10,7 @@ from kombu import Connection
 
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import TrackingConnection
-from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models import LockState, QueueSpec
 from celery_strategies.sidecar import waker as module
 from celery_strategies.sidecar.waker import MAX_BACKOFF, MAX_DEFERRAL, Waker
 
@@ -18,9 +18,9 @@ from celery_strategies.sidecar.waker import MAX_BACKOFF, MAX_DEFERRAL, Waker
 class IdleWorker:
     """A worker of the queues ``shared`` and ``own``, which has just begun to track them."""
 
-    def __init__(self, redis, peers, competitors):
+    def __init__(self, redis, peers, competitors, held):
         self.client = redis.client
-        self.state = SimpleNamespace(tracking=False, wakeup_found_job=False)
+        self.state = SimpleNamespace(tracking=False, has_found_job=False)
         self.store = Broker([Connection(redis.url)]).open_store(TrackingConnection)
         self.notify = Mock()
         context = SimpleNamespace(
@@ -33,7 +33,9 @@ class IdleWorker:
         )
         self.waker = Waker(context)
         self.waker.on_connect()
-        self.waker.on_heartbeat(SimpleNamespace(peers=peers, competitors=competitors))
+        self.waker.on_heartbeat(
+            SimpleNamespace(peers=peers, competitors=competitors, locks=LockState(held, ()))
+        )
         for _ in range(2):  # The first check wakes a slot, because it has no counters to compare.
             self.waker.on_slot_idle()
             self.check()
@@ -68,8 +70,8 @@ def start(redis, monkeypatch):
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0))
     workers = []
 
-    def start(peers=100, competitors=99):
-        workers.append(IdleWorker(redis, peers, competitors))
+    def start(peers=100, competitors=99, held=None):
+        workers.append(IdleWorker(redis, peers, competitors, held or {}))
         return workers[-1]
 
     yield start
@@ -106,7 +108,7 @@ def test_a_job_that_no_other_worker_takes_ends_the_contention(start):
     worker.notify.assert_called_once()
 
     worker.client.rpop("shared")
-    worker.state.wakeup_found_job = True
+    worker.state.has_found_job = True
     worker.waker.on_slot_idle()
     worker.check()
     worker.publish()
@@ -139,4 +141,32 @@ def test_messages_that_may_not_start_do_not_delay_those_of_another_queue(start):
     assert worker.waker.is_listening
     worker.notify.reset_mock()
     worker.publish("own")
+    worker.notify.assert_called_once()
+
+
+def test_the_notification_of_a_woken_slots_own_fetch_starts_no_backoff(start):
+    worker = start()
+    worker.lose_race()
+    worker.client.lpush("shared", "job")
+    worker.check()
+    worker.state.has_found_job = True
+    assert worker.publish(is_taken=True)
+    worker.waker.on_slot_idle()
+    assert worker.waker.next_run == 0
+
+
+def test_a_worker_that_has_run_a_job_since_its_backoff_defers_to_no_other(start):
+    worker = start()
+    worker.lose_race()
+    worker.check()
+    worker.state.has_found_job = True
+    worker.publish()
+    worker.notify.assert_called_once()
+
+
+def test_the_holder_of_a_lock_defers_to_no_other_worker(start):
+    worker = start(peers=1, held={"shared": 1})
+    worker.lose_race()
+    worker.check()
+    worker.publish()
     worker.notify.assert_called_once()
