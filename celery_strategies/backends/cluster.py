@@ -6,6 +6,7 @@ here are pinned by ``tests/cluster/test_upstream.py``.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from functools import cached_property
@@ -95,7 +96,11 @@ class ClusterBackend(celery_redis.RedisBackend):
     def _create_client(self, **params: Any) -> RoutingClient:
         """Return a client that sends each command to the primary of its key."""
         options = self.app.conf.result_backend_transport_options or {}
-        if params["socket_timeout"] == DEFAULTS["redis_socket_timeout"]:
-            del params["socket_timeout"]  # Two minutes is far longer than a failover.
+        # A stalled primary gets as long as a single server would, two minutes by default, unless it is replaced.
+        stall_timeout = params["socket_timeout"] or math.inf
+        if stall_timeout == DEFAULTS["redis_socket_timeout"]:
+            del params["socket_timeout"]
         seeds = parse_seeds(str(self.url).split(";"))
-        return RoutingClient(Cluster(seeds, params, options, "result_backend_transport_options"))
+        return RoutingClient(
+            Cluster(seeds, params, options, "result_backend_transport_options"), stall_timeout
+        )

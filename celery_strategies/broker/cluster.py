@@ -6,6 +6,7 @@ that has only some of a partition's keys. These clients wait until the migration
 
 from __future__ import annotations
 
+import math
 import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -33,6 +34,8 @@ MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.01, 0.25
 REDIRECT_DELAY = 0.05
 #: The shortest time between two ``CLUSTER SLOTS`` of one process, in seconds.
 DISCOVERY_INTERVAL = 0.5
+#: Seconds between two checks whether a primary that does not answer has been replaced.
+STALL_CHECK_INTERVAL = 1
 #: Those of the result backend's commands that are safe to repeat. For scripts, see ``ClusterBackend``.
 IDEMPOTENT_COMMANDS = ("GET", "SET", "DEL", "EXPIRE", "EVAL", "EVALSHA")
 
@@ -174,6 +177,13 @@ class Cluster:
             address in (shard.primary, *shard.replicas) for shard in self.get_shards().values()
         )
 
+    def is_primary(self, address: Address) -> bool:
+        """Return whether a node that does not answer is still a primary. True if no other node can tell."""
+        self.report_failure(address)
+        with suppress(*CLUSTER_ERRORS):
+            self.get_shard(0)  # Asks the cluster, unless another thread has just done so.
+        return any(shard and shard.primary == address for shard in set(self._topology.shards))
+
     def get_primary(self, slot: int) -> Address:
         """Return the primary of :meth:`get_shard`."""
         return self.get_shard(slot).primary
@@ -271,10 +281,19 @@ class ClusterConnection(redis.Connection):
     Args:
         cluster: Is told about failures and redirects.
         locate: Returns the node.
+        stall_timeout: Seconds for which to wait for a reply while the node remains a primary. If 0, the socket
+            timeout applies.
     """
 
-    def __init__(self, *, cluster: Cluster, locate: Callable[[], Address], **params: Any) -> None:
-        self.cluster, self._locate = cluster, locate
+    def __init__(
+        self,
+        *,
+        cluster: Cluster,
+        locate: Callable[[], Address],
+        stall_timeout: float = 0,
+        **params: Any,
+    ) -> None:
+        self.cluster, self._locate, self._stall_timeout = cluster, locate, stall_timeout
         super().__init__(**params)
 
     @property
@@ -308,6 +327,8 @@ class ClusterConnection(redis.Connection):
             RefusedError: The node has refused the command because of the state of the cluster.
         """
         try:
+            if self._stall_timeout:
+                self._wait_for_reply()
             return super().read_response(*args, **kwargs)
         except (exceptions.ResponseError, exceptions.BusyLoadingError) as error:
             if (refusal := self._translate(error)) is None:
@@ -317,6 +338,24 @@ class ClusterConnection(redis.Connection):
         except (exceptions.ConnectionError, exceptions.TimeoutError):
             self.cluster.report_failure(self.address)
             raise
+
+    def _wait_for_reply(self) -> None:
+        """Wait until a reply arrives. Raise TimeoutError after ``stall_timeout``, or when the node has been replaced.
+
+        A stalled node runs the command when it resumes, so giving up earlier would hide the command's outcome.
+        """
+        deadline = time.monotonic() + self._stall_timeout
+        try:
+            while not self.can_read(min(STALL_CHECK_INTERVAL, self._stall_timeout)):
+                if time.monotonic() >= deadline or not self.cluster.is_primary(self.address):
+                    break
+            else:
+                return
+        except BaseException:  # As redis-py does. The next command would read this one's reply.
+            self.disconnect()
+            raise
+        self.disconnect()
+        raise exceptions.TimeoutError(f"{self.address} does not answer")
 
     def _translate(self, error: exceptions.RedisError) -> RefusedError | None:
         """Return the exception for a reply that says that the command has not run, and update the topology."""
@@ -354,17 +393,18 @@ def _get_error_code(error: exceptions.RedisError) -> str:
 
 
 def retry_refused(operation: Callable[[], T], timeout: float, *, is_idempotent: bool = False) -> T:
-    """Call *operation* until it does not raise RefusedError, for up to *timeout* seconds.
+    """Call *operation* until it does not raise RefusedError, for up to *timeout* seconds after the first error.
 
     An idempotent operation is also repeated if a node has failed before it replied.
     """
-    deadline, delay = time.monotonic() + timeout, 0.0
+    deadline, delay = math.inf, 0.0
     while True:
         try:
             return operation()
         except (ClusterUnreachableError, exceptions.AuthenticationError):
             raise
         except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
+            deadline = min(deadline, time.monotonic() + timeout)
             may_repeat = is_idempotent or isinstance(error, RefusedError)
             if not may_repeat or time.monotonic() + delay >= deadline:
                 raise
@@ -409,14 +449,20 @@ class RetryingClient(redis.Redis):
 
 
 class RoutingClient(RetryingClient):
-    """A client for keys in any hash slot. Pub/Sub and commands without a key go to any primary."""
+    """A client for keys in any hash slot. Pub/Sub and commands without a key go to any primary.
 
-    def __init__(self, cluster: Cluster) -> None:
+    Args:
+        cluster: The cluster.
+        stall_timeout: As in :class:`ClusterConnection`. Does not apply to Pub/Sub, or to :meth:`get_available`.
+    """
+
+    def __init__(self, cluster: Cluster, stall_timeout: float) -> None:
         params = cluster.get_pool_params(cluster.get_any_primary)
         super().__init__(connection_pool=redis.ConnectionPool(**params))
         self.failover_timeout = cluster.failover_timeout
         self._cluster = cluster
-        self._clients: dict[Address, redis.Redis] = {}
+        self._stall_timeout = stall_timeout
+        self._clients: dict[tuple[Address, float], redis.Redis] = {}
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
         """Run a command on the primary of its first key."""
@@ -439,7 +485,8 @@ class RoutingClient(RetryingClient):
         def attempt() -> list[Any]:
             values: dict[Any, Any] = {}
             for address, own_keys in self._group_by_primary(keys).items():
-                values.update(zip(own_keys, self._get_from_node(address, own_keys), strict=True))
+                found = _get_all(self._get_node_client(address, self._stall_timeout), own_keys)
+                values.update(zip(own_keys, found, strict=True))
             return [values[key] for key in keys]
 
         return retry_refused(attempt, self.failover_timeout, is_idempotent=True)
@@ -459,7 +506,7 @@ class RoutingClient(RetryingClient):
         with suppress(exceptions.ConnectionError):
             for address, own_keys in self._group_by_primary(keys).items():
                 with suppress(exceptions.ConnectionError, exceptions.TimeoutError):
-                    values += filter(None, self._get_from_node(address, own_keys))
+                    values += filter(None, _get_all(self._get_node_client(address, 0), own_keys))
         return values
 
     def _group_by_primary(self, keys: Sequence[Any]) -> dict[Address, list[Any]]:
@@ -468,13 +515,6 @@ class RoutingClient(RetryingClient):
         for key in keys:
             groups.setdefault(self._cluster.get_primary(get_slot(key)), []).append(key)
         return groups
-
-    def _get_from_node(self, address: Address, keys: Sequence[Any]) -> list[Any]:
-        """Return the values of some keys of one primary."""
-        with self._get_node_client(address).pipeline(transaction=False) as pipeline:
-            for key in keys:
-                pipeline.get(key)
-            return pipeline.execute()
 
     def register_script(self, script: Any) -> Any:
         """Return a function that runs a script with ``EVAL``, since each node has a script cache of its own."""
@@ -493,12 +533,23 @@ class RoutingClient(RetryingClient):
         """Return the client of the primary that has a command's first key."""
         match command:
             case ["EVAL" | "EVALSHA", _, _, key, *_] | [_, str() | bytes() as key, *_]:
-                return self._get_node_client(self._cluster.get_primary(get_slot(key)))
-        return self._get_node_client(self._cluster.get_any_primary())
+                return self._get_node_client(
+                    self._cluster.get_primary(get_slot(key)), self._stall_timeout
+                )
+        return self._get_node_client(self._cluster.get_any_primary(), 0)
 
-    def _get_node_client(self, address: Address) -> redis.Redis:
+    def _get_node_client(self, address: Address, stall_timeout: float) -> redis.Redis:
         """Return a client that stays with one node."""
-        if address not in self._clients:
-            pool = redis.ConnectionPool(**self._cluster.get_pool_params(lambda: address))
-            self._clients[address] = redis.Redis(connection_pool=pool)
-        return self._clients[address]
+        if (address, stall_timeout) not in self._clients:
+            params = self._cluster.get_pool_params(lambda: address)
+            pool = redis.ConnectionPool(**params, stall_timeout=stall_timeout)
+            self._clients[address, stall_timeout] = redis.Redis(connection_pool=pool)
+        return self._clients[address, stall_timeout]
+
+
+def _get_all(client: redis.Redis, keys: Sequence[Any]) -> list[Any]:
+    """Return the values of some keys of one node, which may be in different hash slots."""
+    with client.pipeline(transaction=False) as pipeline:
+        for key in keys:
+            pipeline.get(key)
+        return pipeline.execute()
