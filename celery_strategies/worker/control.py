@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -38,15 +37,12 @@ from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.publishing.partitions import validate_override
 from celery_strategies.settings import parse_limit_rule
+from celery_strategies.worker.revokes import REVOKE_RETENTION, RevokeCopier
 
 logger = get_logger(__name__)
 
 #: The priority of ETA entries in a stock worker's timer, which ``inspect scheduled`` reports.
 ETA_TIMER_PRIORITY = 6
-#: For how many seconds, and up to what number, Redis keeps revoked task ids: the same as a worker does.
-REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
-#: Seconds for which revokes skip another partition after an error, because each attempt blocks the main process.
-PARTITION_RETRY_DELAY = 60
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that concern jobs or tasks rather than the worker that receives them.
@@ -84,11 +80,13 @@ def limit(
             validate_override(panel["app"], store.partition_map, limit_id)
         except ImproperlyConfigured as error:
             return nok(str(error))
-    # Every worker receives the command, so a task limit is changed in all partitions that have workers.
-    for partition in (
-        store.partition_map.get_partitions(queue) if queue and store.partition_map else [None]
-    ):
-        store.for_partition(partition).override_limit(limit_id, override, context.worker_id)
+    if queue and store.partition_map:
+        stores = list(map(store.for_partition, store.partition_map.get_partitions(queue)))
+    else:
+        stores = get_partition_stores(store)
+    # The worker's own partition goes first, in case another is down.
+    for each in sorted(stores, key=lambda each: each is not store):
+        each.override_limit(limit_id, override, context.worker_id)
     return ok("the limit has changed")
 
 
@@ -105,8 +103,7 @@ class ControlHandlers:
         self.pool: SlotPool[SlotHandle] = consumer.pool
         self.context = self.pool.context
         self._known_revoked: set[str] = set()
-        #: When to store revokes again in a partition that has failed, in ``time.monotonic()`` seconds.
-        self._retry_at: dict[str | None, float] = {}
+        self._copiers: dict[Store, RevokeCopier] = {}
         self._sent_commands: list[ControlCommand] = []
         self._task_limits = task_limits
 
@@ -255,18 +252,10 @@ class ControlHandlers:
         self._known_revoked = revoked
 
     def _copy_revoked(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
-        """Store revokes in the other partitions, which may have no worker. Producers and commands read them there."""
-        now = time.monotonic()
+        """Store revokes in the other partitions, where producers of unique jobs and commands read them."""
         for store in get_partition_stores(self.context.store):
-            if store in self._get_revoke_stores() or now < self._retry_at.get(store.partition, now):
-                continue
-            try:
-                store.add_revoked(task_ids, *REVOKE_RETENTION, queues)
-            except REDIS_ERRORS as error:
-                self._retry_at[store.partition] = time.monotonic() + PARTITION_RETRY_DELAY
-                logger.warning(
-                    "Cannot store revoked task ids in partition %s: %s", store.partition, error
-                )
+            if store not in self._get_revoke_stores():
+                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids, queues)
 
     def _get_revoke_stores(self) -> list[Store]:
         """Return where revokes are kept. The default partition keeps them for partitions that have no worker yet."""
