@@ -113,7 +113,7 @@ def _check_failed_jobs(partition: Partition) -> Iterator[Finding]:
                 f"{name} has {format_count(queue.failed_not_run, 'failed job')} in partition {partition.name}, to "
                 "which it is no longer mapped. Their results and chords may still be pending"
             )
-            hint = f"celery strategies jobs retry --queue {name}, or delete them"
+            hint = f"celery strategies jobs retry --queue {name}"
             yield Finding("partitions", message, hint)
 
 

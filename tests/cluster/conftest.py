@@ -14,6 +14,7 @@ from tests.support.redis_cluster import RedisCluster
 @pytest.fixture(scope="module")
 def module_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
     with closing(RedisCluster(tmp_path_factory.mktemp("cluster"))) as cluster:
+        cluster.wait_until_replicas_are_listed()  # Otherwise doctor would warn about them.
         yield cluster
 
 

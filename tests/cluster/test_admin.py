@@ -178,7 +178,7 @@ def test_doctor_names_a_partition_that_lacks_the_retention(map_queues, store, co
 
 
 def test_doctor_warns_if_one_shard_can_stop_the_others(start_cluster, map_queues, store, command):
-    start_cluster("--cluster-require-full-coverage", "yes")
+    start_cluster("--cluster-require-full-coverage", "yes").wait_until_replicas_are_listed()
     map_queues(jobs=["a", "b"])
     for name in "ab":
         register(store(name), name)
@@ -389,7 +389,7 @@ def test_the_jobs_of_a_former_partitions_last_worker_are_found_after_its_death(
     hints = list(get_findings(command).values())
     assert hints == [
         "celery strategies jobs move --queue jobs --to jobs",
-        "celery strategies jobs retry --queue jobs, or delete them",
+        "celery strategies jobs retry --queue jobs",
     ]
     command("jobs move --queue jobs --to jobs -f")
     command("jobs retry --queue jobs -f")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -261,14 +262,47 @@ def test_a_result_subscription_is_restored_while_a_shard_is_down(start_cluster, 
     assert len(consumer.subscribed_to) == 20
 
 
-def test_a_revoke_does_not_wait_again_for_a_partition_that_is_down(
-    start_cluster, app, map_queues, start_worker
+def test_revokes_reach_a_partition_that_has_refused_them_for_a_while(
+    cluster, app, map_queues, start_worker
 ):
-    cluster = start_cluster(replicas=False)
     map_queues(jobs="a", reports="b")
     worker = wait_for_remote_control(app, start_worker(pool="solo"))
-    cluster.get_primary("b").close()
-    for task_id in ("first", "second"):
-        assert app.control.revoke(task_id, reply=True, destination=[worker.name], timeout=20)
-    assert cluster.nodes[2].client.zrange("{a}:strategies:revoked", 0, -1) == ["first", "second"]
+    client = cluster.get_primary("b").client
+    client.execute_command("ACL SETUSER", "default", "-evalsha")
+    try:
+        for task_id in ("first", "second"):
+            assert app.control.revoke(task_id, reply=True, destination=[worker.name], timeout=20)
+    finally:
+        client.execute_command("ACL SETUSER", "default", "+evalsha")
+    wait_until(lambda: client.zcard("{b}:strategies:revoked") == 2, "both revokes are copied")
     assert worker.log().count("Cannot store revoked task ids in partition b") == 1
+
+
+def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
+    start_cluster, app, monkeypatch
+):
+    monkeypatch.setattr("celery_strategies.broker.cluster.DEFAULT_SOCKET_TIMEOUT", 0.2)
+    cluster, backend = start_cluster(), app.backend
+    primary, key = cluster.get_primary("a"), backend.get_key_for_group("a", ".t")
+    backend.add_to_chord("a", None)  # Not safe to repeat.
+    primary.process.send_signal(signal.SIGSTOP)
+    resume = threading.Timer(2, primary.process.send_signal, [signal.SIGCONT])
+    resume.start()
+    try:
+        backend.add_to_chord("a", None)
+    finally:
+        resume.join()
+    assert primary.client.get(key) == "2"
+
+    [replica] = (
+        node for node in cluster.nodes if node.client.info().get("master_port") == primary.port
+    )
+    wait_until(lambda: replica.client.dbsize() == 1, "the key is replicated")
+    primary.process.send_signal(signal.SIGSTOP)
+    try:
+        replica.client.execute_command("CLUSTER FAILOVER", "TAKEOVER")
+        started_at = time.monotonic()
+        assert backend.get(key) in (b"1", b"2")
+        assert time.monotonic() - started_at < app.conf.redis_socket_timeout
+    finally:
+        primary.process.send_signal(signal.SIGCONT)

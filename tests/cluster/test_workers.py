@@ -97,7 +97,8 @@ def test_tls_and_an_acl_work(start_cluster, app, map_queues, start, command, tmp
     assert "secret" not in worker.log() + app.backend.as_uri()
     refused = {entry["object"] for node in cluster.nodes for entry in node.client.acl_log()}
     # Before Redis 7, all of CLIENT counts as @admin, and workers poll without it. Later versions log the subcommand.
-    assert refused <= {"client"}
+    # The doctor tries CONFIG GET, and skips that check if it is refused.
+    assert refused <= {"client", "config", "config|get"}
 
 
 def test_each_partition_of_a_spread_queue_shares_by_weight(
@@ -189,6 +190,16 @@ def test_a_revoke_frees_a_unique_key_in_a_partition_without_workers(
     first = app.tasks["once"].delay("x")
     app.control.revoke(first.id, reply=True, destination=[worker.name], timeout=10)
     assert app.tasks["once"].delay("x").id != first.id
+
+
+def test_the_remote_limit_command_reaches_a_partition_without_workers(
+    cluster, app, map_queues, start
+):
+    map_queues(jobs="a", reports="b")
+    worker = wait_for_remote_control(app, start(pool="solo"))
+    arguments = {"name": "limited", "to": 7}
+    app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
+    assert cluster.get_primary("b").client.exists("{b}:strategies:overrides")
 
 
 def test_the_unique_key_of_an_event_handler_is_in_the_partition_of_its_queue(

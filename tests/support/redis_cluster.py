@@ -120,6 +120,17 @@ class RedisCluster:
 
         wait_until(is_stable, "the cluster is stable", 60, 0.05)
 
+    def wait_until_replicas_are_listed(self) -> None:
+        """Wait until every node's ``CLUSTER SLOTS`` has the replicas. It omits those not yet known to have data."""
+        wait_until(
+            lambda: all(
+                len(entry) > 3 for node in self.nodes for entry in call(node, "CLUSTER", "SLOTS")
+            ),
+            "all nodes list the replicas",
+            60,
+            0.05,
+        )
+
     def get_primary(self, hash_tag: str) -> RedisServer:
         """Return the live node that has the hash slot of a tag, such as the name of a partition."""
         slot = key_slot(hash_tag.encode())
