@@ -242,9 +242,9 @@ class TrackingConnection(RedisConnection):
         if raw is None:
             raise ConnectionLost("not connected")
         try:
-            # An invalidation may have arrived with the last reply, and be in the parser's buffer.
             if not listen:
                 wait_readable(interrupt_fds, timeout)
+            # An invalidation may have arrived with the last reply, and be in the parser's buffer.
             elif not self._invalidated and not raw.can_read(0):
                 wait_readable((upstream.get_fileno(raw), *interrupt_fds), timeout)
             while raw.can_read(0):

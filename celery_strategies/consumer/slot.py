@@ -135,8 +135,8 @@ class Slot(ABC):
         reservation = self._fetch()
         if reservation is None:
             if self.table.phases[self.index] == Phase.FINISHED:
-                # The jobs that have woken other slots in vain may have gone to this one, not to another worker.
-                self.table.worker.has_found_job = True
+                # If a woken slot has found nothing, this slot may have taken the job, rather than another worker.
+                self.table.worker.has_run_job = True
             self.table.phases[self.index] = Phase.IDLE
             return has_reported
         # In this order: if the process dies between the two lines, the job counts as not started.
@@ -212,10 +212,10 @@ class Slot(ABC):
     def _wake_next_slot(self) -> None:
         """After finding a job, wake another idle slot, since the sidecar wakes only one however many jobs arrive.
 
-        Does so only if this slot was woken or the sidecar is not tracking. A woken slot also sets ``has_found_job``.
+        Does so only if this slot was woken or the sidecar is not tracking. A woken slot also sets ``has_run_job``.
         """
         if self._woken:
-            self.table.worker.has_found_job = True
+            self.table.worker.has_run_job = True
         if (self._woken or not self.table.worker.tracking) and self.table.has_idle_slot():
             self.context.slot_wakeup.notify()
         self._woken = False

@@ -79,7 +79,7 @@ class WorkerState(SharedStruct):
     #: Whether Redis will notify the sidecar of new messages.
     tracking: bool
     #: Whether a woken slot has found a job, or a busy one has run out of jobs, since the sidecar last woke one.
-    has_found_job: bool
+    has_run_job: bool
     #: Whether slots must not start jobs yet, because Celery has not sent ``worker_ready``.
     starting: bool
     #: Whether a shutdown has begun.

@@ -19,9 +19,8 @@ def get_task_queue(task: Task) -> str:
     """Return the queue of a call without arguments and options: the task's own, that of its route, or the default."""
     app: Any = task.app
     # An event bus publishes a handler's jobs to the queue of its subscription.
-    queue = getattr(getattr(task, "subscription", None), "queue", None) or getattr(
-        task, "queue", None
-    )
+    subscription = getattr(task, "subscription", None)
+    queue = getattr(subscription, "queue", None) or getattr(task, "queue", None)
     if not queue:
         with suppress(Exception):  # A router may need the arguments.
             # Not route(), which would add the queue to those that a worker consumes.

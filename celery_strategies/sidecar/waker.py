@@ -15,6 +15,8 @@ MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
 BACKOFF_PER_COMPETITOR = 0.02
 #: The bounds of the time that a worker leaves others to fetch a new job under contention, in seconds.
 MIN_DEFERRAL, MAX_DEFERRAL = 0.003, 0.008
+#: A standby adds this many seconds, so that active workers look first.
+STANDBY_DEFERRAL = 2 * MAX_DEFERRAL
 
 
 class Waker:
@@ -24,8 +26,15 @@ class Waker:
     which then checks the queues and resumes tracking. If the wakeup found no job, a random backoff precedes that check.
 
     Redis notifies every worker of a new message, but only one gets the job. The others are under *contention* until
-    they next find a job. They ignore notifications during the backoff, and back off again if jobs were taken meanwhile.
-    Between backoffs they defer to the other workers, by checking the queues a moment after a notification.
+    they next run a job, and a standby always is. Such a worker defers to the others: after a notification it waits a
+    moment, checks the queues, and backs off if the job is gone.
+
+    During that backoff, the shared flag ``tracking`` is false, and one of two rules keeps the worker quiet:
+
+    - If its queues have equally many consumers, Redis goes on tracking them, but the sidecar sleeps through the
+      notifications. Having received one, the worker backs off again.
+    - Otherwise a queue may depend on this worker. The sidecar listens, but does not track a changed key again until
+      the backoff has ended.
     """
 
     def __init__(self, context: SidecarContext) -> None:
@@ -35,8 +44,9 @@ class Waker:
         self._check_at = 0.0
         self._backoff = 0.0
         self._max_contention_backoff = 0.0
-        #: False if one queue has fewer consumers than another. Its jobs may then depend on this worker.
-        self._may_ignore = False
+        #: Which of the two rules applies during a backoff.
+        self._sleeps_through_backoff = False
+        self._is_standby = False
         #: Whether a slot was woken and has not yet become idle again, and whether it should find a job.
         self._awaits_slot = self._expects_job = False
         #: Whether a notification has arrived under contention since the last check.
@@ -54,12 +64,13 @@ class Waker:
     @property
     def is_listening(self) -> bool:
         """Whether a notification must end the sidecar's sleep."""
-        return self._worker.tracking or not (self._has_contention and self._may_ignore)
+        return self._worker.tracking or not (self._has_contention and self._sleeps_through_backoff)
 
     @property
     def _has_contention(self) -> bool:
-        """Whether the backoff is due to other workers, rather than to messages that a pause or a limit holds back."""
-        return self._backoff > 0 and not (self._had_messages or self._worker.has_found_job)
+        """Whether to defer to other workers. Not while a pause or a limit seems to hold messages back."""
+        has_lost = self._backoff > 0 and not self._worker.has_run_job
+        return (has_lost or self._is_standby) and not self._had_messages
 
     def on_connect(self) -> None:
         """Enable tracking on a new connection, and wake a slot for jobs that arrived while disconnected."""
@@ -69,10 +80,12 @@ class Waker:
 
     def on_heartbeat(self, reply: HeartbeatReply) -> None:
         """Adapt the backoff to the number of consumers, so that a few of them take over from each other quickly."""
-        # No other worker can take the jobs of a queue whose lock this one holds.
-        competitors = 0 if reply.locks.held else reply.competitors
+        holds_all_locks = reply.locks.held.keys() >= set(self._context.queue_names)
+        competitors = 0 if holds_all_locks else reply.competitors
         self._max_contention_backoff = min(competitors * BACKOFF_PER_COMPETITOR, MAX_BACKOFF)
-        self._may_ignore = reply.peers > reply.competitors
+        # Unlike `competitors`, `peers` counts this worker. It is 1 for a standby, and with a single active consumer.
+        self._sleeps_through_backoff = reply.peers >= reply.competitors + 1
+        self._is_standby = bool(reply.locks.standby)
 
     def on_queues_changed(self) -> None:
         """Mark tracking as off, so that :meth:`run_if_due` tracks the new queues as soon as a slot is idle."""
@@ -85,6 +98,7 @@ class Waker:
         if self._has_contention:
             if self.is_listening and not self._was_notified:
                 self._check_at = time.monotonic() + random.uniform(MIN_DEFERRAL, MAX_DEFERRAL)
+                self._check_at += STANDBY_DEFERRAL if self._is_standby else 0
             self._worker.tracking, self._was_notified = False, True
             return
         if any(self._counters):
@@ -95,7 +109,7 @@ class Waker:
     def on_slot_idle(self) -> None:
         """Plan the next check: after a backoff if the last wakeup should have found a job and did not, else at once."""
         is_deferring = self._was_notified and self.is_listening
-        if self._worker.has_found_job or (self._awaits_slot and not self._expects_job):
+        if self._worker.has_run_job or (self._awaits_slot and not self._expects_job):
             self._check_at = self._backoff = 0.0
             self._was_notified = False
         elif self._awaits_slot and not is_deferring:
@@ -115,8 +129,7 @@ class Waker:
         self._had_messages, self._counters = context.connection.check_queues(
             context.store.keys.kombu_lists(context.control_log.queues),
             self._get_counter_keys(),
-            # A worker that listens during a backoff must not hear of the busy queues again.
-            track=self._may_ignore or not was_notified,
+            track=self._sleeps_through_backoff or not was_notified,
         )
         if self._had_messages or self._counters != previous:
             # A changed counter may refer to a job that a slot has already fetched, which must not start a backoff.
@@ -136,10 +149,9 @@ class Waker:
     def _wake_slot(self, *, expects_job: bool) -> None:
         """Wake one idle slot, and suspend tracking until a slot is idle again."""
         self._worker.tracking = self._was_notified = False
-        if (
-            not self._awaits_slot
-        ):  # Otherwise the cause may be the fetch of the slot that was woken before.
-            self._worker.has_found_job = False
+        # A second notification may come from the woken slot's own fetch, whose success must still count.
+        if not self._awaits_slot:
+            self._worker.has_run_job = False
         self._awaits_slot, self._expects_job = True, expects_job
         self._check_at = time.monotonic() + MAX_BACKOFF  # In case the woken slot dies.
         self._context.slot_wakeup.notify()

@@ -18,9 +18,9 @@ from celery_strategies.sidecar.waker import MAX_BACKOFF, MAX_DEFERRAL, Waker
 class IdleWorker:
     """A worker of the queues ``shared`` and ``own``, which has just begun to track them."""
 
-    def __init__(self, redis, peers, competitors, held):
+    def __init__(self, redis, peers, competitors, locks):
         self.client = redis.client
-        self.state = SimpleNamespace(tracking=False, has_found_job=False)
+        self.state = SimpleNamespace(tracking=False, has_run_job=False)
         self.store = Broker([Connection(redis.url)]).open_store(TrackingConnection)
         self.notify = Mock()
         context = SimpleNamespace(
@@ -33,9 +33,7 @@ class IdleWorker:
         )
         self.waker = Waker(context)
         self.waker.on_connect()
-        self.waker.on_heartbeat(
-            SimpleNamespace(peers=peers, competitors=competitors, locks=LockState(held, ()))
-        )
+        self.waker.on_heartbeat(SimpleNamespace(peers=peers, competitors=competitors, locks=locks))
         for _ in range(2):  # The first check wakes a slot, because it has no counters to compare.
             self.waker.on_slot_idle()
             self.check()
@@ -70,8 +68,8 @@ def start(redis, monkeypatch):
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0))
     workers = []
 
-    def start(peers=100, competitors=99, held=None):
-        workers.append(IdleWorker(redis, peers, competitors, held or {}))
+    def start(peers=100, competitors=99, locks=None):
+        workers.append(IdleWorker(redis, peers, competitors, locks or LockState({}, ())))
         return workers[-1]
 
     yield start
@@ -108,7 +106,7 @@ def test_a_job_that_no_other_worker_takes_ends_the_contention(start):
     worker.notify.assert_called_once()
 
     worker.client.rpop("shared")
-    worker.state.has_found_job = True
+    worker.state.has_run_job = True
     worker.waker.on_slot_idle()
     worker.check()
     worker.publish()
@@ -149,7 +147,7 @@ def test_the_notification_of_a_woken_slots_own_fetch_starts_no_backoff(start):
     worker.lose_race()
     worker.client.lpush("shared", "job")
     worker.check()
-    worker.state.has_found_job = True
+    worker.state.has_run_job = True
     assert worker.publish(is_taken=True)
     worker.waker.on_slot_idle()
     assert worker.waker.next_run == 0
@@ -159,14 +157,26 @@ def test_a_worker_that_has_run_a_job_since_its_backoff_defers_to_no_other(start)
     worker = start()
     worker.lose_race()
     worker.check()
-    worker.state.has_found_job = True
+    worker.state.has_run_job = True
     worker.publish()
     worker.notify.assert_called_once()
 
 
-def test_the_holder_of_a_lock_defers_to_no_other_worker(start):
-    worker = start(peers=1, held={"shared": 1})
+@pytest.mark.parametrize(("held", "wakeups"), [({"shared": 1, "own": 1}, 1), ({"own": 1}, 0)])
+def test_a_worker_that_holds_the_locks_of_all_its_queues_defers_to_no_other(start, held, wakeups):
+    worker = start(peers=1, locks=LockState(held, ()))
     worker.lose_race()
     worker.check()
     worker.publish()
+    assert worker.notify.call_count == wakeups
+
+
+def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_run_a_job(start):
+    worker = start(peers=1, locks=LockState({}, ("shared",)))
+    worker.state.has_run_job = True
+    worker.waker.on_slot_idle()
+    worker.publish()
+    worker.notify.assert_not_called()
+    assert worker.waker.next_run > MAX_DEFERRAL
+    worker.check()
     worker.notify.assert_called_once()

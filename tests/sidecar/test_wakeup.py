@@ -106,9 +106,9 @@ def test_a_slot_that_runs_out_of_jobs_ends_the_backoff_although_it_was_not_woken
     assert not slot.run_once()
     redis.client.lpush("jobs", "job")
     assert slot.run_once()
-    assert not context.table.worker.has_found_job
+    assert not context.table.worker.has_run_job
     assert not slot.run_once()
-    assert context.table.worker.has_found_job
+    assert context.table.worker.has_run_job
     store.close()
     for fd in config.inherited_fds:
         os.close(fd)
