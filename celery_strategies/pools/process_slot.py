@@ -150,6 +150,7 @@ class SlotWorker(Worker):
 
     def after_fork(self) -> None:
         """Forget the main process's state, and initialize the child as Celery does."""
+        upstream.renew_property_locks()
         upstream.reset_terminating()
         set_event_loop(None)
         super().after_fork()

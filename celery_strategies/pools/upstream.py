@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import sys
+import threading
 from collections.abc import Callable
+from functools import cached_property
+from itertools import chain
 from typing import Any
 
 from billiard import common
@@ -77,3 +81,16 @@ def look_up_tracer_late() -> None:
     module: Any = consumer_module
     if module.build_tracer.__module__ == trace.__name__:
         module.build_tracer = build_tracer
+
+
+def renew_property_locks() -> None:
+    """Replace the locks of the cached properties that a slot uses to connect. Call this first in a forked child.
+
+    All instances of a class share such a lock, and another thread of the parent may have held it during the fork.
+    """
+    for name, module in list(sys.modules.items()):
+        if name.startswith(("kombu.", "celery_strategies.")):
+            classes = [each for each in vars(module).values() if issubclass(type(each), type)]
+            for attribute in chain.from_iterable(vars(each).values() for each in classes):
+                if issubclass(type(attribute), cached_property) and hasattr(attribute, "lock"):
+                    attribute.lock = threading.RLock()

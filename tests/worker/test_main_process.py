@@ -104,3 +104,11 @@ def test_waiting_jobs_stay_revoked_in_recycled_children(app, start_worker, send,
     app.control.revoke(["revoked1", "revoked2"], reply=True, limit=1, timeout=20)
     app.control.add_consumer("jobs")
     assert log.wait(3) == ["a", "b", "c"]
+
+
+def test_a_child_connects_although_another_thread_was_connecting_during_the_fork(
+    start_worker, send, log
+):
+    start_worker(project="tests.worker.fork_project")
+    send("job")
+    assert log.wait(1, timeout=10) == ["job"]
