@@ -38,6 +38,8 @@ DISCOVERY_INTERVAL = 0.5
 STALL_CHECK_INTERVAL = 1
 #: Those of the result backend's commands that are safe to repeat. For scripts, see ``ClusterBackend``.
 IDEMPOTENT_COMMANDS = ("GET", "SET", "DEL", "EXPIRE", "EVAL", "EVALSHA")
+#: Those with which Celery reads the members of a chord, in a transaction.
+READ_COMMANDS = ("LRANGE", "ZRANGE")
 
 _skips_unavailable = ContextVar("skips_unavailable", default=False)
 
@@ -438,7 +440,8 @@ class RetryingClient(redis.Redis):
                 pipeline.connection_pool = self.get_pool(commands[0][0] if commands else ())
                 return execute(*args, **kwargs)
 
-            return retry_refused(attempt, self.failover_timeout)
+            only_reads = all(command[0] in READ_COMMANDS for command, _ in commands)
+            return retry_refused(attempt, self.failover_timeout, is_idempotent=only_reads)
 
         pipeline.execute = execute_with_retry
         return pipeline

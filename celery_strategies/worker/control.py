@@ -84,10 +84,15 @@ def limit(
         stores = list(map(store.for_partition, store.partition_map.get_partitions(queue)))
     else:
         stores = get_partition_stores(store)
-    # The worker's own partition goes first, in case another is down.
-    for each in sorted(stores, key=lambda each: each is not store):
-        each.override_limit(limit_id, override, context.worker_id)
-    return ok("the limit has changed")
+    errors = []
+    for each in stores:
+        try:
+            each.override_limit(limit_id, override, context.worker_id)
+        except REDIS_ERRORS as error:
+            if each.partition is None:
+                raise
+            errors.append(f"the limit has not changed in partition {each.partition}: {error}")
+    return nok("; ".join(errors)) if errors else ok("the limit has changed")
 
 
 class ControlHandlers:

@@ -17,6 +17,7 @@ from celery.app.task import Context
 from kombu import Connection
 from kombu.exceptions import OperationalError
 from redis import Redis
+from redis.client import Pipeline
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from celery_strategies.broker.cluster import RefusedError
@@ -306,3 +307,36 @@ def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
         assert time.monotonic() - started_at < app.conf.redis_socket_timeout
     finally:
         primary.process.send_signal(signal.SIGCONT)
+
+
+def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
+    cluster, app, map_queues, start_worker
+):
+    map_queues(jobs="c", reports="a", other="b")
+    worker = wait_for_remote_control(app, start_worker(pool="solo"))
+    client = cluster.get_primary("a").client
+    client.execute_command("ACL SETUSER", "default", "-evalsha")
+    try:
+        arguments = {"name": "work", "to": 7}
+        [reply] = app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
+    finally:
+        client.execute_command("ACL SETUSER", "default", "+evalsha")
+    assert "partition a" in reply[worker.name]["error"]
+    assert cluster.get_primary("b").client.exists("{b}:strategies:overrides")
+
+
+def test_a_transaction_that_only_reads_is_repeated_after_a_lost_reply(cluster, app, monkeypatch):
+    client, execute, calls = app.backend.client, Pipeline.execute, count()
+    client.zadd("members", {"first": 1})
+
+    def lose_first_reply(self):
+        reply = execute(self)
+        if next(calls) == 0:
+            raise RedisTimeoutError
+        return reply
+
+    monkeypatch.setattr(Pipeline, "execute", lose_first_reply)
+    assert client.pipeline().zrange("members", 0, -1).execute() == [[b"first"]]
+    calls = count()
+    with pytest.raises(RedisTimeoutError):
+        client.pipeline().incr("counter").execute()
