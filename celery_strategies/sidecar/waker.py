@@ -15,7 +15,7 @@ MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
 BACKOFF_PER_COMPETITOR = 0.02
 #: The bounds of the time that a worker leaves others to fetch a new job under contention, in seconds.
 MIN_DEFERRAL, MAX_DEFERRAL = 0.003, 0.008
-#: A standby adds this many seconds, so that active workers look first.
+#: A standby adds this many seconds, so that active workers look first. If it is active on some queues, it adds half.
 STANDBY_DEFERRAL = 2 * MAX_DEFERRAL
 
 
@@ -46,7 +46,7 @@ class Waker:
         self._max_contention_backoff = 0.0
         #: Which of the two rules applies during a backoff.
         self._sleeps_through_backoff = False
-        self._is_standby = False
+        self._standby_deferral = 0.0
         #: Whether a slot was woken and has not yet become idle again, and whether it should find a job.
         self._awaits_slot = self._expects_job = False
         #: Whether a notification has arrived under contention since the last check.
@@ -70,7 +70,7 @@ class Waker:
     def _has_contention(self) -> bool:
         """Whether to defer to other workers. Not while a pause or a limit seems to hold messages back."""
         has_lost = self._backoff > 0 and not self._worker.has_run_job
-        return (has_lost or self._is_standby) and not self._had_messages
+        return (has_lost or self._standby_deferral > 0) and not self._had_messages
 
     def on_connect(self) -> None:
         """Enable tracking on a new connection, and wake a slot for jobs that arrived while disconnected."""
@@ -80,12 +80,14 @@ class Waker:
 
     def on_heartbeat(self, reply: HeartbeatReply) -> None:
         """Adapt the backoff to the number of consumers, so that a few of them take over from each other quickly."""
-        holds_all_locks = reply.locks.held.keys() >= set(self._context.queue_names)
-        competitors = 0 if holds_all_locks else reply.competitors
+        queues = set(self._context.queue_names)
+        competitors = 0 if reply.locks.held.keys() >= queues else reply.competitors
         self._max_contention_backoff = min(competitors * BACKOFF_PER_COMPETITOR, MAX_BACKOFF)
         # Unlike `competitors`, `peers` counts this worker. It is 1 for a standby, and with a single active consumer.
         self._sleeps_through_backoff = reply.peers >= reply.competitors + 1
-        self._is_standby = bool(reply.locks.standby)
+        standby = set(reply.locks.standby)
+        share = 0.0 if not standby else 1.0 if standby >= queues else 0.5
+        self._standby_deferral = share * STANDBY_DEFERRAL
 
     def on_queues_changed(self) -> None:
         """Mark tracking as off, so that :meth:`run_if_due` tracks the new queues as soon as a slot is idle."""
@@ -97,8 +99,8 @@ class Waker:
         """Suspend tracking, because a tracked key has changed. Wake a slot, or under contention defer that."""
         if self._has_contention:
             if self.is_listening and not self._was_notified:
-                self._check_at = time.monotonic() + random.uniform(MIN_DEFERRAL, MAX_DEFERRAL)
-                self._check_at += STANDBY_DEFERRAL if self._is_standby else 0
+                deferral = random.uniform(MIN_DEFERRAL, MAX_DEFERRAL) + self._standby_deferral
+                self._check_at = time.monotonic() + deferral
             self._worker.tracking, self._was_notified = False, True
             return
         if any(self._counters):

@@ -171,12 +171,15 @@ def test_a_worker_that_holds_the_locks_of_all_its_queues_defers_to_no_other(star
     assert worker.notify.call_count == wakeups
 
 
-def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_run_a_job(start):
-    worker = start(peers=1, locks=LockState({}, ("shared",)))
+@pytest.mark.parametrize("queues", [("shared",), ("own", "shared")])
+def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_run_a_job(
+    start, queues
+):
+    worker = start(peers=1, locks=LockState({}, queues))
     worker.state.has_run_job = True
     worker.waker.on_slot_idle()
     worker.publish()
     worker.notify.assert_not_called()
-    assert worker.waker.next_run > MAX_DEFERRAL
+    assert len(queues) < worker.waker.next_run / MAX_DEFERRAL <= len(queues) + 1
     worker.check()
     worker.notify.assert_called_once()
