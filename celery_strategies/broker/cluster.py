@@ -350,14 +350,10 @@ class ClusterConnection(redis.Connection):
         try:
             while not self.can_read(min(STALL_CHECK_INTERVAL, self._stall_timeout)):
                 if time.monotonic() >= deadline or not self.cluster.is_primary(self.address):
-                    break
-            else:
-                return
+                    raise exceptions.TimeoutError(f"{self.address} does not answer")
         except BaseException:  # As redis-py does. The next command would read this one's reply.
             self.disconnect()
             raise
-        self.disconnect()
-        raise exceptions.TimeoutError(f"{self.address} does not answer")
 
     def _translate(self, error: exceptions.RedisError) -> RefusedError | None:
         """Return the exception for a reply that says that the command has not run, and update the topology."""

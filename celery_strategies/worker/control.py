@@ -85,7 +85,8 @@ def limit(
     else:
         stores = get_partition_stores(store)
     errors = []
-    for each in stores:
+    # The worker's own partition goes first, since each one that is down takes a timeout.
+    for each in sorted(stores, key=lambda each: each is not store):
         try:
             each.override_limit(limit_id, override, context.worker_id)
         except REDIS_ERRORS as error:
