@@ -18,7 +18,7 @@ from celery.backends import redis as celery_redis
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.url import maybe_sanitize_url
 
-from celery_strategies.broker.cluster import Cluster, RoutingClient
+from celery_strategies.broker.cluster import Cluster, RoutingClient, skipping_unavailable
 from celery_strategies.broker.partitions import CLUSTER_SCHEMES
 from celery_strategies.broker.results import read_available
 from celery_strategies.broker.transport import parse_seeds
@@ -36,7 +36,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
 
     def _reconnect_pubsub(self) -> None:
         """Subscribe again. Results on a shard that is down are left to the poll, since ``.delay()`` may be waiting."""
-        with self.backend.client.skipping_unavailable():
+        with skipping_unavailable():
             super()._reconnect_pubsub()
 
     def drain_events(self, timeout: float | None = None) -> None:
@@ -75,7 +75,7 @@ class ClusterBackend(celery_redis.RedisBackend):
         The last member's call claims the right to publish the body. If its reply is lost, the repeated call is refused
         that claim, and the chord would never end.
         """
-        script = self.client.register_script(vars(celery_redis)["CHORD_PART_RETURN_LUA"])
+        script = super()._chord_part_return_script
 
         def run(keys: list[Any], args: list[Any], client: Any) -> list[Any]:
             """Run the script, and also report a claim that already has this call's token."""

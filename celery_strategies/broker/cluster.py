@@ -490,15 +490,6 @@ class RoutingClient(RetryingClient):
 
         return retry_refused(attempt, self.failover_timeout, is_idempotent=True)
 
-    @contextmanager
-    def skipping_unavailable(self) -> Iterator[None]:
-        """Make :meth:`mget` act as :meth:`get_available` during the block, for the calling thread only."""
-        token = _skips_unavailable.set(True)
-        try:
-            yield
-        finally:
-            _skips_unavailable.reset(token)
-
     def get_available(self, keys: Sequence[Any]) -> list[Any]:
         """Return the values of those keys that exist and can be read at once. Raises no connection error."""
         values: list[Any] = []
@@ -544,6 +535,16 @@ class RoutingClient(RetryingClient):
             pool = redis.ConnectionPool(**params, stall_timeout=stall_timeout)
             self._clients[address, stall_timeout] = redis.Redis(connection_pool=pool)
         return self._clients[address, stall_timeout]
+
+
+@contextmanager
+def skipping_unavailable() -> Iterator[None]:
+    """Make ``RoutingClient.mget`` act as ``get_available`` during the block, for the calling thread only."""
+    token = _skips_unavailable.set(True)
+    try:
+        yield
+    finally:
+        _skips_unavailable.reset(token)
 
 
 def _get_all(client: redis.Redis, keys: Sequence[Any]) -> list[Any]:
