@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import signal
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -50,6 +51,9 @@ class RedisCluster:
     ) -> None:
         self.nodes: list[RedisServer] = []
         self.ports: list[int] = []
+        #: Seconds for which Redis keeps the votes of a replica's election, and when each node last won one.
+        self._election_lifetime = 4 * max(node_timeout, 1)
+        self._promoted_at: dict[RedisServer, float] = {}
         try:
             for _ in range(6 if replicas else 3):
                 self._start_node(folder, options, node_timeout, certificate)
@@ -160,6 +164,12 @@ class RedisCluster:
         def is_promoted() -> bool:
             return bool(call(replica, "ROLE")[0] == "master")
 
+        # Redis 7 would count the votes of the node's last election again. The node would then become a primary with an
+        # outdated epoch, and be demoted a moment later, losing the writes that it has accepted.
+        if replica in self._promoted_at:
+            time.sleep(
+                max(0, self._promoted_at[replica] + self._election_lifetime - time.monotonic())
+            )
         # A node gives up after five seconds, and the others refuse to vote twice in quick succession.
         for _ in range(12):
             call(replica, "CLUSTER", "FAILOVER")
@@ -167,6 +177,7 @@ class RedisCluster:
                 wait_until(is_promoted, timeout=6)
                 break
         assert is_promoted(), replica.log()
+        self._promoted_at[replica] = time.monotonic()
         self.wait_until_stable()
 
     def reshard(self, hash_tag: str, on_step: Callable[[], object] = lambda: None) -> None:
