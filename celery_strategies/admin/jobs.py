@@ -52,6 +52,8 @@ from celery_strategies.settings import LimitRule, load_settings, validate_name
 ALL_JOBS = JobSelector()
 #: The audit log names up to this many ids.
 MAX_AUDITED_IDS = 20
+#: A search for one job that finds nothing is repeated, unless it has read more jobs than this.
+MAX_REPEATED_SEARCH = 10_000
 
 #: Receives the number of jobs that an operation has changed so far.
 ProgressCallback: TypeAlias = Callable[[int], object]
@@ -136,6 +138,9 @@ class Jobs:
         try:
             # The job may start while the queues are searched.
             job = next(iter(search), None) or next(search.iter_running(), None)
+            # Or it may pass to a list that was read before, as when it comes due or is throttled.
+            if job is None and search.examined <= MAX_REPEATED_SEARCH:
+                job = next(iter(Search(self.app, self.store, search.selector, timeout)), None)
         except TimeoutError:
             raise StrategiesError(
                 f"the search timed out after {timeout:g} s; `celery strategies jobs show` has no time limit"

@@ -10,7 +10,8 @@ from uuid import uuid4
 
 import pytest
 
-from celery_strategies.admin import Control, Jobs, JobSelector, JobState, collect_snapshot
+from celery_strategies.admin import Control, Jobs, JobSelector, JobState, collect_snapshot, connect
+from celery_strategies.admin.search import Search
 from celery_strategies.broker.models import (
     SEQUENCE_HEADER,
     Placement,
@@ -348,3 +349,16 @@ def test_jobs_can_be_deleted_while_redis_is_full(jobs, publish, redis):
         assert jobs.delete(JobSelector()).changed == 1
     finally:
         redis.client.config_set("maxmemory", 0)
+
+
+def test_a_job_that_changes_its_state_during_the_search_is_found(app, send, monkeypatch):
+    send("moving", task_id="moving")
+    searches, iterate = [], Search.__iter__
+
+    def miss_once(self):
+        searches.append(self)
+        return iterate(self) if searches[1:] else iter(())
+
+    monkeypatch.setattr(Search, "__iter__", miss_once)
+    with connect(app) as store:
+        assert Jobs(app, store).show("moving").id == "moving"

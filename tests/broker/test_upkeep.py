@@ -15,6 +15,12 @@ from tests.broker.test_order import SINGLE
 from tests.support.waiting import wait_until
 
 
+@pytest.fixture
+def redis(start_redis):
+    """A server of the test's own, so that no client of an earlier test adds to the counts."""
+    return start_redis(keep=False)
+
+
 def count_commands(fleet: Fleet, function: Callable[[], object]) -> int:
     """Return how many commands a function causes, including those in scripts."""
     fleet.client.config_resetstat()
