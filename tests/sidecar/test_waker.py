@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -62,9 +63,8 @@ class IdleWorker:
 
 @pytest.fixture
 def start(redis, monkeypatch):
-    monkeypatch.setattr(
-        module.random, "random", lambda: 1.0
-    )  # Every backoff is as long as it may be.
+    # Every backoff is as long as it may be.
+    monkeypatch.setattr(module.random, "random", lambda: 1.0)
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0))
     workers = []
 
@@ -183,3 +183,12 @@ def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_ru
     assert len(queues) < worker.waker.next_run / MAX_DEFERRAL <= len(queues) + 1
     worker.check()
     worker.notify.assert_called_once()
+
+
+def test_a_sidecar_that_does_not_listen_sleeps_through_a_notification_and_then_reports_it(start):
+    worker = start()
+    worker.client.lpush("shared", "job")
+    worker.store.connection.execute("PING")  # The notification precedes the reply.
+    started_at = time.monotonic()
+    assert worker.store.connection.wait_for_invalidation(0.1, listen=False)
+    assert time.monotonic() - started_at >= 0.09
