@@ -27,7 +27,8 @@ from celery_strategies.admin.snapshot import (
 )
 from celery_strategies.broker import diagnostics, queries, transfers
 from celery_strategies.broker.browse import MessageReader
-from celery_strategies.broker.cluster import CLUSTER_ERRORS, Cluster, get_slot
+from celery_strategies.broker.cluster.errors import CLUSTER_ERRORS
+from celery_strategies.broker.cluster.nodes import Cluster, get_slot
 from celery_strategies.broker.connect import get_cluster
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.keys import DEFAULT_NAMES

@@ -12,7 +12,8 @@ from celery import Celery
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Partition, Snapshot
-from celery_strategies.broker.cluster import CLUSTER_ERRORS, Address, Cluster, get_slot
+from celery_strategies.broker.cluster.errors import CLUSTER_ERRORS
+from celery_strategies.broker.cluster.nodes import Address, Cluster, get_slot
 from celery_strategies.broker.connect import get_cluster
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.partitions import DEFAULT_PARTITION, PartitionMap

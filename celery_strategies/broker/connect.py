@@ -13,7 +13,7 @@ from redis.connection import AbstractConnection
 from redis.exceptions import AuthenticationError, ClusterCrossSlotError, MovedError, ResponseError
 
 from celery_strategies.broker import upstream
-from celery_strategies.broker.cluster import Cluster, parse_failover_timeout
+from celery_strategies.broker.cluster.nodes import Cluster, parse_failover_timeout
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames

@@ -21,14 +21,13 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
-from celery_strategies.broker.cluster import (
-    REDIRECT_DELAY,
+from celery_strategies.broker.cluster.clients import RetryingClient
+from celery_strategies.broker.cluster.errors import REDIRECT_DELAY, RefusedError
+from celery_strategies.broker.cluster.nodes import (
     Address,
     Cluster,
     ClusterConnection,
     ClusterSSLConnection,
-    RefusedError,
-    RetryingClient,
     get_slot,
 )
 from celery_strategies.broker.keys import Keys, KombuNames

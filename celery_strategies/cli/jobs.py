@@ -27,7 +27,7 @@ from celery_strategies.admin.formatting import (
     format_duration,
     format_time,
 )
-from celery_strategies.admin.jobs import ProgressCallback
+from celery_strategies.admin.operation import ProgressCallback
 from celery_strategies.cli.options import (
     CLIContext,
     Duration,

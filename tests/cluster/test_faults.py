@@ -20,7 +20,7 @@ from redis import Redis
 from redis.client import Pipeline
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from celery_strategies.broker.cluster import RefusedError
+from celery_strategies.broker.cluster.errors import RefusedError
 from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectFailed
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
@@ -282,7 +282,7 @@ def test_revokes_reach_a_partition_that_has_refused_them_for_a_while(
 def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
     start_cluster, app, monkeypatch
 ):
-    monkeypatch.setattr("celery_strategies.broker.cluster.DEFAULT_SOCKET_TIMEOUT", 0.2)
+    monkeypatch.setattr("celery_strategies.broker.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
     cluster, backend = start_cluster(), app.backend
     primary, key = cluster.get_primary("a"), backend.get_key_for_group("a", ".t")
     backend.add_to_chord("a", None)  # Not safe to repeat.

@@ -10,7 +10,7 @@ from kombu.transport.redis import Channel as KombuChannel
 from kombu.transport.redis import MultiChannelPoller
 
 from celery_strategies.backends.cluster import ClusterBackend, ResultConsumer
-from celery_strategies.broker.cluster import ClusterConnection
+from celery_strategies.broker.cluster.nodes import ClusterConnection
 from celery_strategies.broker.transport import Channel, _Poller
 
 
