@@ -23,6 +23,7 @@ from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.queries import get_partition_stores
 from celery_strategies.broker.store import Store
+from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import validate_partition_queues, validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.ipc.control_log import (
@@ -36,7 +37,7 @@ from celery_strategies.pools.base import SlotHandle, SlotPool
 from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.publishing.partitions import validate_override
-from celery_strategies.settings import parse_limit_rule
+from celery_strategies.settings import LimitRule, parse_limit_rule
 from celery_strategies.worker.revokes import REVOKE_RETENTION, RevokeCopier
 
 logger = get_logger(__name__)
@@ -61,7 +62,7 @@ def limit(
     queue: str | None = None,
     tenant: str | None = None,
     **rule: object,
-) -> dict[str, str]:
+) -> Mapping[str, object]:
     """Override the limit of a task, a queue or a tenant for all workers. Without a rule, clear the override."""
     try:
         override = parse_limit_rule("limit", rule) if rule else None
@@ -74,17 +75,24 @@ def limit(
     else:
         return nok("limit: name or queue is required")
     context = panel["consumer"].pool.context
-    store: Store = context.store
     if override is not None:
         try:
-            validate_override(panel["app"], store.partition_map, limit_id)
+            validate_override(panel["app"], context.store.partition_map, limit_id)
         except ImproperlyConfigured as error:
             return nok(str(error))
+    return _override_limit(context, queue, limit_id, override)
+
+
+def _override_limit(
+    context: WorkerContext, queue: str | None, limit_id: LimitId, override: LimitRule | None
+) -> Mapping[str, object]:
+    """Store an override in the partitions of *queue*, or else in all, and return the command's reply."""
+    store = context.store
     if queue and store.partition_map:
         stores = list(map(store.for_partition, store.partition_map.get_partitions(queue)))
     else:
         stores = get_partition_stores(store)
-    errors = []
+    changed, errors = [], []
     # The worker's own partition goes first, since each one that is down takes a timeout.
     for each in sorted(stores, key=lambda each: each is not store):
         try:
@@ -93,7 +101,11 @@ def limit(
             if each.partition is None:
                 raise
             errors.append(f"the limit has not changed in partition {each.partition}: {error}")
-    return nok("; ".join(errors)) if errors else ok("the limit has changed")
+        else:
+            changed.append(str(each.partition))
+    if errors:
+        return {**nok("; ".join(errors)), "changed_partitions": sorted(changed)}
+    return ok("the limit has changed")
 
 
 class ControlHandlers:
@@ -146,11 +158,15 @@ class ControlHandlers:
                 self.propagate_changes(extend_revokes=False)
             elif not _is_builtin_inspect_command(command):
                 self.propagate_changes()
-            if _is_audited(command) and not (isinstance(reply, dict) and "error" in reply):
-                self._audit(command, arguments)
+            if _is_audited(command):
+                self._audit(command, arguments, reply)
 
-    def _audit(self, command: str, arguments: Mapping[str, object]) -> None:
-        """Record a command in the audit log. A failure is logged, because the command has already run."""
+    def _audit(self, command: str, arguments: Mapping[str, object], reply: object) -> None:
+        """Record a command in the audit log, unless it was refused. A failure is logged, since the command has run."""
+        if isinstance(reply, dict) and "error" in reply:
+            if not reply.get("changed_partitions"):
+                return
+            arguments = {**arguments, "error": reply["error"]}
         # The arguments of an app's own command may be secret.
         is_known = getattr(Panel.data[command], "__module__", None) in (Panel.__module__, __name__)
         details = {

@@ -8,6 +8,7 @@ import signal
 from itertools import count
 
 import pytest
+from celery import chord
 from prometheus_client import CollectorRegistry
 
 from celery_strategies import StrategiesError
@@ -19,6 +20,7 @@ from celery_strategies.broker.store import Store
 from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -395,6 +397,26 @@ def test_the_jobs_of_a_former_partitions_last_worker_are_found_after_its_death(
     command("jobs retry --queue jobs -f")
     assert [(job.id, job.partition) for job in list_jobs(app)] == [("late", "b"), ("early", "b")]
     assert get_findings(command, 0) == {}
+
+
+def test_a_chord_completes_when_its_failed_member_is_retried_from_a_former_partition(
+    app, map_queues, store, command, start_worker
+):
+    map_queues(jobs="a")
+    add, total = add_tasks(app).tasks["add"], app.tasks["total"]
+    result = chord([add.s(1, 1), add.s(2, 2)], total.s())()
+    old = store("a")
+    register(old, "worker")
+    old.dead_letter(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, "a reason")
+    old.unregister("worker")
+
+    map_queues(jobs="b")
+    command("jobs move --queue jobs --to jobs -f")
+    start_worker(pool="solo", project="tests.cluster.project")
+    wait_until(result.parent[1].ready, "the other member has run")
+    assert not result.ready()
+    command("jobs retry --queue jobs -f")
+    assert result.get(20) == 6
 
 
 def test_moved_jobs_are_found_after_the_mapping_is_reverted(

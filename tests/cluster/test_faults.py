@@ -279,9 +279,11 @@ def test_revokes_reach_a_partition_that_has_refused_them_for_a_while(
     assert worker.log().count("Cannot store revoked task ids in partition b") == 1
 
 
+@pytest.mark.parametrize(("is_repeatable", "prefix"), [(True, ""), (False, "app:")])
 def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
-    start_cluster, app, monkeypatch
+    start_cluster, app, monkeypatch, is_repeatable, prefix
 ):
+    app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
     monkeypatch.setattr("celery_strategies.broker.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
     cluster, backend = start_cluster(), app.backend
     primary, key = cluster.get_primary("a"), backend.get_key_for_group("a", ".t")
@@ -303,14 +305,18 @@ def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
     try:
         replica.client.execute_command("CLUSTER FAILOVER", "TAKEOVER")
         started_at = time.monotonic()
-        assert backend.get(key) in (b"1", b"2")
+        if is_repeatable:
+            assert backend.get(key) in (b"1", b"2")
+        else:
+            with pytest.raises(RedisTimeoutError):
+                backend.add_to_chord("a", None)
         assert time.monotonic() - started_at < app.conf.redis_socket_timeout
     finally:
         primary.process.send_signal(signal.SIGCONT)
 
 
 def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
-    cluster, app, map_queues, start_worker
+    cluster, app, map_queues, start_worker, command
 ):
     map_queues(jobs="c", reports="a", other="b")
     worker = wait_for_remote_control(app, start_worker(pool="solo"))
@@ -323,6 +329,10 @@ def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
         client.execute_command("ACL SETUSER", "default", "+evalsha")
     assert "partition a" in reply[worker.name]["error"]
     assert cluster.get_primary("b").client.exists("{b}:strategies:overrides")
+    assert reply[worker.name]["changed_partitions"] == ["b", "c", "default"]
+    [entry] = json.loads(command("audit-log --json"))["entries"]
+    assert (entry["action"], entry["details"]["to"]) == ("limit", 7)
+    assert "partition a" in entry["details"]["error"]
 
 
 def test_a_transaction_that_only_reads_is_repeated_after_a_lost_reply(cluster, app, monkeypatch):

@@ -142,6 +142,20 @@ def test_unique_and_debounced_calls_meet_in_one_partition_of_a_spread_queue(
     assert sorted(log.wait(21)) == sorted([*names, "draft 9"])
 
 
+def test_a_unique_canvas_step_in_another_partition_runs_and_hides_no_call(
+    cluster, app, map_queues, start, log
+):
+    map_queues(jobs="a", reports="b")
+    once = app.tasks["once"]
+    step = chain(app.tasks["add"].si(1, 1), once.si("x").set(queue="reports"))()
+    start(pool="solo")
+    wait_until(lambda: cluster.get_primary("b").client.llen("{b}:reports"), "the step is queued")
+    assert once.delay("x").id != step.id
+    assert log.wait(1) == ["x"]
+    start("reports", pool="solo")
+    assert log.wait(2) == ["x", "x"]
+
+
 def test_a_limited_job_in_another_partition_than_its_limit_is_kept_with_the_reason(
     cluster, app, map_queues, start, send, log, command
 ):
@@ -182,10 +196,12 @@ def test_a_revoke_reaches_a_partition_whose_first_worker_starts_later(
     assert log.wait(1) == ["kept"]
 
 
+@pytest.mark.parametrize("prefix", ["", "app:"])
 def test_a_revoke_frees_a_unique_key_in_a_partition_without_workers(
-    cluster, app, map_queues, start
+    cluster, app, map_queues, start, prefix
 ):
     map_queues(jobs="a", reports="b")
+    app.conf.broker_transport_options["global_keyprefix"] = prefix
     worker = wait_for_remote_control(app, start("reports", pool="solo"))
     first = app.tasks["once"].delay("x")
     app.control.revoke(first.id, reply=True, destination=[worker.name], timeout=10)
