@@ -20,6 +20,15 @@ from celery_strategies.consumer.queues import (
 logger = get_logger(__name__)
 
 
+def declare_queue(queue: Queue) -> None:
+    """Declare a bound queue. A key of the wrong type must not stop the worker; the slots log it."""
+    try:
+        queue.declare()
+    except ResponseError as error:
+        if "WRONGTYPE" not in str(error):
+            raise
+
+
 class QueueDeclarer(Consumer):
     """A Kombu consumer that declares the task queues and leaves consuming them to the slots.
 
@@ -39,13 +48,9 @@ class QueueDeclarer(Consumer):
         super().__init__(*args, **kwargs)
 
     def declare(self) -> None:
-        """Declare the queues. A key of the wrong type must not stop the worker; the slots log it."""
+        """Declare the queues."""
         for queue in self.queues:
-            try:
-                queue.declare()
-            except ResponseError as error:
-                if "WRONGTYPE" not in str(error):
-                    raise
+            declare_queue(queue)
 
     def consume(self, no_ack: bool | None = None) -> None:
         """Make the slots consume the current queues, and subscribe to the broadcast queues."""

@@ -23,6 +23,7 @@ from celery_strategies.worker import upstream
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import shorten_backoff
+from celery_strategies.worker.redeclare import Redeclarer
 
 logger = get_logger(__name__)
 
@@ -30,6 +31,8 @@ logger = get_logger(__name__)
 SUPERVISE_INTERVAL = 0.1
 #: Seconds between two updates of ``celery.worker.state``, which heartbeat events, bootsteps and autoscalers read.
 SYNC_INTERVAL = 0.5
+#: Seconds between two checks whether Redis has forgotten the worker.
+LEASE_CHECK_INTERVAL = 0.5
 #: Seconds between two autoscaler runs. A stock worker runs the autoscaler for each message that it receives.
 AUTOSCALE_INTERVAL = 1
 #: Seconds between two checks of a connection whose loss Celery would not notice.
@@ -48,6 +51,7 @@ class SlotsStep(bootsteps.StartStopStep):
         # A full or demoted server refuses the declarations after a reconnect, on which Celery would end the worker.
         consumer.connection_errors += (OutOfMemoryError, ReadOnlyError)
         ensure_connected = consumer.ensure_connected
+        self.redeclarer = Redeclarer(consumer)
 
         def connect_and_select(connection: Connection) -> Connection:
             """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
@@ -57,6 +61,8 @@ class SlotsStep(bootsteps.StartStopStep):
                 broker.start_at_selected_server(connection)
             connection = ensure_connected(shorten_backoff(connection, consumer.pool.table.worker))
             broker.select_server(connection)
+            if consumer.connection is None:
+                self.redeclarer.on_connect()
             return connection
 
         consumer.ensure_connected = connect_and_select
@@ -88,7 +94,11 @@ class SlotsStep(bootsteps.StartStopStep):
         close_idle_connections(consumer.task_consumer.channel, dispatcher and dispatcher.connection)
         self.handlers = handlers = ControlHandlers(consumer, self.task_limits)
         handlers.broadcast_state()
-        periodic = [(SUPERVISE_INTERVAL, pool.supervise), (SYNC_INTERVAL, pool.sync_worker_state)]
+        periodic = [
+            (SUPERVISE_INTERVAL, pool.supervise),
+            (SYNC_INTERVAL, pool.sync_worker_state),
+            (LEASE_CHECK_INTERVAL, self.redeclarer.run_if_needed),
+        ]
         if len(pool.context.broker.servers) > 1 and not any(
             isinstance(step, Control) for step in consumer.steps
         ):

@@ -13,6 +13,7 @@ from celery_strategies.events import EventBus
 from celery_strategies.events.topics import matches_topic
 from tests.events.project import add_handlers
 from tests.support.waiting import wait_until
+from tests.worker.test_routing import DATA_LOSS_WORKERS
 
 
 @pytest.fixture
@@ -91,12 +92,13 @@ def test_each_handler_runs_once_with_multiple_publishers_and_workers(bus, other_
     assert sorted(log.wait(60)) == sorted(f"{one} {topic}" for one in handlers for topic in topics)
 
 
+@pytest.mark.parametrize("options", DATA_LOSS_WORKERS.values(), ids=DATA_LOSS_WORKERS)
 def test_subscriptions_are_restored_after_redis_loses_its_data(
-    app, other_bus, start, start_redis, log
+    app, other_bus, start, start_redis, log, options
 ):
     server = start_redis(keep=False)
     other_bus.app.conf.broker_url = server.url
-    start(broker_url=server.url)
+    start(broker_url=server.url, **options)
     assert len(other_bus.publish("refunds")) == 2
     log.wait(2)
     server.restart()

@@ -5,9 +5,23 @@ from __future__ import annotations
 import json
 
 import pytest
+from kombu import Exchange
 
 from tests.events.project import add_handlers
 from tests.support.waiting import wait_until
+
+#: In the last two, Celery's consumer reads from no connection, and so does not notice a restart of Redis.
+DATA_LOSS_WORKERS = {
+    "prefork": {},
+    "gevent": {"pool": "gevent"},
+    "no remote control": {"worker_enable_remote_control": False},
+}
+PROJECT_WITH_TOPICS = """
+from kombu import Exchange, Queue
+from tests.support.project import app
+
+app.conf.task_queues = [Queue("jobs", Exchange("shop", "topic"), "orders.#")]
+"""
 
 
 @pytest.mark.parametrize(
@@ -63,6 +77,31 @@ def test_jobs_and_remote_control_work_after_kombus_bindings_are_deleted(
     send("after")
     assert log.wait(2) == ["before", "after"]
     assert app.control.ping([worker.name], timeout=10)
+
+
+@pytest.mark.parametrize("options", DATA_LOSS_WORKERS.values(), ids=DATA_LOSS_WORKERS)
+def test_bindings_are_restored_after_redis_loses_its_data(
+    app, start_redis, start_worker, tmp_path, log, options
+):
+    (tmp_path / "topics.py").write_text(PROJECT_WITH_TOPICS)
+    server = start_redis(keep=False)
+    app.conf.update(broker_url=server.url, broker_transport_options={"global_keyprefix": "p:"})
+    start_worker(project="topics", **options)
+    server.restart()
+    wait_until(lambda: server.client.exists("p:_kombu.binding.shop"), "the binding is restored")
+    shop = Exchange("shop", "topic")
+    app.tasks["work"].apply_async(["a"], exchange=shop, routing_key="orders.new", declare=[shop])
+    assert log.wait(1) == ["a"]
+
+
+def test_declarations_that_redis_refuses_are_logged_and_repeated(start_redis, start_worker):
+    server = start_redis(keep=False)
+    worker = start_worker(broker_url=server.url)
+    server.client.execute_command("ACL", "SETUSER", "default", "-multi")
+    server.client.flushall()
+    worker.wait_for_line("Cannot declare the queues and subscriptions again")
+    server.client.execute_command("ACL", "SETUSER", "default", "+multi")
+    wait_until(lambda: server.client.exists("_kombu.binding.jobs"), "the binding is restored")
 
 
 @pytest.mark.slow
