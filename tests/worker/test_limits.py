@@ -9,6 +9,7 @@ import time
 import pytest
 
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 POOLS = ("prefork", "threads")
 
@@ -58,7 +59,7 @@ def test_a_queue_and_a_tenant_have_limits(app, send, start_worker, log):
 
 def test_a_limit_changes_while_jobs_wait(app, send, start_worker, log, command):
     app.conf.strategies_limits = {"tasks": {"work": {"to": 1}}}
-    start_worker("jobs", slots=4)
+    wait_for_remote_control(app, start_worker("jobs", slots=4))
     send("a b c d", "jobs", "work", 100)
     wait_until(lambda: re.search("^work +1 +1 +3$", command("limits"), re.MULTILINE))
     assert len(log.wait(1)) == 1

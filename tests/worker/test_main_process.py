@@ -67,16 +67,13 @@ def test_adding_a_queue_logs_a_short_message(app, start_worker, send, log):
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_timers_of_custom_bootsteps_survive_a_lost_connection(
-    redis, start_worker, tmp_path, log, pool
+    redis, app, start_worker, tmp_path, log, pool
 ):
     (tmp_path / "with_step.py").write_text(PROJECT_WITH_BOOTSTEP)
-    worker = start_worker(project="with_step", pool=pool)
+    worker = wait_for_remote_control(app, start_worker(project="with_step", pool=pool))
     log.wait(2)
     redis.client.execute_command("CLIENT", "KILL", "SKIPME", "yes")
-    wait_until(
-        lambda: "onnect" in worker.log().partition(" ready.")[2],
-        "the worker logs the lost connection",
-    )
+    worker.wait_for_line("pidbox: Connected" if pool == "gevent" else "Connected to", count=2)
     log.wait(len(log.read()) + 20)
 
 

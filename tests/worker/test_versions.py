@@ -16,6 +16,7 @@ from celery.exceptions import (
 from kombu import Exchange, Queue
 
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 PROJECT = """
 import sys, time
@@ -88,7 +89,7 @@ def test_time_limits_deaths_and_revokes(app, start, send, log):
 def test_a_worker_survives_a_lost_connection_and_requeues_at_a_cold_shutdown(
     redis, app, start, send, log
 ):
-    worker = start()
+    worker = wait_for_remote_control(app, start())
     send("running", "jobs", "late", 60)
     log.wait(1)
     for kind in ("normal", "pubsub"):
