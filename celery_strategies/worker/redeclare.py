@@ -45,7 +45,11 @@ class Redeclarer:
         # Celery's consumer is reconnecting.
         if (task_consumer := self._consumer.task_consumer) is None:
             return
-        errors = (*REDIS_ERRORS, *self._consumer.connection_errors, OperationalError)
+        errors: tuple[type[Exception], ...] = (
+            *REDIS_ERRORS,
+            *self._consumer.connection_errors,
+            OperationalError,
+        )
         try:
             self._declare(task_consumer.queues)
         except errors as error:
