@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import signal
 import time
-from contextlib import suppress
 
 import pytest
 from redis.exceptions import ResponseError
@@ -13,21 +12,13 @@ from redis.exceptions import ResponseError
 from tests.faults.conftest import find_duplicates, wait_until_done
 from tests.support.project import make_app
 from tests.support.waiting import wait_until
+from tests.support.worker import wait_for_remote_control
 
 
 @pytest.fixture
 def wait_for_ping(app):
     """Wait until a worker replies to a remote control ping."""
-
-    def ping(worker, app):
-        with suppress(
-            *app.connection().connection_errors
-        ):  # The test's connection may be broken too.
-            return app.control.ping([worker.name], timeout=0.5)
-
-    return lambda worker, app=app: wait_until(
-        lambda: ping(worker, app), f"{worker.name} answers", timeout=40
-    )
+    return lambda worker, app=app: wait_for_remote_control(app, worker)
 
 
 @pytest.fixture

@@ -183,5 +183,13 @@ class Worker:
 
 def wait_for_remote_control(app: Celery, worker: Worker) -> Worker:
     """Return a worker once it replies. Celery logs "ready" before it subscribes, and a command in between is lost."""
-    wait_until(lambda: app.control.ping([worker.name], timeout=0.5), "remote control works")
+
+    def ping() -> object:
+        with suppress(
+            *app.connection().connection_errors
+        ):  # The test's connection may be broken too.
+            return app.control.ping([worker.name], timeout=0.5)
+        return None
+
+    wait_until(ping, f"{worker.name} answers", timeout=40)
     return worker
