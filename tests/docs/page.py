@@ -109,6 +109,8 @@ class PageRunner:
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "PYTHONPATH": str(ROOT),
             "PYTHONUNBUFFERED": "1",
+            # Most modules are never imported, so compiling on first import is much faster.
+            "PIP_COMPILE": "false",
             # Suppress Celery's warning about running as root.
             "PYTHONWARNINGS": "ignore",
         }

@@ -223,7 +223,7 @@ def test_retrying_coroutines_do_not_delay_time_limits_during_an_outage(
 
 
 def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, start, log):
-    worker = start()
+    worker = wait_for_remote_control(app, start())
     job = app.send_task("hang")
     pid = int(log.wait(1)[0])
     redis.client.delete("unacked", *redis.client.keys("strategies:*"))
@@ -233,8 +233,10 @@ def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, sta
     wait_until(lambda: pid not in worker.processes(), "the child is terminated")
 
 
-def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(broker, start, send, log):
-    worker = start()
+def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(
+    app, broker, start, send, log
+):
+    worker = wait_for_remote_control(app, start())
     send("first")
     log.wait(1)
     # The slot, the sidecar and the supervisor keep their connections. The consumer cannot open a new one in time.
