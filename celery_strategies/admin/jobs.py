@@ -12,10 +12,7 @@ from itertools import islice
 
 from celery import Celery
 
-from celery_strategies.admin.collect import (
-    get_consumed_priorities,
-    is_mapped_here,
-)
+from celery_strategies.admin.collect import get_consumed_priorities, is_mapped_here
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
@@ -24,13 +21,9 @@ from celery_strategies.admin.search import Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker import queries, transfers
 from celery_strategies.broker.audit import Actor
-from celery_strategies.broker.browse import (
-    parse_envelope,
-)
+from celery_strategies.broker.browse import parse_envelope
 from celery_strategies.broker.editing import Edit, StoredMessage
-from celery_strategies.broker.models import (
-    is_broadcast_queue,
-)
+from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, suggest_name

@@ -11,9 +11,7 @@ from typing import TypeAlias
 
 from celery import Celery, Task
 
-from celery_strategies.admin.collect import (
-    get_own_priorities,
-)
+from celery_strategies.admin.collect import get_own_priorities
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.search import Message, PartitionSearch, Search
@@ -28,12 +26,7 @@ from celery_strategies.broker.browse import (
 )
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.editing import MAX_LREM_DEPTH, Edit, QueueEditor, StoredMessage
-from celery_strategies.broker.models import (
-    LimitId,
-    QueueOptions,
-    QueueSpec,
-    UniqueMarker,
-)
+from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, UniqueMarker
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError
 from celery_strategies.publishing.limits import get_limit_names
@@ -62,7 +55,7 @@ def _get_blocked_sequence(
 
 
 class Operation:
-    """Apply a verb to the selected jobs in some states, and record that in the audit log."""
+    """Apply an edit function to the selected jobs in some states, and record that in the audit log."""
 
     def __init__(
         self,
@@ -89,14 +82,14 @@ class Operation:
 
     def run(
         self,
-        verb: EditFunction,
+        edit: EditFunction,
         dry_run: bool,
         on_progress: ProgressCallback | None,
         *,
         applies_to_all: bool = False,
     ) -> OperationResult:
         """Change the jobs, or with *dry_run* only count them. *applies_to_all* says that no queued job is skipped."""
-        self._verb, self._on_progress = verb, on_progress
+        self._edit, self._on_progress = edit, on_progress
         if dry_run:
             self._count_all(applies_to_all)
             return self._get_result()
@@ -123,7 +116,7 @@ class Operation:
         return OperationResult(self._changed, counts, sorted(self._unchanged_ids))
 
     def _count_all(self, applies_to_all: bool) -> None:
-        """Count the jobs that the verb would change. Queued jobs are read only if their contents matter."""
+        """Count the jobs that the edit function would change. Queued jobs are read only if their contents matter."""
         if applies_to_all and self.search.selector.get_conditions().keys() <= {"queue", "states"}:
             for part in self.search.parts:
                 self._changed += sum(map(part.count_queued, part.queues))
@@ -211,7 +204,7 @@ class Operation:
         for job in jobs:
             message = job.stored
             decision = (
-                "running" if isinstance(message, ReservedMessage) else self._verb(job, message)
+                "running" if isinstance(message, ReservedMessage) else self._edit(job, message)
             )
             if isinstance(decision, Edit):
                 decision = self._route(job, decision)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, NamedTuple, Protocol, cast
 
 from kombu import Connection
@@ -18,6 +18,7 @@ from celery_strategies.broker.connection import ConnectFailed, RedisConnection
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.partitions import (
+    DEFAULT_PARTITION,
     PARTITION_OPTION,
     get_partition,
     get_partition_map,
@@ -177,14 +178,22 @@ class Broker:
 
             def open_partition(partition: str) -> Store:
                 """Return a store with the same options for another partition."""
-                broker = Broker(split_failover_list(server, partition), None, self._get_credentials)
-                other = broker.open_store(connection_class, timeout)
+                other = self._for_partition(partition).open_store(connection_class, timeout)
                 other.connection.retry_stale = store.connection.retry_stale
                 other.connection.redirect_timeout = store.connection.redirect_timeout
                 return other
 
             store.set_partition(partition_map, get_partition(server), open_partition)
         return store
+
+    def _for_partition(self, partition: str) -> Broker:
+        """Return the broker of another partition of the cluster."""
+        return Broker(split_failover_list(self.servers[0], partition), None, self._get_credentials)
+
+    def open_routing_channel(self, timeout: float) -> AbstractContextManager[Channel]:
+        """Open a Kombu channel to where bindings are kept: the selected server, or a cluster's default partition."""
+        broker = self._for_partition(DEFAULT_PARTITION) if is_cluster(self.servers[0]) else self
+        return broker._open_channel(timeout)
 
     def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
         """Open a redis-py connection with Kombu's address, credentials and certificates."""

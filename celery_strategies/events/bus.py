@@ -45,6 +45,11 @@ def get_handlers(app: Celery) -> list[EventHandler]:
     return [task for task in app.tasks.values() if isinstance(task, EventHandler)]
 
 
+def get_subscriptions(app: Celery) -> dict[str, Subscription]:
+    """Return the subscriptions of the app's event handlers, by task name."""
+    return {handler.name: handler.subscription for handler in get_handlers(app)}
+
+
 def get_subscription_ranks(app: Celery) -> dict[str, int]:
     """Return the ranks passed to ``EventBus.on``, by queue name."""
     return {
@@ -132,7 +137,7 @@ class EventBus:
 
         Workers call this method whenever they connect to the broker.
         """
-        if subscriptions := self._get_local_subscriptions():
+        if subscriptions := get_subscriptions(self.app):
             with self._open_store() as store:
                 store.save(subscriptions)
 
@@ -145,13 +150,9 @@ class EventBus:
         with self._open_store() as store:
             store.delete(task_name)
 
-    def _get_local_subscriptions(self) -> dict[str, Subscription]:
-        """Return the subscriptions of the handlers defined in this process, by task name."""
-        return {handler.name: handler.subscription for handler in get_handlers(self.app)}
-
     def _sync_subscriptions(self) -> dict[str, Subscription]:
         """Save local subscriptions that Redis lacks, and return all subscriptions by task name."""
-        local = self._get_local_subscriptions()
+        local = get_subscriptions(self.app)
         if self.app.conf.task_always_eager:
             return local
         with self._open_store() as store:

@@ -19,7 +19,7 @@ from kombu import Queue
 
 from celery_strategies.broker import audit
 from celery_strategies.broker.audit import Actor
-from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.queries import get_partition_stores
 from celery_strategies.broker.store import Store
@@ -53,6 +53,8 @@ FLEET_COMMANDS = (
     "revoke_by_stamped_headers",
     "terminate",
 )
+#: The key under which an error reply lists the partitions in which the command has nevertheless succeeded.
+PARTIAL_RESULT = "changed_partitions"
 
 
 @control_command(signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N] [rate=N/s] [burst=N]")
@@ -100,11 +102,13 @@ def _override_limit(
         except REDIS_ERRORS as error:
             if each.partition is None:
                 raise
-            errors.append(f"the limit has not changed in partition {each.partition}: {error}")
+            # A stalled server runs the command when it resumes.
+            verb = "has not" if isinstance(error, ConnectFailed | ResponseError) else "may not have"
+            errors.append(f"the limit {verb} changed in partition {each.partition}: {error}")
         else:
-            changed.append(str(each.partition))
+            changed.append(each.partition)
     if errors:
-        return {**nok("; ".join(errors)), "changed_partitions": sorted(changed)}
+        return {**nok("; ".join(errors)), PARTIAL_RESULT: sorted(filter(None, changed))}
     return ok("the limit has changed")
 
 
@@ -164,9 +168,9 @@ class ControlHandlers:
     def _audit(self, command: str, arguments: Mapping[str, object], reply: object) -> None:
         """Record a command in the audit log, unless it was refused. A failure is logged, since the command has run."""
         if isinstance(reply, dict) and "error" in reply:
-            if not reply.get("changed_partitions"):
+            if PARTIAL_RESULT not in reply:
                 return
-            arguments = {**arguments, "error": reply["error"]}
+            arguments = {**arguments, **reply}
         # The arguments of an app's own command may be secret.
         is_known = getattr(Panel.data[command], "__module__", None) in (Panel.__module__, __name__)
         details = {
@@ -212,7 +216,11 @@ class ControlHandlers:
         ]
 
     def broadcast_state(self) -> None:
-        """Send the revoked tasks and the event setting to the slots. Called after each connect."""
+        """Send the revoked tasks and the event setting to the slots, and store all revokes in Redis.
+
+        Called after each connect, and whenever Redis may have lost its data.
+        """
+        self._known_revoked = set()
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
             for store in self._get_revoke_stores():

@@ -23,7 +23,7 @@ from celery_strategies.worker import upstream
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import shorten_backoff
-from celery_strategies.worker.redeclare import Redeclarer
+from celery_strategies.worker.restore import StateRestorer
 
 logger = get_logger(__name__)
 
@@ -45,13 +45,14 @@ class SlotsStep(bootsteps.StartStopStep):
     requires = (Tasks, Control)
     timers: tuple[Entry, ...] = ()
     handlers: ControlHandlers | None = None
+    restorer: StateRestorer
 
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
         # A full or demoted server refuses the declarations after a reconnect, on which Celery would end the worker.
         consumer.connection_errors += (OutOfMemoryError, ReadOnlyError)
         ensure_connected = consumer.ensure_connected
-        self.redeclarer = Redeclarer(consumer)
+        self.restorer = StateRestorer(consumer, self._restore_revokes)
 
         def connect_and_select(connection: Connection) -> Connection:
             """Let Kombu choose a server of the failover list, and make the slots and the sidecar follow."""
@@ -62,7 +63,7 @@ class SlotsStep(bootsteps.StartStopStep):
             connection = ensure_connected(shorten_backoff(connection, consumer.pool.table.worker))
             broker.select_server(connection)
             if consumer.connection is None:
-                self.redeclarer.on_connect()
+                self.restorer.on_consumer_connect()
             return connection
 
         consumer.ensure_connected = connect_and_select
@@ -74,7 +75,7 @@ class SlotsStep(bootsteps.StartStopStep):
             if isinstance(step, Tasks):
                 step.start = partial(start_queue_declarer, step.start)
             elif isinstance(step, Control) and step.is_green:
-                step.box.loop = partial(run_with_reconnect, step.box.loop)
+                step.box.loop = partial(run_with_reconnect, step.box.loop, self.restorer.invalidate)
 
     def start(self, consumer: Consumer) -> None:
         """Install the remote control handlers, and start the timers.
@@ -97,7 +98,7 @@ class SlotsStep(bootsteps.StartStopStep):
         periodic = [
             (SUPERVISE_INTERVAL, pool.supervise),
             (SYNC_INTERVAL, pool.sync_worker_state),
-            (LEASE_CHECK_INTERVAL, self.redeclarer.run_if_needed),
+            (LEASE_CHECK_INTERVAL, self.restorer.run_if_needed),
         ]
         if len(pool.context.broker.servers) > 1 and not any(
             isinstance(step, Control) for step in consumer.steps
@@ -128,6 +129,11 @@ class SlotsStep(bootsteps.StartStopStep):
         """Pass changes in the main process to the slots. Earlier changes are passed on by :meth:`start`."""
         if self.handlers is not None:
             self.handlers.propagate_changes()
+
+    def _restore_revokes(self) -> None:
+        """Store all revokes that the worker knows in Redis."""
+        if self.handlers is not None:
+            self.handlers.broadcast_state()
 
     def info(self, consumer: Consumer) -> dict[str, object]:
         """Return the ``strategies`` section of ``inspect stats``."""
@@ -189,8 +195,10 @@ def warn_about_data_loss(store: Store) -> None:
         )
 
 
-def run_with_reconnect(pidbox_loop: Callable[[Consumer], None], consumer: Consumer) -> None:
-    """Run a green worker's remote control loop, restarting it after each connection error.
+def run_with_reconnect(
+    pidbox_loop: Callable[[Consumer], None], on_error: Callable[[], None], consumer: Consumer
+) -> None:
+    """Run a green worker's remote control loop, calling *on_error* and restarting after each connection error.
 
     A stock worker restarts the loop along with its task consumer. Here the task consumer reads nothing, and so never
     notices a lost connection.
@@ -201,6 +209,7 @@ def run_with_reconnect(pidbox_loop: Callable[[Consumer], None], consumer: Consum
             return
         except consumer.connection_errors as error:
             logger.warning("Remote control lost its connection (%s). Reconnecting", error)
+            on_error()
             time.sleep(1)
 
 

@@ -332,7 +332,44 @@ def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
     assert reply[worker.name]["changed_partitions"] == ["b", "c", "default"]
     [entry] = json.loads(command("audit-log --json"))["entries"]
     assert (entry["action"], entry["details"]["to"]) == ("limit", 7)
-    assert "partition a" in entry["details"]["error"]
+    assert "has not changed in partition a" in entry["details"]["error"]
+    assert entry["details"]["changed_partitions"] == "['b', 'c', 'default']"
+
+
+def test_a_limit_for_a_stalled_partition_is_audited_with_its_unknown_outcome(
+    cluster, app, map_queues, start_worker, command
+):
+    map_queues(jobs="c", reports="a")
+    worker = wait_for_remote_control(app, start_worker(pool="solo"))
+
+    def set_limit(value):
+        arguments = {"queue": "reports", "to": value}
+        return app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=30)
+
+    set_limit(1)  # Opens the connection.
+    client = cluster.get_primary("a").client
+    client.execute_command("CLIENT PAUSE", 30_000, "WRITE")
+    try:
+        [reply] = set_limit(2)
+    finally:
+        client.execute_command("CLIENT UNPAUSE")
+    assert "may not have changed in partition a" in reply[worker.name]["error"]
+    entries = json.loads(command("audit-log --json"))["entries"]
+    assert sorted(entry["details"]["to"] for entry in entries) == [1, 2]
+
+
+def test_a_green_worker_of_another_partition_restores_what_the_default_shard_has_lost(
+    cluster, app, map_queues, start_worker
+):
+    map_queues(mail="a")
+    wait_for_remote_control(
+        app, start_worker("mail", pool="gevent", project="tests.events.project")
+    )
+    client = cluster.get_primary("default").client
+    client.flushall()
+    client.client_kill_filter(_type="pubsub")
+    keys = "{default}:_kombu.binding.mail", "{default}:strategies:subscriptions"
+    wait_until(lambda: client.exists(*keys) == 2, "the binding and the subscriptions are restored")
 
 
 def test_a_transaction_that_only_reads_is_repeated_after_a_lost_reply(cluster, app, monkeypatch):

@@ -13,7 +13,7 @@ from celery_strategies.events import EventBus
 from celery_strategies.events.topics import matches_topic
 from tests.events.project import add_handlers
 from tests.support.waiting import wait_until
-from tests.worker.test_routing import DATA_LOSS_WORKERS
+from tests.support.worker import DATA_LOSS_WORKERS
 
 
 @pytest.fixture

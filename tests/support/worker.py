@@ -26,6 +26,12 @@ MACOS, WINDOWS = (
     {"PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests/support" / name)))}
     for name in ("macos", "windows")
 )
+#: Options of workers. In the last two, Celery's consumer reads nothing, and so does not notice a restart of Redis.
+DATA_LOSS_WORKERS = {
+    "prefork": {},
+    "gevent": {"pool": "gevent"},
+    "no remote control": {"worker_enable_remote_control": False},
+}
 
 
 def project_environment(

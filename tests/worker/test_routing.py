@@ -9,13 +9,8 @@ from kombu import Exchange
 
 from tests.events.project import add_handlers
 from tests.support.waiting import wait_until
+from tests.support.worker import DATA_LOSS_WORKERS, wait_for_remote_control
 
-#: In the last two, Celery's consumer reads from no connection, and so does not notice a restart of Redis.
-DATA_LOSS_WORKERS = {
-    "prefork": {},
-    "gevent": {"pool": "gevent"},
-    "no remote control": {"worker_enable_remote_control": False},
-}
 PROJECT_WITH_TOPICS = """
 from kombu import Exchange, Queue
 from tests.support.project import app
@@ -94,12 +89,41 @@ def test_bindings_are_restored_after_redis_loses_its_data(
     assert log.wait(1) == ["a"]
 
 
+def test_a_green_worker_restores_its_revokes_after_redis_loses_its_data(
+    app, start_redis, start_worker
+):
+    server = start_redis(keep=False)
+    app.conf.broker_url = server.url
+    wait_for_remote_control(app, start_worker(pool="gevent"))
+    assert app.control.revoke("revoked", reply=True, limit=1, timeout=20)
+    server.restart()
+    wait_until(
+        lambda: server.client.zscore("strategies:revoked", "revoked"), "the revoke is restored"
+    )
+
+
+def test_bindings_are_restored_only_on_the_selected_server(start_redis, start_worker):
+    first, second = start_redis(keep=False), start_redis(keep=False)
+    worker = start_worker(
+        broker_url=f"{first.url};{second.url}", worker_enable_remote_control=False
+    )
+    wait_until(
+        lambda: first.client.info("clients")["tracking_clients"], "the sidecar has connected"
+    )
+    first.client.config_set("maxclients", 1)
+    first.client.flushall()
+    worker.wait_for_line("Cannot restore the bindings")
+    first.client.config_set("maxclients", 100)
+    wait_until(lambda: first.client.exists("_kombu.binding.jobs"), "the binding is restored")
+    assert second.client.dbsize() == 0
+
+
 def test_declarations_that_redis_refuses_are_logged_and_repeated(start_redis, start_worker):
     server = start_redis(keep=False)
     worker = start_worker(broker_url=server.url)
     server.client.execute_command("ACL", "SETUSER", "default", "-multi")
     server.client.flushall()
-    worker.wait_for_line("Cannot declare the queues and subscriptions again")
+    worker.wait_for_line("Cannot restore the bindings")
     server.client.execute_command("ACL", "SETUSER", "default", "+multi")
     wait_until(lambda: server.client.exists("_kombu.binding.jobs"), "the binding is restored")
 

@@ -1,0 +1,94 @@
+"""Restore a worker's bindings, event subscriptions and revokes after Redis has lost its data.
+
+Without them, jobs that are routed by an exchange are discarded, and revoked jobs run. Celery's consumer writes them
+whenever it connects. But that consumer may read from no connection, as in a green pool, and then never reconnects.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+
+from celery.utils.log import get_logger
+from celery.worker.consumer import Consumer
+from kombu import Producer, Queue
+from kombu.exceptions import OperationalError
+
+from celery_strategies.broker.connect import REPLY_TIMEOUT
+from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.subscriptions import SubscriptionStore
+from celery_strategies.consumer.queues import is_broadcast
+from celery_strategies.events.bus import get_subscriptions
+from celery_strategies.worker.queue_declarer import declare_queue
+
+logger = get_logger(__name__)
+
+#: In seconds.
+RETRY_DELAY = 2
+
+
+class StateRestorer:
+    """Write a worker's state again when the worker has a new lease, which means that Redis had forgotten it.
+
+    Args:
+        consumer: Celery's consumer.
+        restore_revokes: Stores all revoked task ids again.
+    """
+
+    def __init__(self, consumer: Consumer, restore_revokes: Callable[[], None]) -> None:
+        self._consumer = consumer
+        self._restore_revokes = restore_revokes
+        #: The lease under which the state was last written. None if it must be written in any case.
+        self._lease_id: int | None = None
+        #: None unless the last attempt has failed.
+        self._retry_at: float | None = None
+
+    def on_consumer_connect(self) -> None:
+        """Note that Celery's consumer has connected, and is about to write the state itself."""
+        self._lease_id = self._consumer.pool.table.worker.lease_id
+
+    def invalidate(self) -> None:
+        """Write the state again even under the same lease. On a cluster, the lease may be on another shard."""
+        self._lease_id = None
+
+    def run_if_needed(self) -> None:
+        """Restore the state if Redis may have lost it. After a failure, a later call tries again."""
+        lease_id, task_consumer = (
+            self._consumer.pool.table.worker.lease_id,
+            self._consumer.task_consumer,
+        )
+        if (
+            lease_id == self._lease_id
+            or task_consumer is None
+            or time.monotonic() < (self._retry_at or 0)
+        ):
+            return
+        errors: tuple[type[Exception], ...] = (
+            *REDIS_ERRORS,
+            *self._consumer.connection_errors,
+            OperationalError,
+        )
+        self._lease_id = (
+            lease_id  # First, so that an invalidation during the calls is not overwritten.
+        )
+        try:
+            self._declare(task_consumer.queues)
+            self._restore_revokes()
+        except errors as error:
+            if self._retry_at is None:
+                logger.warning(
+                    "Cannot restore the bindings, subscriptions and revokes: %s. Retrying", error
+                )
+            self._lease_id, self._retry_at = None, time.monotonic() + RETRY_DELAY
+        else:
+            self._retry_at = None
+
+    def _declare(self, queues: Iterable[Queue]) -> None:
+        """Bind the queues to their exchanges, and save the subscriptions."""
+        # A new connection, because Kombu skips the bindings that a connection has declared before.
+        with self._consumer.pool.context.broker.open_routing_channel(REPLY_TIMEOUT) as channel:
+            for queue in queues:
+                if not is_broadcast(queue):
+                    declare_queue(queue.bind(channel))
+            store = SubscriptionStore(Producer(channel), {"max_retries": 0})
+            store.save(get_subscriptions(self._consumer.app))
