@@ -111,6 +111,15 @@ def add_and_cancel_consumer(deployment: Deployment) -> Any:
     def queues() -> list[str]:
         return [queue["name"] for queue in deployment.control("active_queues")]
 
+    def cancel() -> None:
+        """Cancel the queue. Celery replies first, and may run an earlier ``add_consumer`` after a later cancel."""
+        wait_until(
+            lambda: (
+                deployment.control("cancel_consumer", queue="extra") and "extra" not in queues()
+            ),
+            "the queue is cancelled",
+        )
+
     result = deployment.send("noop", queue="extra")
     observed = [
         get_reply(deployment, "add_consumer", queue="extra"),
@@ -119,7 +128,7 @@ def add_and_cancel_consumer(deployment: Deployment) -> Any:
     ]
     observed += [get_reply(deployment, "add_consumer", queue="extra")]
     observed += [get_reply(deployment, "cancel_consumer", queue="extra")]
-    wait_until(lambda: "extra" not in queues(), "the queue is cancelled")  # Celery replies first.
+    cancel()
     observed += [queues()]
     waiting = deployment.send("noop", queue="extra")
     deployment.run("noop")
@@ -130,10 +139,7 @@ def add_and_cancel_consumer(deployment: Deployment) -> Any:
     ]
     deployment.control("add_consumer", queue="extra")
     observed += [deployment.wait_for_outcome(waiting)]
-    # Restore the queues for later scenarios.
-    wait_until(
-        lambda: deployment.control("cancel_consumer", queue="extra") and "extra" not in queues()
-    )
+    cancel()  # For later scenarios.
     return observed
 
 
