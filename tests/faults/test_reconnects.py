@@ -85,10 +85,18 @@ def test_added_and_cancelled_queues_and_their_ranks_survive_a_reconnect(
     worker = start_worker("first,jobs,gone", project=PROJECT, strategies_ranks={"first": 1})
     wait_for_ping(worker)
     options = {"destination": [worker.name], "reply": True, "timeout": 10}
+    inspect = app.control.inspect([worker.name], timeout=10)
+
+    def wait_for_queues(count):
+        """Wait for the commands to take effect. Celery replies first, and then runs them in any order."""
+        wait_until(lambda: len(inspect.active_queues()[worker.name]) == count, f"{count} queues")
+
     for queue in ("first", "gone"):
         assert app.control.cancel_consumer(queue, **options)
+    wait_for_queues(1)
     for queue in ("added", "first"):
         assert app.control.add_consumer(queue, **options)
+    wait_for_queues(3)
     app.send_task("gated", ("busy",), ignore_result=True)
     log.wait(1)
     reconnect(broker, worker)

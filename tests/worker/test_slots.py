@@ -93,8 +93,13 @@ def test_cancelling_a_queue_while_it_is_fetched_from_keeps_its_jobs_in_order(
         assert "ok" in control(worker, "add_consumer", queue="jobs")
         assert "ok" in control(worker, "cancel_consumer", queue="jobs")
     wait_until(lambda: not redis.client.exists("unacked"), "the worker holds no job")
-    control(worker, "add_consumer", queue="jobs")
-    assert log.wait(len(names)) == names
+    # Repeated, because Celery may run the last cancel_consumer after a later add_consumer.
+    wait_until(
+        lambda: control(worker, "add_consumer", queue="jobs") and len(log.read()) >= len(names),
+        "all jobs have run",
+        interval=0.5,
+    )
+    assert log.read() == names
     wait_until_done(redis)
 
 
