@@ -12,10 +12,8 @@ from collections.abc import Callable, Iterable
 from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer
 from kombu import Producer, Queue
-from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT
-from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.subscriptions import SubscriptionStore
 from celery_strategies.consumer.queues import is_broadcast
 from celery_strategies.events.bus import get_subscriptions
@@ -41,7 +39,7 @@ class StateRestorer:
         #: The lease under which the state was last written. None if it must be written in any case.
         self._lease_id: int | None = None
         #: None unless the last attempt has failed.
-        self._retry_at: float | None = None
+        self._failed_at: float | None = None
 
     def on_consumer_connect(self) -> None:
         """Note that Celery's consumer has connected, and is about to write the state itself."""
@@ -53,35 +51,25 @@ class StateRestorer:
 
     def run_if_needed(self) -> None:
         """Restore the state if Redis may have lost it. After a failure, a later call tries again."""
-        lease_id, task_consumer = (
-            self._consumer.pool.table.worker.lease_id,
-            self._consumer.task_consumer,
-        )
-        if (
-            lease_id == self._lease_id
-            or task_consumer is None
-            or time.monotonic() < (self._retry_at or 0)
-        ):
+        worker, task_consumer = self._consumer.pool.table.worker, self._consumer.task_consumer
+        if worker.lease_id == self._lease_id or task_consumer is None:
             return
-        errors: tuple[type[Exception], ...] = (
-            *REDIS_ERRORS,
-            *self._consumer.connection_errors,
-            OperationalError,
-        )
-        self._lease_id = (
-            lease_id  # First, so that an invalidation during the calls is not overwritten.
-        )
+        # Each attempt on a frozen server would block the main process, so wait until the sidecar has reached Redis.
+        if self._failed_at is not None and worker.heartbeat_at < self._failed_at + RETRY_DELAY:
+            return
+        # Set first, so that an invalidation during the calls is not overwritten.
+        self._lease_id = worker.lease_id
         try:
             self._declare(task_consumer.queues)
             self._restore_revokes()
-        except errors as error:
-            if self._retry_at is None:
+        except Exception as error:  # A credential provider may raise anything.
+            if self._failed_at is None:
                 logger.warning(
                     "Cannot restore the bindings, subscriptions and revokes: %s. Retrying", error
                 )
-            self._lease_id, self._retry_at = None, time.monotonic() + RETRY_DELAY
+            self._lease_id, self._failed_at = None, time.monotonic()
         else:
-            self._retry_at = None
+            self._failed_at = None
 
     def _declare(self, queues: Iterable[Queue]) -> None:
         """Bind the queues to their exchanges, and save the subscriptions."""

@@ -63,6 +63,16 @@ def test_a_credential_provider_may_depend_on_the_app(server, rotate, start, send
     assert "sidecar process exited" not in worker.log()
 
 
+def test_bindings_are_restored_although_the_provider_has_failed(server, rotate, start, tmp_path):
+    worker = start(worker_enable_remote_control=False)
+    wait_for_sidecar(server)
+    (tmp_path / "token").write_bytes(b"\xff")  # The provider raises UnicodeDecodeError.
+    server.client.flushall()
+    worker.wait_for_line("Cannot restore the bindings")
+    (tmp_path / "token").write_text("one")
+    wait_until(lambda: server.client.exists("_kombu.binding.jobs"), "the binding is restored")
+
+
 def test_a_child_is_replaced_while_the_provider_hangs(server, rotate, start, send, log, tmp_path):
     worker = start()
     sidecar = wait_for_sidecar(server)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import time
+from unittest.mock import MagicMock
 
 import pytest
 from kombu import Exchange
 
+from celery_strategies.worker import restore
 from tests.events.project import add_handlers
 from tests.support.waiting import wait_until
 from tests.support.worker import DATA_LOSS_WORKERS, wait_for_remote_control
@@ -116,6 +119,21 @@ def test_bindings_are_restored_only_on_the_selected_server(start_redis, start_wo
     first.client.config_set("maxclients", 100)
     wait_until(lambda: first.client.exists("_kombu.binding.jobs"), "the binding is restored")
     assert second.client.dbsize() == 0
+
+
+def test_a_failed_restore_is_repeated_only_after_a_heartbeat(monkeypatch):
+    """Otherwise a frozen Redis would block the main process again and again."""
+    monkeypatch.setattr(restore, "RETRY_DELAY", 0)
+    consumer = MagicMock()
+    connect, worker = consumer.pool.context.broker.open_routing_channel, consumer.pool.table.worker
+    connect.side_effect, worker.heartbeat_at = TimeoutError, time.monotonic()
+    restorer = restore.StateRestorer(consumer, lambda: None)
+    for _ in range(3):
+        restorer.run_if_needed()
+    assert connect.call_count == 1
+    worker.heartbeat_at = time.monotonic() + 1
+    restorer.run_if_needed()
+    assert connect.call_count == 2
 
 
 def test_declarations_that_redis_refuses_are_logged_and_repeated(start_redis, start_worker):
