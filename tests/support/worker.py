@@ -42,7 +42,7 @@ def project_environment(
     settings = {name: value for name, value in settings.items() if name != "deprecated_settings"}
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests/support/without_repl"))),
         "TEST_PROJECT": json.dumps({"log_url": log_url, "settings": settings, "stock": stock}),
     }
 
