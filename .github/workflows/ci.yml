@@ -31,7 +31,7 @@ jobs:
     name: ${{ matrix.environment }}
     needs: list
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 40
     strategy:
       fail-fast: false
       matrix:
