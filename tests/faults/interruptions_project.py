@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.worker.control import control_command
@@ -20,8 +21,10 @@ def call_redis_slowly(panel):
 @app.task(name="tidy")
 def tidy():
     try:
-        write("start")
-        time.sleep(100)
+        # Not write(), because the destructor of its Redis client would swallow the exception.
+        Path("started").touch()
+        while True:  # Python would not handle a signal that arrives just before a long sleep.
+            time.sleep(0.05)
     except SoftTimeLimitExceeded:
         write("interrupted")
 

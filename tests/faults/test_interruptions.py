@@ -33,13 +33,13 @@ def test_a_job_that_a_cold_shutdown_cancels_is_not_reported_as_revoked(app, star
     assert job.state == "RETRY"
 
 
-def test_terminating_with_sigusr1_raises_the_soft_time_limit(app, start, log):
+def test_terminating_with_sigusr1_raises_the_soft_time_limit(app, start, log, tmp_path):
     worker = start()
     wait_for_remote_control(app, worker)
     job = app.send_task("tidy")
-    log.wait(1)
+    wait_until((tmp_path / "started").exists, "the job has started")
     job.revoke(terminate=True, signal="SIGUSR1")
-    assert log.wait(2) == ["start", "interrupted"]
+    assert log.wait(1) == ["interrupted"]
 
 
 def test_a_retry_during_a_warm_shutdown_survives_a_closed_connection(app, broker, start, log):
