@@ -191,9 +191,8 @@ def wait_for_remote_control(app: Celery, worker: Worker) -> Worker:
     """Return a worker once it replies. Celery logs "ready" before it subscribes, and a command in between is lost."""
 
     def ping() -> object:
-        with suppress(
-            *app.connection().connection_errors
-        ):  # The test's connection may be broken too.
+        # The test's connection may be broken too.
+        with suppress(*app.connection().connection_errors):
             return app.control.ping([worker.name], timeout=0.5)
         return None
 
