@@ -13,7 +13,7 @@ from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
-from celery.worker.strategy import proto1_to_proto2
+from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_repr, safe_str
 
@@ -26,6 +26,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.consumer.messages import build_message
 from celery_strategies.errors import StrategiesError
+from celery_strategies.pools.requests import verify_body
 from celery_strategies.upstream import stores_results
 
 #: In characters.
@@ -162,24 +163,31 @@ def _build_exception(failure: Failure, task_name: str) -> Exception:
 
 
 def _build_request(app: Celery, raw_message: bytes) -> Context | None:
-    """Return as much of a job's request as can be decoded, or None if the message has no task id."""
-    fields: dict[str, Any] = {}
-    # The message may be malformed in any way, and the dead letter says how.
-    with suppress(Exception):
+    """Return a job's request, or None unless its body passes :func:`verify_body` and is that of a task."""
+    try:
         message = build_message(decode_envelope(raw_message), None)
         message.accept = prepare_accept_content(app.conf.accept_content)
-        fields.update(
-            message.headers,
-            reply_to=message.properties.get("reply_to"),
-            correlation_id=message.properties.get("correlation_id"),
-            delivery_info=message.delivery_info or {},
-            properties=message.properties,
-        )
-        body = message.decode()
-        if "task" not in fields:
+        body, headers = verify_body(message), message.headers
+        if "task" not in headers:
             body, headers, _, _ = proto1_to_proto2(message, body)
-            fields.update(headers)
-        args, kwargs, callbacks = body
-        fields.update(callbacks or {}, args=args, kwargs=kwargs)
+        elif "args" in body:
+            body, headers, _, _ = hybrid_to_proto2(message, body)
+        args, kwargs, embed = body
+        fields = {
+            **headers,
+            # A signature covers only the body, so no header may name other tasks.
+            **{
+                name: (embed or {}).get(name)
+                for name in ("callbacks", "errbacks", "chain", "chord")
+            },
+            "args": list(args),
+            "kwargs": dict(kwargs),
+            "reply_to": message.properties.get("reply_to"),
+            "correlation_id": message.properties.get("correlation_id"),
+            "delivery_info": message.delivery_info or {},
+            "properties": message.properties,
+        }
+    except Exception:  # The message may be malformed in any way, and the dead letter says how.
+        return None
     is_task = isinstance(fields.get("id"), (str, UUID)) and isinstance(fields.get("task"), str)
     return Context(fields) if is_task else None

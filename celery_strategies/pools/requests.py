@@ -5,17 +5,38 @@ A copy is built on demand: for remote control, a time limit, or the death of a c
 
 from __future__ import annotations
 
+from typing import Any
+
 from celery import Celery
 from celery.events.dispatcher import EventDispatcher
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
+from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import Envelope, RaisedError
 from celery_strategies.consumer.messages import build_message
+
+
+def verify_body(message: Message) -> Any:
+    """Return a message's decoded body. Until this has succeeded, the message's headers must cause nothing.
+
+    With a signing serializer such as Celery's ``auth``, decoding is what checks the signature.
+
+    Raises:
+        ContentDisallowed: The content type is not in ``message.accept``.
+        DecodeError: The body is empty or malformed, or its signature is wrong.
+    """
+    body, accept = message.payload, message.accept or ()
+    # Kombu skips the serializer in these two cases. The body is then just a part of the envelope, which is JSON.
+    if not message.body:
+        raise DecodeError("the body is empty")
+    if message.content_type not in accept and "application/json" not in accept:
+        raise ContentDisallowed(f"content type {message.content_type!r} is not in accept_content")
+    return body
 
 
 def is_hybrid(message: Message) -> bool:

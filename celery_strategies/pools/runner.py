@@ -22,6 +22,7 @@ from celery.utils.log import get_logger
 from celery.worker import state, strategy
 from celery.worker.consumer import Consumer
 from celery.worker.request import Request
+from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
@@ -41,7 +42,7 @@ from celery_strategies.ipc.control_log import (
 )
 from celery_strategies.pools import coroutines, upstream
 from celery_strategies.pools.events import SlotEventDispatcher
-from celery_strategies.pools.requests import is_hybrid
+from celery_strategies.pools.requests import is_hybrid, verify_body
 from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.publishing.partitions import get_task_partitions
@@ -149,6 +150,7 @@ class TaskRunner(Consumer):
 
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
+            verify_body(message)
             slot, fields = get_slot(message), protocol1_body or get_task_fields(message)
             if self._required_header:
                 self._check_producer(message.headers, fields)
@@ -249,6 +251,11 @@ class TaskRunner(Consumer):
 
     def on_unknown_task(self, body: object, message: Message, exc: Exception) -> None:
         """Postpone the job of an unregistered task. After the grace period, let Celery reject it as a dead letter."""
+        try:
+            verify_body(message)
+        except (ContentDisallowed, DecodeError) as error:
+            self.on_decode_error(message, error)
+            return
         slot = get_slot(message)
         if not slot.postpone_unknown_task(
             message.headers if "task" in message.headers else message.payload

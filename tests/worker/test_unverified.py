@@ -1,0 +1,62 @@
+"""A message whose body cannot be decoded, or whose signature fails, is kept and causes nothing else."""
+
+from __future__ import annotations
+
+import json
+
+from celery_strategies.admin import Jobs, JobSelector, connect
+from tests.support import signing
+from tests.support.waiting import wait_until
+
+ERRBACK = {"task": "work", "args": ["forged"], "kwargs": {}, "options": {}, "immutable": True}
+#: Headers with which Celery's failure path would publish a task, or store another task's result.
+HOOKS = {
+    "errbacks": [ERRBACK],
+    "chain": [{**ERRBACK, "options": {"task_id": "victim"}}],
+    "chord": {**ERRBACK, "options": {"task_id": "victim", "link_error": [ERRBACK]}},
+    "group": "group",
+}
+CALL = [["forged"], {}, {}]
+#: Content type, body and headers, by the id of the message.
+FORGERIES = {
+    "unsigned": ("application/json", json.dumps(CALL), {}),
+    "wrong signature": (signing.CONTENT_TYPE, f"0 {json.dumps(CALL)}", {}),
+    "empty body": (signing.CONTENT_TYPE, {}, {}),
+    # Kombu accepts this content type in any app, and returns the body as it is.
+    "no serializer": ("application/text", CALL, {}),
+    "unknown task": ("application/json", json.dumps(CALL), {"task": "missing"}),
+    "future ETA": ("application/json", json.dumps(CALL), {"eta": "2999-01-01T00:00:00+00:00"}),
+    "invalid ETA": ("application/json", json.dumps(CALL), {"eta": "soon"}),
+    # Anyone who can read Redis can copy the signed body of an event.
+    "signed, but not a task": (signing.CONTENT_TYPE, signing.sign({"type": "worker-online"}), {}),
+}
+
+
+def forge(task_id, content_type, body, headers):
+    return json.dumps(
+        {
+            "body": body,
+            "content-type": content_type,
+            "content-encoding": "binary" if body is CALL else "utf-8",
+            "headers": {"task": "work", "id": task_id, "eta": None, **HOOKS, **headers},
+            "properties": {
+                "delivery_tag": task_id,
+                "delivery_info": {"exchange": "", "routing_key": "jobs"},
+            },
+        }
+    )
+
+
+def test_a_forged_message_is_kept_and_nothing_else(app, redis, start_worker, send, log):
+    app.conf.update(signing.SETTINGS, imports=[signing.__name__], task_ignore_result=False)
+    for task_id, forgery in FORGERIES.items():
+        redis.client.lpush("jobs", forge(task_id, *forgery))
+    start_worker()
+    with connect(app) as store:
+        jobs, failed = Jobs(app, store), JobSelector(states=["failed"])
+        wait_until(lambda: len(jobs.list(failed).jobs) >= len(FORGERIES), "all are kept")
+        wait_until(lambda: not redis.client.exists("strategies:{jobs}:unreported"), "all are seen")
+        send("honest", serializer="signed", ignore_result=True)
+        assert log.wait(1) == ["honest"]
+        assert {job.id for job in jobs.list(failed).jobs} == FORGERIES.keys()
+    assert redis.client.keys("celery-task*") == []
