@@ -25,9 +25,9 @@ from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
-    from celery_strategies.pools.backoff import Backoff
-    from celery_strategies.pools.coroutines import lifespan
-    from celery_strategies.pools.running import fencing_token
+    from celery_strategies.execution.backoff import Backoff
+    from celery_strategies.execution.coroutines import lifespan
+    from celery_strategies.execution.running import fencing_token
 
 __all__ = (
     "NO_TENANT",
@@ -51,10 +51,10 @@ __all__ = (
 
 #: Worker-side names and their modules, imported on first use to keep producers lightweight.
 _LAZY_IMPORTS = {
-    "Backoff": "celery_strategies.pools.backoff",
+    "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
-    "lifespan": "celery_strategies.pools.coroutines",
-    "fencing_token": "celery_strategies.pools.running",
+    "lifespan": "celery_strategies.execution.coroutines",
+    "fencing_token": "celery_strategies.execution.running",
 }
 
 

@@ -25,7 +25,7 @@ from celery import concurrency, current_app, signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES, virtual
 
-from celery_strategies.broker.partitions import CLUSTER_SCHEMES
+from celery_strategies.cluster.partitions import CLUSTER_SCHEMES
 from celery_strategies.errors import unsupported_broker
 from celery_strategies.publishing.sender import get_used_priorities, wrap_task_sender
 from celery_strategies.settings import POOLS, STRATEGIES
@@ -48,8 +48,8 @@ def install() -> None:
     for aliases in (TRANSPORT_ALIASES, BACKEND_ALIASES):
         aliases.setdefault("valkey", aliases["redis"])
     for scheme in CLUSTER_SCHEMES:
-        TRANSPORT_ALIASES[scheme] = "celery_strategies.broker.transport:Transport"
-        BACKEND_ALIASES[scheme] = "celery_strategies.backends.cluster:ClusterBackend"
+        TRANSPORT_ALIASES[scheme] = "celery_strategies.cluster.transport:Transport"
+        BACKEND_ALIASES[scheme] = "celery_strategies.cluster.backend:ClusterBackend"
     TRANSPORT_ALIASES.setdefault("valkeys", _reject_valkeys_scheme)  # type: ignore[arg-type]
     if "celery.bin.worker" in sys.modules:
         add_worker_options()
@@ -108,7 +108,7 @@ def _extend_queue_purge() -> None:
         deleted: int = queue_purge(channel, queue, **options)
         if channel.connection.driver_type != "redis":
             return deleted
-        from celery_strategies.broker.purge import purge_hidden_jobs  # Imports redis-py.
+        from celery_strategies.broker.operations.purge import purge_hidden_jobs  # Imports redis-py.
 
         priorities = get_used_priorities(current_app, queue, channel.priority_steps)
         return deleted + purge_hidden_jobs(channel, queue, priorities, deleted)

@@ -326,7 +326,7 @@ REPORTS: list[tuple[str, ...]] = [
     (
         "celery#989",
         "A changed subscription no longer receives its old topics.",
-        "tests/events/test_bus.py::test_latest_declaration_replaces_a_subscription",
+        "tests/topics/test_bus.py::test_latest_declaration_replaces_a_subscription",
     ),
     (
         "kombu#2419, celery#10294",

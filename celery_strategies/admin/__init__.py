@@ -32,8 +32,8 @@ from celery_strategies.admin.models import (
 from celery_strategies.admin.repair import repair_indexes
 from celery_strategies.admin.simulate import simulate_strategy
 from celery_strategies.admin.snapshot import JobState, Snapshot
-from celery_strategies.broker.audit import Actor, AuditEntry, iter_audit_log
 from celery_strategies.broker.models import Retention
+from celery_strategies.broker.operations.audit import Actor, AuditEntry, iter_audit_log
 
 __all__ = [
     "Actor",

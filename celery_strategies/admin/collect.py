@@ -25,10 +25,7 @@ from celery_strategies.admin.snapshot import (
     Worker,
     get_queued_state,
 )
-from celery_strategies.broker import diagnostics, queries, transfers
-from celery_strategies.broker.browse import MessageReader
-from celery_strategies.broker.cluster.errors import CLUSTER_ERRORS
-from celery_strategies.broker.cluster.nodes import Cluster, get_slot
+from celery_strategies.broker import transfers
 from celery_strategies.broker.connect import get_cluster
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.keys import DEFAULT_NAMES
@@ -39,10 +36,19 @@ from celery_strategies.broker.models import (
     QueueSpec,
     is_broadcast_queue,
 )
-from celery_strategies.broker.partitions import DEFAULT_PARTITION
-from celery_strategies.broker.queries import JobList, LimitRecord, QueueRecord, WorkerRecord
+from celery_strategies.broker.operations import diagnostics, queries
+from celery_strategies.broker.operations.browse import MessageReader
+from celery_strategies.broker.operations.queries import (
+    JobList,
+    LimitRecord,
+    QueueRecord,
+    WorkerRecord,
+)
 from celery_strategies.broker.stats import Stats, get_stats
 from celery_strategies.broker.store import Store
+from celery_strategies.cluster.errors import CLUSTER_ERRORS
+from celery_strategies.cluster.nodes import Cluster, get_slot
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
 

@@ -14,11 +14,11 @@ from celery_strategies.admin.formatting import format_rate
 from celery_strategies.admin.jobs import Jobs
 from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
-from celery_strategies.broker import audit, queries
-from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.models import LimitId, Retention
-from celery_strategies.broker.partitions import DEFAULT_PARTITION
+from celery_strategies.broker.operations import audit, queries
+from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.store import Store
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names
 from celery_strategies.publishing.partitions import validate_override

@@ -17,11 +17,11 @@ from celery_strategies.admin.formatting import format_count, format_duration
 from celery_strategies.admin.partitions import check_partition_health, check_partition_placement
 from celery_strategies.admin.repair import repair_partition
 from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
-from celery_strategies.broker import diagnostics
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
-from celery_strategies.broker.partitions import DEFAULT_PARTITION
+from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.store import Store
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.consumer.queues import build_queue_options
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings

@@ -24,9 +24,9 @@ from celery_strategies.admin.snapshot import (
     Snapshot,
     Worker,
 )
-from celery_strategies.broker.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.models import DeliveryTag, LimitId
-from celery_strategies.broker.queries import LOCK_TTL_MS, JobList
+from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
+from celery_strategies.broker.operations.queries import LOCK_TTL_MS, JobList
 from celery_strategies.broker.store import Store
 
 #: The maximum number of jobs, queues, tenants or workers that a reason lists.

@@ -19,11 +19,12 @@ from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelect
 from celery_strategies.admin.operation import Operation, ProgressCallback
 from celery_strategies.admin.search import Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
-from celery_strategies.broker import queries, transfers
-from celery_strategies.broker.audit import Actor
-from celery_strategies.broker.browse import parse_envelope
-from celery_strategies.broker.editing import Edit, StoredMessage
+from celery_strategies.broker import transfers
 from celery_strategies.broker.models import is_broadcast_queue
+from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations.browse import parse_envelope
+from celery_strategies.broker.operations.editing import Edit, StoredMessage
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import is_broadcast
 from celery_strategies.errors import StrategiesError, suggest_name

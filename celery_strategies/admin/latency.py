@@ -8,8 +8,12 @@ from dataclasses import replace
 
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import Latency, Queue
-from celery_strategies.broker.browse import MessageReader, get_fingerprint, parse_envelope
-from celery_strategies.broker.queries import JobList, QueueRecord
+from celery_strategies.broker.operations.browse import (
+    MessageReader,
+    get_fingerprint,
+    parse_envelope,
+)
+from celery_strategies.broker.operations.queries import JobList, QueueRecord
 
 
 def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_ms: int) -> Queue:

@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, fields
 from functools import lru_cache
 
 from celery_strategies.admin.snapshot import JobState
-from celery_strategies.broker.browse import (
+from celery_strategies.broker.models import UniqueMode
+from celery_strategies.broker.operations.browse import (
     FailedMessage,
     QueuedMessage,
     ReservedMessage,
     ScheduledMessage,
 )
-from celery_strategies.broker.models import UniqueMode
 
 
 @dataclass(frozen=True)

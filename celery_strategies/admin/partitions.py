@@ -12,11 +12,11 @@ from celery import Celery
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Partition, Snapshot
-from celery_strategies.broker.cluster.errors import CLUSTER_ERRORS
-from celery_strategies.broker.cluster.nodes import Address, Cluster, get_slot
 from celery_strategies.broker.connect import get_cluster
 from celery_strategies.broker.models import LimitId
-from celery_strategies.broker.partitions import DEFAULT_PARTITION, PartitionMap
+from celery_strategies.cluster.errors import CLUSTER_ERRORS
+from celery_strategies.cluster.nodes import Address, Cluster, get_slot
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.consumer.queues import validate_spread_queue
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.publishing.partitions import find_spanning_limits

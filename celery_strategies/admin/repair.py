@@ -6,8 +6,9 @@ from celery.utils.functional import chunks
 
 from celery_strategies.admin.collect import is_mapped_here
 from celery_strategies.admin.formatting import format_count
-from celery_strategies.broker import audit, maintenance, queries, transfers
-from celery_strategies.broker.audit import Actor
+from celery_strategies.broker import transfers
+from celery_strategies.broker.operations import audit, maintenance, queries
+from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import truncate_line
 

@@ -26,8 +26,10 @@ from celery_strategies.admin.collect import (
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job, JobFailure, JobSelector
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, get_queued_state
-from celery_strategies.broker import queries
-from celery_strategies.broker.browse import (
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import FailureCause, QueueOptions, UniqueMarker
+from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.browse import (
     FailedMessage,
     MessageReader,
     QueuedMessage,
@@ -36,9 +38,7 @@ from celery_strategies.broker.browse import (
     get_fingerprint,
     parse_envelope,
 )
-from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause, QueueOptions, UniqueMarker
-from celery_strategies.broker.queries import JobList
+from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.queues import build_queue_options
 from celery_strategies.errors import StrategiesError, suggest_name

@@ -20,7 +20,7 @@ from celery_strategies.broker.models import (
     QueueOptions,
     Retention,
 )
-from celery_strategies.broker.queries import JobList
+from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.stats import Stats as Stats
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.settings import Strategy

@@ -13,18 +13,18 @@ from redis.connection import AbstractConnection
 from redis.exceptions import AuthenticationError, ClusterCrossSlotError, MovedError, ResponseError
 
 from celery_strategies.broker import upstream
-from celery_strategies.broker.cluster.nodes import Cluster, parse_failover_timeout
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
-from celery_strategies.broker.partitions import (
+from celery_strategies.broker.store import Store
+from celery_strategies.cluster.nodes import Cluster, parse_failover_timeout
+from celery_strategies.cluster.partitions import (
     DEFAULT_PARTITION,
     PARTITION_OPTION,
     get_partition,
     get_partition_map,
     is_cluster,
 )
-from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.

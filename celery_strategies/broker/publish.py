@@ -15,8 +15,8 @@ from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import UniqueMarker, UniqueMode
-from celery_strategies.broker.partitions import PartitionMap
 from celery_strategies.broker.scripts import load_script
+from celery_strategies.cluster.partitions import PartitionMap
 
 #: Messages per LPUSH. Redis is single-threaded, so a larger command would delay other clients.
 BATCH_SIZE = 500

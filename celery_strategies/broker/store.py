@@ -38,8 +38,8 @@ from celery_strategies.broker.models import (
     get_broadcast_queue,
     serialize_rule,
 )
-from celery_strategies.broker.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.broker.queue_operations import QueueOperations
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.settings import Strategy
 
 logger = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from kombu import Connection, Queue
 from celery_strategies.broker.connect import get_kombu_names
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.broker.partitions import (
+from celery_strategies.cluster.partitions import (
     DEFAULT_PARTITION,
     MAPPING_SETTING,
     NEEDS_CLUSTER,

@@ -22,7 +22,8 @@ from greenlet import GreenletExit, getcurrent, greenlet
 
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
-from celery_strategies.pools import coroutines, django
+from celery_strategies.execution import coroutines, django
+from celery_strategies.execution.tasks import TaskSlot, Trace, TraceResult
 from celery_strategies.pools.greenlet_bridge import (
     AsyncConnection,
     AsyncQueue,
@@ -32,7 +33,6 @@ from celery_strategies.pools.greenlet_bridge import (
     resolve,
     suspend_until_done,
 )
-from celery_strategies.pools.tasks import TaskSlot, Trace, TraceResult
 from celery_strategies.pools.threads import CancellablePool, CancellableSlot
 
 #: The number of connections that the slots share, and of threads that store results.

@@ -23,12 +23,12 @@ from celery_strategies.broker.models import DeliveryTag, JobProgress, RequeueRea
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
+from celery_strategies.execution import coroutines
+from celery_strategies.execution.events import SharedClock
+from celery_strategies.execution.overrides import override_app
+from celery_strategies.execution.runner import TaskRunner
+from celery_strategies.execution.tasks import TimeLimits
 from celery_strategies.ipc.table import Phase
-from celery_strategies.pools import coroutines
-from celery_strategies.pools.events import SharedClock
-from celery_strategies.pools.overrides import override_app
-from celery_strategies.pools.runner import TaskRunner
-from celery_strategies.pools.tasks import TimeLimits
 from celery_strategies.settings import Settings
 
 #: A pool can grow to this many slots, or to twice its initial size or the autoscaler's maximum if that is more.

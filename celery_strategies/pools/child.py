@@ -14,8 +14,8 @@ from billiard.common import TERM_SIGNAL
 from billiard.process import BaseProcess
 from celery.utils.log import get_logger
 
+from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.table import Phase, SlotTable
-from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.system import get_process_state
 
 logger = get_logger(__name__)

@@ -7,7 +7,7 @@ from celery import signals
 from celery.concurrency.eventlet import Timer
 from greenlet import GreenletExit
 
-from celery_strategies.pools.tasks import Trace, TraceResult
+from celery_strategies.execution.tasks import Trace, TraceResult
 from celery_strategies.pools.threads import CancellableSlot, GreenPool, trace_in_greenlet
 
 

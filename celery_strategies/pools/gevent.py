@@ -8,8 +8,8 @@ import gevent
 from celery.concurrency.gevent import Timer
 from celery.exceptions import TimeLimitExceeded
 
-from celery_strategies.pools.failures import capture_exception
-from celery_strategies.pools.tasks import Trace, TraceResult
+from celery_strategies.execution.failures import capture_exception
+from celery_strategies.execution.tasks import Trace, TraceResult
 from celery_strategies.pools.threads import CancellableSlot, GreenPool, trace_in_greenlet
 
 

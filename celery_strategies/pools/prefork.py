@@ -33,17 +33,17 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.stats import encode_outcome
 from celery_strategies.errors import truncate_line
-from celery_strategies.ipc.table import Phase
-from celery_strategies.pools.base import SlotPool
-from celery_strategies.pools.child import Child
-from celery_strategies.pools.failures import (
+from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
     record_events,
     should_keep_failed,
 )
+from celery_strategies.execution.requests import DetachedJob
+from celery_strategies.ipc.table import Phase
+from celery_strategies.pools.base import SlotPool
+from celery_strategies.pools.child import Child
 from celery_strategies.pools.process_slot import ChildConfig, SlotWorker
-from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.system import create_anonymous_file
 
 logger = get_logger(__name__)

@@ -25,11 +25,11 @@ from kombu.asynchronous import set_event_loop
 
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
+from celery_strategies.execution import coroutines, upstream
+from celery_strategies.execution.overrides import override_app
+from celery_strategies.execution.runner import TaskRunner
+from celery_strategies.execution.tasks import TaskSlot, TimeLimits, Trace, TraceResult
 from celery_strategies.ipc.shared import WorkerConfig
-from celery_strategies.pools import coroutines, upstream
-from celery_strategies.pools.overrides import override_app
-from celery_strategies.pools.runner import TaskRunner
-from celery_strategies.pools.tasks import TaskSlot, TimeLimits, Trace, TraceResult
 from celery_strategies.settings import load_settings
 
 logger = get_logger(__name__)

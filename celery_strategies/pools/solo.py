@@ -11,8 +11,8 @@ from kombu.asynchronous import Hub
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.consumer.slot import RETRY_DELAY
+from celery_strategies.execution.tasks import TaskSlot, Trace, TraceResult
 from celery_strategies.pools.base import SlotPool
-from celery_strategies.pools.tasks import TaskSlot, Trace, TraceResult
 
 #: Seconds after which the slot yields to the event loop, for remote control and heartbeat events.
 TIME_SLICE = 0.05

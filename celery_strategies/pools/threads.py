@@ -17,10 +17,10 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.execution import upstream
+from celery_strategies.execution.tasks import TaskSlot
 from celery_strategies.ipc.table import Phase
-from celery_strategies.pools import upstream
 from celery_strategies.pools.base import SlotPool
-from celery_strategies.pools.tasks import TaskSlot
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from typing import Any
 from celery import Celery, Task
 
 from celery_strategies.broker.models import LimitId
-from celery_strategies.broker.partitions import PartitionMap
+from celery_strategies.cluster.partitions import PartitionMap
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.limits import get_limit_names, get_rate_limit
 from celery_strategies.settings import LimitRule

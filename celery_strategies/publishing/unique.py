@@ -22,7 +22,6 @@ from kombu.utils.json import dumps
 
 from celery_strategies import upstream
 from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
-from celery_strategies.broker.partitions import PartitionMap
 from celery_strategies.broker.publish import (
     Batch,
     PublishResult,
@@ -31,6 +30,7 @@ from celery_strategies.broker.publish import (
     push_unique,
     release_unique,
 )
+from celery_strategies.cluster.partitions import PartitionMap
 from celery_strategies.errors import (
     ImproperlyConfigured,
     UniqueKeyError,

@@ -8,8 +8,8 @@ import random
 import time
 from collections.abc import Iterator
 
-from celery_strategies.broker import queries
 from celery_strategies.broker.models import STARVATION_REMEDY, STARVATION_SECONDS
+from celery_strategies.broker.operations import queries
 from celery_strategies.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)

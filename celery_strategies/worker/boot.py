@@ -22,21 +22,21 @@ from celery_strategies.broker.connect import (
     validate_server,
 )
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.partitions import DEFAULT_PARTITION, get_partition_map
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION, get_partition_map
 from celery_strategies.consumer.queues import (
     select_partition,
     validate_partition_queues,
     validate_queue_names,
 )
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
-from celery_strategies.events.bus import get_subscription_ranks
-from celery_strategies.pools.backoff import get_max_backoff
+from celery_strategies.execution.backoff import get_max_backoff
+from celery_strategies.execution.upstream import look_up_tracer_late
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
-from celery_strategies.pools.upstream import look_up_tracer_late
 from celery_strategies.publishing import unique
 from celery_strategies.publishing.partitions import find_spanning_limits
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.system import validate_platform
+from celery_strategies.topics.bus import get_subscription_ranks
 from celery_strategies.worker import upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.differences import DifferencesStep

@@ -17,15 +17,16 @@ from celery.worker.consumer import Consumer
 from celery.worker.control import Panel, control_command, nok, ok
 from kombu import Queue
 
-from celery_strategies.broker import audit
-from celery_strategies.broker.audit import Actor
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
 from celery_strategies.broker.models import LimitId
-from celery_strategies.broker.queries import get_partition_stores
+from celery_strategies.broker.operations import audit
+from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations.queries import get_partition_stores
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import validate_partition_queues, validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
+from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -34,7 +35,6 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.pools.base import SlotHandle, SlotPool
-from celery_strategies.pools.requests import DetachedJob
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.publishing.partitions import validate_override
 from celery_strategies.settings import LimitRule, parse_limit_rule

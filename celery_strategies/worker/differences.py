@@ -12,8 +12,8 @@ from celery.utils.log import get_logger
 from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
-from celery_strategies.pools.coroutines import has_async_function, is_awaited_by_worker
-from celery_strategies.pools.runner import has_custom_strategy
+from celery_strategies.execution.coroutines import has_async_function, is_awaited_by_worker
+from celery_strategies.execution.runner import has_custom_strategy
 from celery_strategies.settings import Settings
 
 logger = get_logger(__name__)

@@ -16,7 +16,7 @@ from kombu import Producer, Queue
 from celery_strategies.broker.connect import REPLY_TIMEOUT
 from celery_strategies.broker.subscriptions import SubscriptionStore
 from celery_strategies.consumer.queues import is_broadcast
-from celery_strategies.events.bus import get_subscriptions
+from celery_strategies.topics.bus import get_subscriptions
 from celery_strategies.worker.queue_declarer import declare_queue
 
 logger = get_logger(__name__)

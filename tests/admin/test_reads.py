@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from celery_strategies.admin import Jobs, JobState, find_live_workers
-from celery_strategies.broker import batching, queries
+from celery_strategies.broker import batching
 from celery_strategies.broker.models import LimitId, QueueOptions
+from celery_strategies.broker.operations import queries
 
 
 def test_scans_continue_past_the_first_batch(redis, store):

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import QueueOptions, TaskLimit, WorkerInfo
-from celery_strategies.broker.queries import get_queue_options
+from celery_strategies.broker.operations.queries import get_queue_options
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 from tests.broker.test_order import HOUR_MS, SINGLE

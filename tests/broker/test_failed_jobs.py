@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.broker.models import FailureCause, QueueSpec, RaisedError, Retention
-from celery_strategies.broker.queries import get_retention
+from celery_strategies.broker.operations.queries import get_retention
 from celery_strategies.broker.scripts import read_source
 from tests.broker.fleet import Fleet, build_message, get_name
 

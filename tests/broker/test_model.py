@@ -20,11 +20,8 @@ from typing import TypeVar
 
 import pytest
 
-from celery_strategies.broker import browse, queries
 from celery_strategies.broker import store as store_module
-from celery_strategies.broker.browse import MessageReader, QueuedMessage
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
-from celery_strategies.broker.editing import Edit, Planner, QueueEditor
 from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
@@ -33,6 +30,9 @@ from celery_strategies.broker.models import (
     TaskLimit,
     UniqueMarker,
 )
+from celery_strategies.broker.operations import browse, queries
+from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
+from celery_strategies.broker.operations.editing import Edit, Planner, QueueEditor
 from celery_strategies.settings import ALL_TENANTS, STRATEGIES, LimitRule
 from tests.broker.fleet import FAIR, Fleet, get_name
 from tests.broker.model import Job, State

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import JobProgress, QueueSpec, TaskLimit, WorkerInfo
-from celery_strategies.broker.queries import get_time_ms, get_workers
+from celery_strategies.broker.operations.queries import get_time_ms, get_workers
 from celery_strategies.settings import STRATEGIES, LimitRule
 from tests.broker.fleet import FAIR, Fleet
 from tests.broker.test_order import SINGLE

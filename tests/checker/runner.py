@@ -10,7 +10,7 @@ from typing import Any
 from celery import states
 
 from celery_strategies.admin import Jobs, JobSelector, Snapshot, collect_snapshot, connect
-from celery_strategies.broker.browse import FailedMessage
+from celery_strategies.broker.operations.browse import FailedMessage
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import Configuration
 from tests.checker.events import EventKind

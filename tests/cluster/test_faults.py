@@ -20,10 +20,10 @@ from redis import Redis
 from redis.client import Pipeline
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from celery_strategies.broker.cluster.errors import RefusedError
 from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectFailed
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from celery_strategies.cluster.errors import RefusedError
 from tests.broker.fleet import build_message, get_name
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
@@ -284,7 +284,7 @@ def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
     start_cluster, app, monkeypatch, is_repeatable, prefix
 ):
     app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
-    monkeypatch.setattr("celery_strategies.broker.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
+    monkeypatch.setattr("celery_strategies.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
     cluster, backend = start_cluster(), app.backend
     primary, key = cluster.get_primary("a"), backend.get_key_for_group("a", ".t")
     backend.add_to_chord("a", None)  # Not safe to repeat.
@@ -363,7 +363,7 @@ def test_a_green_worker_of_another_partition_restores_what_the_default_shard_has
 ):
     map_queues(mail="a")
     wait_for_remote_control(
-        app, start_worker("mail", pool="gevent", project="tests.events.project")
+        app, start_worker("mail", pool="gevent", project="tests.topics.project")
     )
     client = cluster.get_primary("default").client
     client.flushall()

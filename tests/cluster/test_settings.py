@@ -10,7 +10,7 @@ from kombu.common import Broadcast
 
 from celery_strategies import ImproperlyConfigured, limit
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.partitions import PartitionMap, get_partition_map
+from celery_strategies.cluster.partitions import PartitionMap, get_partition_map
 from celery_strategies.consumer.queues import select_partition, validate_partition_queues
 from celery_strategies.publishing.partitions import find_spanning_limits, get_task_queue
 from celery_strategies.settings import load_settings

@@ -9,9 +9,9 @@ from celery.backends.redis import ResultConsumer as CeleryResultConsumer
 from kombu.transport.redis import Channel as KombuChannel
 from kombu.transport.redis import MultiChannelPoller
 
-from celery_strategies.backends.cluster import ClusterBackend, ResultConsumer
-from celery_strategies.broker.cluster.nodes import ClusterConnection
-from celery_strategies.broker.transport import Channel, _Poller
+from celery_strategies.cluster.backend import ClusterBackend, ResultConsumer
+from celery_strategies.cluster.nodes import ClusterConnection
+from celery_strategies.cluster.transport import Channel, _Poller
 
 
 @pytest.mark.parametrize(

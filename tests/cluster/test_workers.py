@@ -19,7 +19,7 @@ from celery_strategies import (
     publish,
     unique,
 )
-from celery_strategies.events import EventBus
+from celery_strategies.topics import EventBus
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
 from tests.support.waiting import wait_until

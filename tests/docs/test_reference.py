@@ -113,5 +113,5 @@ def test_site_documents_every_command_and_public_name(site: Path) -> None:
             assert isinstance(option, click.Argument) or option.opts[0] in text
 
     page = (site / "reference/python/index.html").read_text()
-    for name in {*celery_strategies.__all__, "events.EventBus.publish"} - {"__version__"}:
+    for name in {*celery_strategies.__all__, "topics.EventBus.publish"} - {"__version__"}:
         assert f'id="celery_strategies.{name}"' in page

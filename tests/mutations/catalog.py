@@ -85,7 +85,7 @@ MUTATIONS = {
         "broker/lua/lib/subqueues.lua", "wait_lists.forget_position(queue, priority, subqueue)"
     ),
     "slot-skips-early-ack": Mutation(
-        "pools/tasks.py",
+        "execution/tasks.py",
         "if not request.task.acks_late and not self.ack_early():",
         "if False:",
         lambda config: config.acks == "early" and "kill_container" in config.faults,

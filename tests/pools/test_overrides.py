@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 
-from celery_strategies.pools.overrides import override_app
+from celery_strategies.execution.overrides import override_app
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 
 

@@ -11,8 +11,8 @@ import pytest
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
 
-from celery_strategies.backends.results import patch_store_result
-from celery_strategies.pools.overrides import override_app
+from celery_strategies.execution.overrides import override_app
+from celery_strategies.execution.results import patch_store_result
 
 STATES = {
     "STARTED": {"pid": 1},

@@ -10,9 +10,9 @@ import pytest
 from kombu import Exchange
 
 from celery_strategies.worker import restore
-from tests.events.project import add_handlers
 from tests.support.waiting import wait_until
 from tests.support.worker import DATA_LOSS_WORKERS, wait_for_remote_control
+from tests.topics.project import add_handlers
 
 PROJECT_WITH_TOPICS = """
 from kombu import Exchange, Queue
@@ -166,7 +166,7 @@ def test_every_feature_stays_within_the_key_prefix_that_an_acl_allows(
         strategies_unknown_task_grace=0,
     )
     worker = start_worker(
-        "jobs,ledger,audit", "-E", "--consumer-priority=1", slots=2, project="tests.events.project"
+        "jobs,ledger,audit", "-E", "--consumer-priority=1", slots=2, project="tests.topics.project"
     )
     wait_until(lambda: app.control.ping([worker.name]), "remote control works")
     app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)

@@ -14,7 +14,7 @@ from celery.worker.request import Request
 from kombu import Connection, Consumer, Producer, Queue
 from kombu.mixins import ConsumerMixin
 
-from celery_strategies.pools import upstream
+from celery_strategies.execution import upstream
 from celery_strategies.upstream import task_stack
 
 

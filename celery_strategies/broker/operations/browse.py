@@ -15,7 +15,7 @@ from celery_strategies.broker.models import (
     decode_envelope,
     parse_scheduled_entry,
 )
-from celery_strategies.broker.queries import JobList
+from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.store import Store
 
 #: The bounds of one read. The number is ``BATCH_SIZE`` in ``lua/lib/scans.lua``.

@@ -27,7 +27,7 @@ from celery.utils.log import get_logger
 from celery.utils.threads import get_ident
 
 from celery_strategies.errors import StrategiesError
-from celery_strategies.pools import django, upstream
+from celery_strategies.execution import django, upstream
 from celery_strategies.upstream import task_stack
 
 logger = get_logger(__name__)

@@ -28,11 +28,21 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause
-from celery_strategies.broker.partitions import get_partition_map
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.cluster.partitions import get_partition_map
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.messages import get_owner
 from celery_strategies.errors import LimitError
+from celery_strategies.execution import coroutines, upstream
+from celery_strategies.execution.events import SlotEventDispatcher
+from celery_strategies.execution.requests import is_hybrid, verify_body
+from celery_strategies.execution.tasks import (
+    TaskFields,
+    TaskSlot,
+    TimeLimits,
+    TraceResult,
+    parse_time,
+)
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -40,10 +50,6 @@ from celery_strategies.ipc.control_log import (
     SetEvents,
     UpdateTask,
 )
-from celery_strategies.pools import coroutines, upstream
-from celery_strategies.pools.events import SlotEventDispatcher
-from celery_strategies.pools.requests import is_hybrid, verify_body
-from celery_strategies.pools.tasks import TaskFields, TaskSlot, TimeLimits, TraceResult, parse_time
 from celery_strategies.publishing.limits import get_job_limits, has_limits
 from celery_strategies.publishing.partitions import get_task_partitions
 from celery_strategies.publishing.sender import SENT_AT_HEADER

@@ -14,7 +14,7 @@ from kombu.utils.encoding import bytes_to_str
 from redis import exceptions
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
-from celery_strategies.broker.cluster.errors import (
+from celery_strategies.cluster.errors import (
     CLUSTER_ERRORS,
     ClusterUnreachableError,
     RedirectError,

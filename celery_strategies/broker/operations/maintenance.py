@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from celery_strategies.broker.batching import scan_keys
 from celery_strategies.broker.models import SubqueueId
-from celery_strategies.broker.queries import get_subqueues
+from celery_strategies.broker.operations.queries import get_subqueues
 from celery_strategies.broker.store import Store
 
 

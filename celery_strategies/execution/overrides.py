@@ -13,11 +13,11 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
-from celery_strategies.backends.results import patch_store_result, unpatch_store_result
 from celery_strategies.broker.models import with_sequence_header
-from celery_strategies.pools import upstream
-from celery_strategies.pools.coroutines import defer_retry
-from celery_strategies.pools.running import find_slot, note_raised_exception
+from celery_strategies.execution import upstream
+from celery_strategies.execution.coroutines import defer_retry
+from celery_strategies.execution.results import patch_store_result, unpatch_store_result
+from celery_strategies.execution.running import find_slot, note_raised_exception
 from celery_strategies.utils import override_item
 
 logger = get_logger(__name__)

@@ -18,11 +18,11 @@ from celery.backends import redis as celery_redis
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.url import maybe_sanitize_url
 
-from celery_strategies.broker.cluster.clients import RoutingClient, skipping_unavailable
-from celery_strategies.broker.cluster.nodes import Cluster
-from celery_strategies.broker.partitions import CLUSTER_SCHEMES
 from celery_strategies.broker.results import read_available
-from celery_strategies.broker.transport import parse_seeds
+from celery_strategies.cluster.clients import RoutingClient, skipping_unavailable
+from celery_strategies.cluster.nodes import Cluster
+from celery_strategies.cluster.partitions import CLUSTER_SCHEMES
+from celery_strategies.cluster.transport import parse_seeds
 
 #: The shortest time between two polls of the results that a process waits for, in seconds.
 POLL_INTERVAL = 1

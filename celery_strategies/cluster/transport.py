@@ -21,17 +21,17 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
-from celery_strategies.broker.cluster.clients import RetryingClient
-from celery_strategies.broker.cluster.errors import REDIRECT_DELAY, RefusedError
-from celery_strategies.broker.cluster.nodes import (
+from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.cluster.clients import RetryingClient
+from celery_strategies.cluster.errors import REDIRECT_DELAY, RefusedError
+from celery_strategies.cluster.nodes import (
     Address,
     Cluster,
     ClusterConnection,
     ClusterSSLConnection,
     get_slot,
 )
-from celery_strategies.broker.keys import Keys, KombuNames
-from celery_strategies.broker.partitions import (
+from celery_strategies.cluster.partitions import (
     CLUSTER_SCHEMES,
     PARTITION_OPTION,
     PartitionMap,

@@ -37,11 +37,9 @@ from celery_strategies.broker.stats import OutcomeKind, encode_outcome
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.messages import MessageSlot
 from celery_strategies.errors import LimitError, truncate_line
-from celery_strategies.ipc.control_log import ControlCommand
-from celery_strategies.ipc.table import Phase
-from celery_strategies.pools import upstream
-from celery_strategies.pools.backoff import Backoff, get_max_backoff
-from celery_strategies.pools.failures import (
+from celery_strategies.execution import upstream
+from celery_strategies.execution.backoff import Backoff, get_max_backoff
+from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
     record_events,
@@ -49,11 +47,13 @@ from celery_strategies.pools.failures import (
     should_keep_failed,
     unwrap_exception,
 )
-from celery_strategies.pools.running import get_attempt_key, running_slots
+from celery_strategies.execution.running import get_attempt_key, running_slots
+from celery_strategies.ipc.control_log import ControlCommand
+from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import LimitRule
 
 if TYPE_CHECKING:
-    from celery_strategies.pools.runner import TaskRunner
+    from celery_strategies.execution.runner import TaskRunner
 
 logger = get_logger(__name__)
 

@@ -15,10 +15,10 @@ from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
 
 from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
-from celery_strategies.events.topics import matches_topic, validate_pattern
 from celery_strategies.publishing.tenant import call_resolver
 from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
 from celery_strategies.settings import Settings
+from celery_strategies.topics.topics import matches_topic, validate_pattern
 from celery_strategies.upstream import has_queue_selection
 
 if TYPE_CHECKING:

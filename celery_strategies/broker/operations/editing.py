@@ -13,17 +13,18 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
 
-from celery_strategies.broker import queries, transfers
-from celery_strategies.broker.browse import (
+from celery_strategies.broker import transfers
+from celery_strategies.broker.connection import REDIS_ERRORS, Argument
+from celery_strategies.broker.models import LimitId, QueueSpec
+from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.browse import (
     MAX_BATCH_BYTES,
     FailedMessage,
     MessageReader,
     QueuedMessage,
     ScheduledMessage,
 )
-from celery_strategies.broker.connection import REDIS_ERRORS, Argument
-from celery_strategies.broker.models import LimitId, QueueSpec
-from celery_strategies.broker.queries import JobList
+from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.store import Store
 
 #: How far from the front of a list a job can be removed directly. As in ``lua/edit_jobs.lua``.

@@ -26,7 +26,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.consumer.messages import build_message
 from celery_strategies.errors import StrategiesError
-from celery_strategies.pools.requests import verify_body
+from celery_strategies.execution.requests import verify_body
 from celery_strategies.upstream import stores_results
 
 #: In characters.

@@ -8,10 +8,10 @@ from typing import Any
 
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker import audit
 from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.operations import audit
 from celery_strategies.broker.publish import get_channel_partition_map, get_plain_client
 from celery_strategies.broker.store import Store
 

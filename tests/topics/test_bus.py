@@ -9,11 +9,11 @@ from celery import Celery
 from kombu import Exchange
 
 from celery_strategies import FairShareError, ImproperlyConfigured
-from celery_strategies.events import EventBus
-from celery_strategies.events.topics import matches_topic
-from tests.events.project import add_handlers
+from celery_strategies.topics import EventBus
+from celery_strategies.topics.topics import matches_topic
 from tests.support.waiting import wait_until
 from tests.support.worker import DATA_LOSS_WORKERS
+from tests.topics.project import add_handlers
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def other_bus(app):
 def start(start_worker):
     """Start a worker with the handlers, without -Q."""
     return lambda queues="", **options: start_worker(
-        queues, project="tests.events.project", **options
+        queues, project="tests.topics.project", **options
     )
 
 
@@ -135,7 +135,7 @@ def test_latest_declaration_replaces_a_subscription(bus, other_bus, redis):
 def test_tenants_share_events_fairly(app, bus, start, log, redis):
     fair = {
         "strategies_fair_share": True,
-        "strategies_event_fair_share": "tests.events.project:get_tenant",
+        "strategies_event_fair_share": "tests.topics.project:get_tenant",
     }
     app.conf.update(fair)
     for tenant in "aaabb":
@@ -148,7 +148,7 @@ def test_tenants_share_events_fairly(app, bus, start, log, redis):
 
 def test_strict_mode_raises_for_an_invalid_event_tenant(app, bus):
     app.conf.update(strategies_fair_share=True, strategies_strict=True)
-    app.conf.strategies_event_fair_share = "tests.events.project:get_tenant"
+    app.conf.strategies_event_fair_share = "tests.topics.project:get_tenant"
     with pytest.raises(FairShareError, match="a tenant must have a weight"):
         bus.publish("users", {"tenant": ("a", 0)})
     with pytest.raises(FairShareError, match=r"_event_fair_share raised KeyError\('tenant'\) for"):

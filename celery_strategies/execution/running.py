@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from celery_strategies.upstream import task_stack
 
 if TYPE_CHECKING:
-    from celery_strategies.pools.tasks import TaskSlot
+    from celery_strategies.execution.tasks import TaskSlot
 
 #: The slots of this process that are running a job, by ``get_attempt_key``.
 running_slots: dict[tuple[str, str], TaskSlot] = {}

@@ -14,7 +14,7 @@ from celery import Task
 from celery.exceptions import Retry
 
 from celery_strategies.errors import invalid_setting
-from celery_strategies.pools.running import get_current_slot, is_in_eager_call
+from celery_strategies.execution.running import get_current_slot, is_in_eager_call
 
 #: In seconds. A job that asks for a longer delay fails.
 MAX_DELAY = 86_400

@@ -1,1 +1,0 @@
-"""Extensions of Celery's Redis result backend."""

@@ -1,0 +1,1 @@
+"""What operators need of Redis: queries, browsing, editing, the audit log and diagnostics."""

@@ -1,0 +1,1 @@
+"""One job's way through Celery: admission, request, outcome, and the current job."""
