@@ -11,7 +11,13 @@ from typing import NamedTuple
 from celery_strategies.broker.keys import DEFAULT_NAMES, KombuNames
 
 LUA_DIRECTORY = Path(__file__).parent / "lua"
-SCRIPT_NAMES = tuple(sorted(path.stem for path in LUA_DIRECTORY.glob("*.lua")))
+#: The scripts of workers and producers, and those that only operators need. Both use the modules in ``lua/lib/``.
+_SCRIPT_PATHS = {
+    path.stem: path
+    for directory in (LUA_DIRECTORY, LUA_DIRECTORY.parent / "operations" / "lua")
+    for path in directory.glob("*.lua")
+}
+SCRIPT_NAMES = tuple(sorted(_SCRIPT_PATHS))
 #: The scripts that add jobs, and so must not get past ``maxmemory``. See ``lib/prelude.lua``.
 PRODUCER_SCRIPTS = ("publish_unique",)
 _FIRST_WRITE = "redis.call('DEL', ARGV[1] .. 'strategies:nothing')"
@@ -43,8 +49,8 @@ def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
 
 
 def read_source(name: str) -> str:
-    """Return the text of ``lua/<name>.lua``."""
-    return (LUA_DIRECTORY / f"{name}.lua").read_text(encoding="utf-8")
+    """Return the text of a script, or of another file ``lua/<name>.lua``."""
+    return _SCRIPT_PATHS.get(name, LUA_DIRECTORY / f"{name}.lua").read_text(encoding="utf-8")
 
 
 def _generate_module(names: KombuNames) -> str:

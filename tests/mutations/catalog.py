@@ -65,7 +65,7 @@ MUTATIONS = {
     ),
     "due-job-joins-backlog": Mutation("broker/lua/lib/classifier.lua", "due = true, "),
     "scan-miscounts-backlog": Mutation(
-        "broker/lua/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
+        "broker/operations/lua/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
     ),
     "dead-letter-keeps-unique-key": Mutation(
         "broker/lua/lib/dead_letters.lua", "unique.finish(reservation)"
