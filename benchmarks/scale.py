@@ -204,7 +204,7 @@ def measure_flood(count: int = 500_000, rounds: int = 3) -> Figures:
             fill(server, 1, "minnow", mark=True)
             server.client.slowlog_reset()
             with run_worker(tool, server.url, server.folder / "worker.log"):
-                wait_until(lambda: server.client.llen(TIMES_KEY) == 2, "the job runs", 120, 0.1)
+                wait_until(lambda: server.client.llen(TIMES_KEY) == 2, "the job runs", 300, 0.1)
             ready_at, started_at = map(float, server.client.lrange(TIMES_KEY, 0, -1))
             waits.append(started_at - ready_at)
             longest.append(get_longest_call_ms(server))

@@ -500,7 +500,7 @@ class Store(QueueOperations):
         stalled_ms = self.run_script("maintain_queues", *arguments)
         return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
 
-    def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 1000) -> int | None:
+    def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 250) -> int | None:
         """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
 
         Returns:

@@ -1,4 +1,4 @@
-"""The classifier's shortcut for runs of one tenant gives the same result as decoding every message."""
+"""The classifier takes the tenant from the decoded headers, keeps the order, and bounds each call."""
 
 from __future__ import annotations
 
@@ -66,17 +66,17 @@ def test_every_message_reaches_its_tenant_in_order(fleet: Fleet, seed):
     assert {tenant: read_subqueue(fleet, tenant) for tenant in expected} == expected
 
 
-def test_a_flood_takes_few_commands_and_many_tenants_take_small_batches(fleet: Fleet):
+def test_a_batch_is_bounded_and_takes_one_push_for_each_tenant(fleet: Fleet):
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.client.lpush(
         "jobs", *(build(n, {"fair_key": "whale", "fair_sent": n / 7}) for n in range(3000))
     )
     fleet.client.config_resetstat()
-    assert classify_all(fleet) == [1000] * 3
-    assert fleet.client.info("commandstats")["cmdstat_lpush"]["calls"] == 3
+    assert classify_all(fleet) == [250] * 12
+    assert fleet.client.info("commandstats")["cmdstat_lpush"]["calls"] == 12
 
     fleet.client.lpush("jobs", *(build(n, {"fair_key": f"tenant {n}"}) for n in range(300)))
-    assert classify_all(fleet) == [100] * 3
+    assert classify_all(fleet) == [250, 50]
 
 
 @pytest.mark.parametrize("first", ["fair_key", "fair_weight"])

@@ -8,16 +8,6 @@ function budget.spend(message)
   remaining_bytes = remaining_bytes - #message
 end
 
--- Count a number of bytes against the budget.
-function budget.spend_bytes(count)
-  remaining_bytes = remaining_bytes - count
-end
-
--- Return how many bytes are left.
-function budget.get_remaining()
-  return remaining_bytes
-end
-
 -- Return whether the call may handle another message. The first message is always allowed.
 function budget.has_remaining()
   return remaining_bytes > 0

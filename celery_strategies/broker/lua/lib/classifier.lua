@@ -15,8 +15,6 @@ local classifier = {}
 -- Small messages are read this many at a time. Their size is unknown until then, so a call may read, but not move, as
 -- many large ones beyond its byte budget.
 local MAX_READ, MAX_SMALL_BYTES = 32, 10000
--- Decoding a message, and listing a new tenant, take ten times as long as moving a message.
-local MAX_DECODED = 100
 -- Only a message with a unique key has this before its last byte.
 local QUOTE = 34
 
@@ -26,11 +24,8 @@ Batch.__index = Batch
 
 -- Return an empty batch.
 local function create_batch(queue, priority, options)
-  local batch = { queue = queue, priority = priority, options = options, decoded = 0 }
-  -- `lists` has an array of messages for each tenant, in the order of their first ones. `headers_cache` has the
-  -- results of read_headers() by the result of find_tenant_fragment().
-  batch.lists, batch.by_tenant, batch.headers_cache = {}, {}, {}
-  return setmetatable(batch, Batch)
+  -- `lists` has an array of messages for each tenant, in the order of their first ones.
+  return setmetatable({ queue = queue, priority = priority, options = options, lists = {}, by_tenant = {} }, Batch)
 end
 
 -- Push the messages, record their weight headers, list new tenants in the index, and empty the batch.
@@ -49,21 +44,10 @@ function Batch:flush()
   self.lists, self.by_tenant = {}, {}
 end
 
--- Add a message, decoding it unless its fragment, which may be nil, is cached. A retry that returns to its ordered
--- sequence is pushed to the front at once. Returns the array to which messages with the same fragment may be appended,
--- or nil.
-function Batch:add(message, fragment)
-  local queue, priority, headers = self.queue, self.priority, self.headers_cache[fragment]
-  if not headers then
-    headers, self.decoded = { messages.read_headers(message, self.options) }, self.decoded + 1
-    -- A weight whose header name is escaped may precede the fragment unnoticed, and differ in the next message. And a
-    -- message that has a fragment but no tenant may be malformed elsewhere.
-    local is_complete = fragment and (not headers[2] or fragment:find(self.options.weight_header, 1, true))
-    if is_complete and headers[1] ~= ids.NO_TENANT then
-      self.headers_cache[fragment] = headers
-    end
-  end
-  local tenant, weight, retried_in = headers[1], headers[2], headers[3]
+-- Add a message. A retry that returns to its ordered sequence is pushed to the front at once.
+function Batch:add(message)
+  local queue, priority = self.queue, self.priority
+  local tenant, weight, retried_in = messages.read_headers(message, self.options)
   if
     retried_in
     and retried_in == ids.sequence(queue, priority, tenant)
@@ -74,7 +58,7 @@ function Batch:add(message, fragment)
     if call('RPUSH', subqueues.get_front_list(queue, priority, tenant), message) == 1 then
       subqueues.register(queue, priority, tenant)
     end
-    return nil
+    return
   end
   local list = self.by_tenant[tenant]
   if not list then
@@ -82,7 +66,6 @@ function Batch:add(message, fragment)
     self.lists[#self.lists + 1], self.by_tenant[tenant] = list, list
   end
   list[#list + 1], list.last_weight = message, weight or list.last_weight
-  return self.headers_cache[fragment] and list
 end
 
 -- Return an iterator over chunks of up to `limit` messages in all, from the oldest end of one of Kombu's lists. A chunk
@@ -102,38 +85,25 @@ local function read_oldest(list, limit)
   end
 end
 
--- Add up to `limit` of a list's oldest messages to a batch, and return their number and their size in bytes. Stops
--- early when the byte budget is spent, or after MAX_DECODED.
---
--- A flood has long runs of one tenant. For those, the loop only searches for the previous message's fragment.
+-- Add up to `limit` of a list's oldest messages to a batch, and return their number. Stops early when the byte budget
+-- is spent.
 local function fill_batch(batch, list, limit)
-  local has_sequences = batch.options.ordered or batch.options.single_active
-  local has_fragment, byte = messages.has_fragment, string.byte
-  local count, bytes, max_bytes = 0, 0, budget.get_remaining()
-  local run, fragment, distance
+  local count = 0
   for chunk in read_oldest(list, limit) do
     for i = #chunk, 1, -1 do
       local message = chunk[i]
-      local may_be_retry = has_sequences and messages.may_have_sequence(message)
-      if run and not may_be_retry and has_fragment(message, fragment, distance, batch.options) then
-        run[#run + 1] = message
-      elseif may_be_retry or limit == 1 then
-        batch:add(message)
-        run = nil
-      else
-        fragment, distance = messages.find_tenant_fragment(message, batch.options)
-        run = batch:add(message, fragment)
-      end
-      if byte(message, -2) == QUOTE then
+      batch:add(message)
+      if message:byte(-2) == QUOTE then
         require('unique').on_classified(message)
       end
-      count, bytes = count + 1, bytes + #message
-      if bytes >= max_bytes or batch.decoded == MAX_DECODED then
-        return count, bytes
+      count = count + 1
+      budget.spend(message)
+      if not budget.has_remaining() then
+        return count
       end
     end
   end
-  return count, bytes
+  return count
 end
 
 -- Move up to `batch_size` of the oldest messages from Kombu's list to the back of their tenants' subqueues. A retry
@@ -143,10 +113,9 @@ function classifier.classify(queue, priority, options, batch_size)
     return 0
   end
   local source, batch = keys.kombu_list(queue, priority), create_batch(queue, priority, options)
-  local count, bytes = fill_batch(batch, source, batch_size)
+  local count = fill_batch(batch, source, batch_size)
   batch:flush()
   if count > 0 then
-    budget.spend_bytes(bytes)
     commands.call_list('LTRIM', source, 0, -count - 1)
     subqueues.adjust_size(queue, count)
   end

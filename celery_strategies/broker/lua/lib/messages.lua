@@ -9,19 +9,6 @@ local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 local MAX_TASK_NAME_BYTES = 200
 -- As in models.py.
 local SEQUENCE_HEADER = 'x-strategies-sequence'
--- How far from the end of a message its custom headers usually are.
-local HEADERS_TAIL_BYTES = 500
--- Matches a header and all after it, unless an object begins or ends among them.
-local LAST_HEADERS = '^ "[^{}]*}, "properties": {"corr'
--- As in sender.py.
-local SENT_AT_HEADER = ', "fair_sent": '
--- Matches that header's value, if the headers end with it. Only a fragment that ends with that header ends with a
--- space.
-local AFTER_SENT_AT, SPACE = '^[%d.]*}, "properties": {"corr', 32
--- By how many bytes the properties of one message may be longer than those of the previous one.
-local PROPERTIES_SLACK = 16
-
-local byte, find = string.byte, string.find
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
 -- Otherwise return the message unchanged.
@@ -63,38 +50,6 @@ function messages.read_headers(message, options)
   end
   weight = weight and weight > 0 and math.min(MAX_WEIGHT, math.max(MIN_WEIGHT, weight)) or nil
   return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[SEQUENCE_HEADER]
-end
-
--- Return whether a message may have a weight header before a position.
-local function has_weight_before(message, position, options)
-  return (options.weight_header and find(message, options.weight_header, 1, true) or position) < position
-end
-
--- Return the text from a message's tenant header to the end of its headers, or to the header that this package's
--- producers add last, and its distance from the end of the message. Return nil unless the text is certainly part of the
--- headers, where Celery puts custom ones last, and no weight precedes it. Messages with the same text have the same
--- tenant and weight.
-function messages.find_tenant_fragment(message, options)
-  local name = options.tenant_header and options.tenant_header .. '": "'
-  local start = name and message:find(name, math.max(3, #message - HEADERS_TAIL_BYTES), true)
-  local text = start and message:match(LAST_HEADERS, start - 2)
-  if text and not has_weight_before(message, start, options) then
-    local _, varies_from = text:find(SENT_AT_HEADER, 1, true)
-    return text:sub(1, varies_from or -1), #message - start + 2
-  end
-end
-
--- Return whether a message has a fragment of find_tenant_fragment() about as far from its end, and in its headers.
-function messages.has_fragment(message, fragment, distance, options)
-  local first, last = find(message, fragment, -distance - PROPERTIES_SLACK, true)
-  return last
-    and (byte(fragment, -1) ~= SPACE or find(message, AFTER_SENT_AT, last + 1))
-    and not has_weight_before(message, first, options)
-end
-
--- Return whether a message may be a retry that returns to an ordered sequence, without decoding it.
-function messages.may_have_sequence(message)
-  return message:find(SEQUENCE_HEADER, 1, true)
 end
 
 -- Return the task name in a message's headers, or an empty string.
