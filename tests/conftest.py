@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +16,8 @@ from click.testing import CliRunner
 from kombu import pools
 
 from celery_strategies.cli import strategies
+from tests.support.clock import Clock
+from tests.support.in_process import InProcessWorker
 from tests.support.project import LOG, make_app
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
@@ -26,11 +29,9 @@ FIXTURE_MARKERS = {"browser": "system", "run_cli": "e2e", "start_worker": "e2e",
 DIRECTORY_MARKERS = {
     "deploy": "system",
     "compatibility": "slow",
-    "consumer": "e2e",
     "faults": "slow",
     "neighbours": "system",
     "sidecar": "slow",
-    "worker": "e2e",
 }
 #: Collected only if named on the command line, because only the tox environments of that label have their packages.
 collect_ignore = ["neighbours"]
@@ -164,6 +165,30 @@ def start_worker(
     for worker in workers:
         worker.close()
         print(f"--- {worker.name}\n{worker.log()}")  # Shown only if the test fails.
+
+
+@pytest.fixture
+def make_worker(app: Celery) -> Iterator[Callable[..., InProcessWorker]]:
+    """Create an in-process worker: ``make_worker("alerts,reports", slots=2, strategies_strategy="max_len")``.
+
+    The keywords change the app's settings.
+    """
+    with ExitStack() as workers:
+
+        def make(queues: str = "jobs", slots: int = 1, **settings: Any) -> InProcessWorker:
+            app.conf.update(settings)
+            names = queues.split(",") if queues else ()
+            return workers.enter_context(closing(InProcessWorker(app, names, slots)))
+
+        yield make
+
+
+@pytest.fixture
+def clock(app: Celery, redis: RedisServer) -> Iterator[Clock]:
+    """Stop the time for the app and its in-process workers. ``clock.advance(60)`` lets a minute pass."""
+    clock = Clock(redis.client)
+    with clock.install(app):
+        yield clock
 
 
 @pytest.fixture(params=[True, False], ids=["stock", "strategies"])

@@ -16,6 +16,8 @@ from typing import Any
 import redis
 from celery import Celery, Task
 
+from tests.support.waiting import sleep
+
 LOG = "log"
 
 #: Default settings, which a test may override.
@@ -46,13 +48,13 @@ def make_app(  # noqa: C901  # Each nested task counts as a branch.
     def work(name: str, seconds: float = 0) -> None:
         """Log *name* and sleep. Acknowledged early, which is Celery's default."""
         write(name)
-        time.sleep(seconds)
+        sleep(seconds)
 
     @app.task(name="late", shared=False, acks_late=True, reject_on_worker_lost=True)
     def late(name: str, seconds: float = 0) -> None:
         """Log the start and the end. Acknowledged late, so the job survives its worker."""
         write(name)
-        time.sleep(seconds)
+        sleep(seconds)
         write(f"{name} done")
 
     @app.task(name="die", shared=False, acks_late=True, reject_on_worker_lost=True)

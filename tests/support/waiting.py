@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import TypeVar
 
 T = TypeVar("T")
 
 #: In seconds.
 MAX_INTERVAL = 0.5
+#: Set for the jobs of an in-process worker: a function that returns when the test lets the job continue.
+suspend_job: ContextVar[Callable[[], object] | None] = ContextVar("suspend_job", default=None)
 
 
 def wait_until(
@@ -33,3 +36,11 @@ def wait_until(
             f"timed out after {timeout} s: {description or condition}"
         )
         time.sleep(max(interval, min(20 * (time.thread_time() - cpu_before), MAX_INTERVAL)))
+
+
+def sleep(seconds: float) -> None:
+    """Sleep in a task. On an in-process worker, any time above zero lasts until the test ends it."""
+    if seconds and (suspend := suspend_job.get()):
+        suspend()
+    else:
+        time.sleep(seconds)

@@ -1,0 +1,60 @@
+"""A clock that stands still until the test advances it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from unittest.mock import patch
+
+from celery import Celery
+from redis import Redis
+
+from celery_strategies.broker import scripts
+
+#: The Unix time in microseconds. Each script adds one, because the time of a fetch identifies its delivery.
+KEY = "test clock"
+READ_KEY = f"""(function(us)
+  return {{ string.format('%d', math.floor(us / 1e6)), string.format('%d', us % 1e6) }}
+end)(redis.call('INCR', '{KEY}'))"""
+
+
+class Clock:
+    """The time of ``time.time()``, of an app's countdowns and of the scripts that this process runs.
+
+    Other processes and the expiry of keys still follow the real time.
+    """
+
+    def __init__(self, client: Redis) -> None:
+        self._client = client
+        self._now_ms = 1000 * int(time.time())
+        client.set(KEY, 1000 * self._now_ms)
+
+    def time(self) -> float:
+        """Return the Unix time in seconds."""
+        return self._now_ms / 1000
+
+    def advance(self, seconds: float) -> None:
+        """Let time pass, to the nearest millisecond."""
+        self._now_ms += round(1000 * seconds)
+        self._client.incrby(KEY, 1000 * round(1000 * seconds))
+
+    @contextmanager
+    def install(self, app: Celery) -> Iterator[None]:
+        """Replace the real time inside the block."""
+        read_source = scripts.read_source
+
+        def read_with_clock(name: str) -> str:
+            return read_source(name).replace("redis.call('TIME')", READ_KEY)
+
+        with (
+            patch.object(scripts, "read_source", read_with_clock),
+            patch.object(time, "time", self.time),
+            patch.object(app, "now", lambda: datetime.fromtimestamp(self.time(), app.timezone)),
+        ):
+            scripts.load_script.cache_clear()
+            try:
+                yield
+            finally:
+                scripts.load_script.cache_clear()
