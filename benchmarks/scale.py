@@ -2,7 +2,8 @@
 
     python3 benchmarks/scale.py [upkeep] [queues] [recovery] [flood] [partitions]
 
-upkeep      the Redis CPU time for 1,000 workers of 16 busy slots, which run the sidecar's own code in this process
+upkeep      the Redis CPU time for 1,000 workers of 16 busy slots and a heartbeat interval of 10 s, which run the
+            sidecar's own code in this process
 queues      the commands that a real, idle worker with 300 queues causes, including those in scripts
 recovery    the Redis time for recovering a dead worker, by the number of its jobs
 flood       how soon a tenant's job starts behind 500,000 jobs of another, which were queued while no worker ran
@@ -95,7 +96,8 @@ def reserve(store: Store, worker_id: str, slots: int) -> None:
 def create_busy_sidecar(url: str, slots: int, reports: ReportWriter) -> Sidecar:
     """Return the sidecar of a worker with three queues, whose slots all run a job."""
     name = uuid.uuid4().hex[:12]
-    worker = WorkerConfig(name, WorkerInfo(name, os.getpid(), time.time()), ("job",), slots)
+    info = WorkerInfo(name, os.getpid(), time.time(), stale_after=40, heartbeat_interval=10)
+    worker = WorkerConfig(name, info, ("job",), slots)
     context = SidecarContext(SidecarConfig(worker, [Connection(url)], None, 5), reports)
     for position, queue in enumerate(("jobs", "reports", "emails")):
         context.control_log.broadcast(AddQueue(QueueSpec(queue), FAIR, position))

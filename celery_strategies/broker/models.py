@@ -14,7 +14,13 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 from kombu.utils import json as kombu_json
 
-from celery_strategies.settings import ALL_TENANTS, DEFAULT_PRIORITY_STEPS, LimitRule, Strategy
+from celery_strategies.settings import (
+    ALL_TENANTS,
+    DEFAULT_PRIORITY_STEPS,
+    MIN_HEARTBEAT_INTERVAL,
+    LimitRule,
+    Strategy,
+)
 
 #: Every priority that Kombu supports, highest first.
 ALL_PRIORITIES = tuple(range(10))
@@ -373,6 +379,8 @@ class WorkerInfo:
     consumer_priority: int = 0
     #: The duration of the worker's lease, in seconds.
     stale_after: float = 10
+    #: In seconds.
+    heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     #: In seconds. A standby worker polls once in three intervals.
     polling_interval: float = 1
     #: In rank order.
@@ -412,9 +420,9 @@ class HeartbeatReply(NamedTuple):
     #: The names, by id, of workers whose lease has expired.
     stale_workers: Mapping[str, str]
     locks: LockState
-    #: Seconds until the next heartbeat. Longer in a large fleet, whose leases are longer by as much.
+    #: Seconds until the next heartbeat. The shortest interval if a queue has a single active consumer.
     interval: float
-    #: Each of the worker's queues has at least this many consumers, which share its periodic work.
+    #: Each of the worker's queues has at least this many consumers.
     peers: int
     #: The most other consumers that any of the worker's queues has.
     competitors: int

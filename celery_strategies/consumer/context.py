@@ -21,9 +21,9 @@ from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.ipc.control_log import AddQueue, RemoveQueue
 from celery_strategies.ipc.credentials import CredentialRelay
 from celery_strategies.ipc.shared import SharedState, WorkerConfig
-from celery_strategies.settings import Settings
+from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL, Settings
 from celery_strategies.sidecar.context import SidecarConfig
-from celery_strategies.sidecar.heartbeat import HEARTBEAT_INTERVAL, send_heartbeat
+from celery_strategies.sidecar.heartbeat import send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
 from celery_strategies.system import create_anonymous_file, start_native_thread
 
@@ -85,6 +85,7 @@ class WorkerContext(SlotContext):
             strategy=settings.strategy,
             consumer_priority=settings.consumer_priority,
             stale_after=settings.stale_after,
+            heartbeat_interval=settings.heartbeat_interval,
             polling_interval=settings.polling_interval,
         )
         config = WorkerConfig(
@@ -131,7 +132,7 @@ class WorkerContext(SlotContext):
 
     def _send_heartbeat(self, queues: Mapping[QueueSpec, QueueOptions]) -> None:
         """Send a heartbeat from the main process that declares these queues."""
-        self._next_heartbeat = time.monotonic() + HEARTBEAT_INTERVAL
+        self._next_heartbeat = time.monotonic() + MIN_HEARTBEAT_INTERVAL
         options = {queue.name: queue_options for queue, queue_options in queues.items()}
         send_heartbeat(self.store, self.config, self.table, options)
 

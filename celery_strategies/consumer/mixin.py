@@ -42,6 +42,7 @@ SETTING_ATTRIBUTES = (
     *("strategy", "ranks", "priority_levels", "polling_interval", "consumer_priority"),
     *("fair_share", "fair_share_by", "fair_key_header", "fair_weight_header", "limits"),
     *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
+    "heartbeat_interval",
     "partition",
 )
 

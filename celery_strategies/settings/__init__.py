@@ -8,6 +8,7 @@ from celery_strategies.settings.loader import load_settings, read_settings
 from celery_strategies.settings.models import (
     ALL_TENANTS,
     DEFAULT_PRIORITY_STEPS,
+    MIN_HEARTBEAT_INTERVAL,
     POOLS,
     STRATEGIES,
     LimitRule,
@@ -24,6 +25,7 @@ from celery_strategies.settings.validators import (
 __all__ = (
     "ALL_TENANTS",
     "DEFAULT_PRIORITY_STEPS",
+    "MIN_HEARTBEAT_INTERVAL",
     "POOLS",
     "STRATEGIES",
     "LimitRule",

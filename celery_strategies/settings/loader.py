@@ -177,6 +177,11 @@ def _find_conflicts(
             requirement = f"must be below the lowest number of priority levels, which is {fewest}"
             yield conflict("default_priority", requirement)
 
+    # With fewer heartbeats in a lease, a worker would not survive one connection that has gone silent.
+    if 4 * settings.heartbeat_interval > settings.stale_after:
+        lease = f"{keys.get('stale_after', 'strategies_stale_after')} ({settings.stale_after:g})"
+        yield conflict("heartbeat_interval", f"must be at most a quarter of {lease}")
+
     keys_by_header: dict[str, str] = {}
     header_settings = ("fair_key_header", "fair_weight_header", "group_key_header")
     # Visit defaults first, so that a duplicate is reported for a setting that the user wrote.

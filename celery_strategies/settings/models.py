@@ -36,6 +36,8 @@ MAX_PRIORITY_LEVELS = 10
 
 #: The wildcard that users write for the default limit of a queue's tenants.
 ALL_TENANTS = "*"
+#: In seconds. It is also the default.
+MIN_HEARTBEAT_INTERVAL = 0.5
 
 
 class LimitRule(NamedTuple):
@@ -87,6 +89,7 @@ class Settings:
         partition: The partition of a cluster that the worker serves; None to derive it from the queues.
         max_deliveries: Process crashes after which a job is dead-lettered; 0 means unlimited.
         stale_after: Length of a worker's lease, in seconds.
+        heartbeat_interval: Seconds between two renewals of the lease.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         fair_share: The tenant resolver, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
@@ -111,6 +114,7 @@ class Settings:
     partition: str | None = None
     max_deliveries: int = 5
     stale_after: float = 10.0
+    heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     unknown_task_grace: float = 15.0
     fair_share: Callable[[Publication], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"

@@ -11,13 +11,11 @@ from celery_strategies.broker.models import HeartbeatReply, LockState, QueueOpti
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL, WorkerConfig
 from celery_strategies.ipc.table import SlotTable
+from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.system import get_process_state
 
 logger = logging.getLogger(__name__)
-
-#: In seconds. In a large fleet, the reply to a heartbeat asks for more.
-HEARTBEAT_INTERVAL = 0.5
 
 
 def send_heartbeat(
@@ -85,7 +83,7 @@ class Heartbeat:
     def on_notification(self) -> None:
         """Shorten a long interval after a slot's failed call. Redis may have forgotten the worker."""
         if self._context.table.worker.has_failed_call:
-            self.next_run = min(self.next_run, self._sent_at + HEARTBEAT_INTERVAL)
+            self.next_run = min(self.next_run, self._sent_at + MIN_HEARTBEAT_INTERVAL)
 
     def send(self, now: float) -> HeartbeatReply | None:
         """Send a heartbeat and return the reply, or None while the main process is suspended.
@@ -94,7 +92,7 @@ class Heartbeat:
         changed lock state and logs problems.
         """
         context, table = self._context, self._context.table
-        self._sent_at, self.next_run = now, now + HEARTBEAT_INTERVAL
+        self._sent_at, self.next_run = now, now + MIN_HEARTBEAT_INTERVAL
         table.worker.has_failed_call = False
         self._reported_stopping = table.worker.stopping
         if get_process_state(context.info.pid) == "T":
@@ -111,7 +109,7 @@ class Heartbeat:
         table.worker.heartbeat_at = now
         if is_ready:  # Until then, a readiness probe is waiting for the next heartbeat.
             # Workers that start or reconnect together must not stay in step.
-            spread = random.uniform(HEARTBEAT_INTERVAL, reply.interval)
+            spread = random.uniform(MIN_HEARTBEAT_INTERVAL, reply.interval)
             self.next_run = now + (spread if self._is_first else reply.interval)
             self._is_first = False
         table.worker.next_heartbeat_at = self.next_run

@@ -19,7 +19,6 @@ from celery_strategies.sidecar.classifier import Classifier
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.maintainer import Maintainer
-from celery_strategies.sidecar.poller import Poller
 from celery_strategies.sidecar.promoter import Promoter
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
@@ -37,7 +36,6 @@ class Sidecar:
         self.context = context
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
-        self.poller = Poller(context)
         self.promoter = Promoter(context)
         self.classifier = Classifier(context)
         self.recoverer = Recoverer(context)
@@ -91,6 +89,7 @@ class Sidecar:
             self.waker.on_heartbeat(reply)
             self._start_requested_work(reply)
             self._start_periodic_work(now, reply)
+            self._poll()
         self.promoter.run_if_due(now)
         self.classifier.run_if_due()
         self.batches.run_if_due()
@@ -98,17 +97,25 @@ class Sidecar:
         self.context.reports.flush()
 
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
-        """Start the work whose interval has passed. The intervals grow with the number of workers that share it."""
+        """Start the work whose interval has passed."""
         if reply.needs_refresh or self.recoverer.is_due(now, reply.interval):
             self.batches.add("repair", self.recoverer.run_periodic_repairs(now, reply.interval))
-        if self.maintainer.is_due(now, reply.peers):
+        if self.maintainer.is_due(now):
             self.batches.add("maintain", self.maintainer.run())
-        if self.poller.is_due(now, reply.peers):
-            work = self.poller.run(now, can_fetch=self.heartbeat.can_fetch)
-            if work.has_timers:
-                self.promoter.run_soon()  # The worker that scheduled a job may be gone.
-            if work.has_unclassified_jobs:
-                self.classifier.find_pending_queues()
+
+    def _poll(self) -> None:
+        """Look for work that no wakeup announces, and pass it to a slot or to the duty that does it."""
+        context = self.context
+        work = context.store.find_pending_work(context.control_log.queues, context.tenant_queues)
+        if work.has_unreported_failures:
+            context.table.worker.has_unreported_failures = True
+        # No key changes when a lock expires or a standby's next poll is due, so a slot must look for such jobs.
+        if self.heartbeat.can_fetch and (work.has_classified_jobs or work.has_unreported_failures):
+            context.slot_wakeup.notify()
+        if work.has_timers:
+            self.promoter.run_soon()  # The worker that scheduled a job may be gone.
+        if work.has_unclassified_jobs:
+            self.classifier.find_pending_queues()
 
     def _start_requested_work(self, reply: HeartbeatReply) -> None:
         """Start to recover the dead workers, and to re-evaluate the changed queues, that a heartbeat has named."""

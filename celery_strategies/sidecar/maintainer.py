@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import random
 import time
 from collections.abc import Iterator
 
@@ -18,8 +17,6 @@ logger = logging.getLogger(__name__)
 MAINTENANCE_INTERVAL, WARNING_INTERVAL = 10, 600
 #: A worker with many queues waits longer, but takes a checkpoint of each within 30 s.
 SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES = 0.1, 28
-#: So does a worker whose queues have many consumers, for a random time, since any of them can do the work.
-SECONDS_PER_PEER, MAX_INTERVAL_FOR_PEERS = 1, 300
 #: Queues for each script call.
 BATCH_SIZE = 25
 
@@ -30,22 +27,20 @@ class Maintainer:
     def __init__(self, context: SidecarContext) -> None:
         self._context = context
         self._last_run = -math.inf
-        self._jitter = 1.0
         self._next_warning: dict[str, float] = {}
 
-    def is_due(self, now: float, peers: int) -> bool:
-        """Return whether the interval has passed, given how many consumers each queue has at least."""
+    def is_due(self, now: float) -> bool:
+        """Return whether the interval has passed."""
         for_queues = min(
             len(self._context.control_log.queues) * SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES
         )
-        for_peers = self._jitter * min(peers * SECONDS_PER_PEER, MAX_INTERVAL_FOR_PEERS)
-        return now >= self._last_run + max(MAINTENANCE_INTERVAL, for_queues, for_peers)
+        return now >= self._last_run + max(MAINTENANCE_INTERVAL, for_queues)
 
     def run(self) -> Iterator[None]:
         """Maintain each queue once, yielding between the calls."""
         pending = list(self._context.control_log.queues)
         if pending:  # A starting worker has none yet.
-            self._last_run, self._jitter = time.monotonic(), random.uniform(0, 2)
+            self._last_run = time.monotonic()
         while pending:
             stalled_seconds = self._context.store.maintain_queues(pending[:BATCH_SIZE])
             del pending[: len(stalled_seconds)]

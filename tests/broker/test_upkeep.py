@@ -10,7 +10,7 @@ import pytest
 from celery_strategies.broker.models import JobProgress, QueueSpec, TaskLimit, WorkerInfo
 from celery_strategies.broker.operations.queries import get_time_ms, get_workers
 from celery_strategies.settings import STRATEGIES, LimitRule
-from tests.broker.fleet import FAIR, Fleet
+from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.broker.test_order import SINGLE
 from tests.support.waiting import wait_until
 
@@ -81,16 +81,17 @@ def test_a_standby_learns_that_the_preferred_worker_has_come_frozen_returned_and
     assert not is_standby()
 
 
-def test_a_large_fleet_gets_longer_intervals_and_leases_unless_a_lock_depends_on_them(fleet: Fleet):
-    assert fleet.heartbeat("worker").interval == 0.5
+def test_the_interval_and_the_lease_are_as_set_unless_a_lock_depends_on_the_interval(fleet: Fleet):
     for number in range(299):
         fleet.heartbeat(f"other {number}", queues=["jobs"])
-    reply = fleet.heartbeat("worker", queues=["jobs"])
+    assert fleet.heartbeat("worker").interval == 0.5
+    info = WorkerInfo("worker", queues=("jobs",), stale_after=12, heartbeat_interval=3)
+    reply = fleet.declare(info, FAIR)
     assert (reply.interval, reply.peers) == (3, 300)
     [record] = get_workers(fleet.store, 0, "worker")
-    assert fleet.client.zscore("strategies:workers", "worker") - record.last_heartbeat_ms == 12_500
+    assert fleet.client.zscore("strategies:workers", "worker") - record.last_heartbeat_ms == 12_000
 
-    reply = fleet.declare(WorkerInfo("worker", queues=("jobs", "ledger")), FAIR, SINGLE)
+    reply = fleet.declare(replace(info, queues=("jobs", "ledger")), FAIR, SINGLE)
     assert (reply.interval, reply.peers, reply.competitors) == (0.5, 1, 299)
 
 
@@ -98,8 +99,7 @@ def test_a_backward_step_of_the_clock_shortens_the_leases_of_a_large_fleet(fleet
     for number in range(400):
         fleet.heartbeat(f"other {number}")
     set_clock(-10)
-    for _ in range(10):
-        fleet.heartbeat("worker")
+    fleet.heartbeat("worker")
     scores = [
         score for _, score in fleet.client.zrange("strategies:workers", 0, -1, withscores=True)
     ]
@@ -157,27 +157,20 @@ def test_empty_queues_are_checked_in_groups_that_hide_no_job(fleet: Fleet, strat
     assert slot.fetch() == f"{used[-1]}:1"
 
 
-def test_the_last_consumers_of_a_queue_learn_that_its_periodic_work_is_theirs(fleet: Fleet):
-    for number in range(40):
-        fleet.heartbeat(f"leaving {number}", queues=["jobs"])
-        fleet.heartbeat(f"elsewhere {number}", queues=["reports"])
-    assert fleet.heartbeat("worker", queues=["jobs"]).peers == 41
-    for number in range(40):
-        fleet.store.unregister(f"leaving {number}")
-    assert fleet.heartbeat("worker", queues=["jobs"]).peers == 1
-
-
 def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
-    for number in range(300):
-        fleet.heartbeat(f"other {number}", stale_after=600)
-    fleet.heartbeat("worker", stale_after=600)
-    locked = WorkerInfo("locked", queues=("ledger",), stale_after=2)
-    fleet.declare(locked, SINGLE)
-    lease_ms = fleet.client.zscore("strategies:workers", "locked")
-    wait_until(lambda: get_time_ms(fleet.store) > lease_ms, "no heartbeat has arrived for a lease")
-    assert not fleet.heartbeat("worker", stale_after=600).stale_workers
-    assert not fleet.heartbeat("other 0", stale_after=600).stale_workers
-    wait_until(lambda: "locked" in fleet.heartbeat("worker", stale_after=600).stale_workers)
+    def find_stale() -> list[str]:
+        return list(fleet.heartbeat("rare", stale_after=600, heartbeat_interval=10).stale_workers)
+
+    def expire_lease(age_ms: int) -> None:
+        fleet.client.zadd("strategies:workers", {"frequent": get_time_ms(fleet.store) - age_ms})
+
+    find_stale()
+    fleet.client.hdel(KEYS.worker("rare"), "grace_until")  # It has been running for long.
+    fleet.heartbeat("frequent", stale_after=2)
+    expire_lease(5000)
+    assert find_stale() == []
+    expire_lease(10_000)
+    assert find_stale() == ["frequent"]
 
 
 def test_a_heartbeat_asks_for_a_refresh_after_a_duration_and_after_a_new_limit(fleet: Fleet):

@@ -80,15 +80,15 @@ def test_a_large_worker_is_recovered_over_many_turns(fleet, run_turn):
     )
 
 
-def test_hundreds_of_dead_workers_do_not_slow_down_their_recovery(fleet):
+def test_hundreds_of_dead_workers_are_recovered_a_hundred_at_a_time(fleet):
     fleet.heartbeat("survivor")
     for number in range(250):
         fleet.heartbeat(f"dead {number}")
     fleet.client.zadd("strategies:workers", {f"dead {number}": 0 for number in range(250)})
     wait_until(lambda: fleet.heartbeat("survivor").stale_workers, "the grace period is over")
-    intervals = []
+    counts = []
     while (reply := fleet.heartbeat("survivor")).stale_workers:
-        intervals.append(reply.interval)
+        counts.append(len(reply.stale_workers))
         for worker_id in reply.stale_workers:
             fleet.store.unregister(worker_id, only_if_stale=True)
-    assert intervals == [0.5, 0.5, 0.52]
+    assert counts == [100, 100, 50]

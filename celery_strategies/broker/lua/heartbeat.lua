@@ -17,13 +17,10 @@ local worker_id, digest, renew_locks, encoded_info, task_names = ARGV[2], ARGV[3
 local FIRST_OPTIONS_ARGUMENT = 7
 local worker_key, now = keys.worker(worker_id), clock.now_ms
 
--- A large fleet sends heartbeats less often, so that Redis receives about one in FLEET_INTERVAL_MS.
-local FLEET_INTERVAL_MS, MAX_INTERVAL_MS = 10, 10000
 -- As in sidecar/recoverer.py.
 local HEARTBEATS_PER_REFRESH = 8
 -- How long a new worker waits before it recovers others, in case it is the first to reach a server that was down.
 local STARTUP_GRACE_MS = 1000
-local MIN_OUTAGE_MS = 1500
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
 local MAX_STALE_WORKERS = 100
@@ -31,8 +28,7 @@ local MAX_STALE_WORKERS = 100
 local FIELDS = { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at' }
 local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at =
   unpack(call('HMGET', worker_key, unpack(FIELDS)))
-local last_time, revision, clamp_cursor, outage_start =
-  unpack(redis.call('MGET', keys.clock, keys.revision, keys.clamp_cursor, keys.outage))
+local last_time, revision = unpack(redis.call('MGET', keys.clock, keys.revision))
 local registration = registered and commands.decode(encoded, worker_key)
 local silence_ms = tonumber(last_heartbeat) and now - last_heartbeat
 local missed_heartbeat = not workers.is_recent(last_heartbeat, last_interval_ms)
@@ -50,25 +46,20 @@ local function is_registration_current()
   return registration.digest == digest and registration.revision == revision
 end
 
--- After the server's clock was set back, leases end too late. Shorten a batch of them to one lease from now.
-local function clamp_leases(cursor)
-  local next_cursor, entries = unpack(call('ZSCAN', keys.workers, cursor:match('^%d+$') or 0, 'COUNT', 100))
-  for i = 1, #entries, 2 do
-    local lease_ms = tonumber(call('HGET', keys.worker(entries[i]), 'lease_ms')) or 0
-    call('ZADD', keys.workers, 'XX', 'LT', now + lease_ms, entries[i])
+-- After the server's clock was set back, leases end too late. Shorten each to one lease from now. This is the only
+-- work that grows with the fleet, and it runs once for each step of the clock.
+local function clamp_leases()
+  for _, id in ipairs(call('ZRANGE', keys.workers, 0, -1)) do
+    local lease_ms = tonumber(call('HGET', keys.worker(id), 'lease_ms')) or 0
+    call('ZADD', keys.workers, 'XX', 'LT', now + lease_ms, id)
   end
-  if next_cursor == '0' then
-    call('DEL', keys.clamp_cursor, keys.pruned)
-  else
-    call('SET', keys.clamp_cursor, next_cursor, 'PX', clock.DAY_MS)
-  end
+  call('DEL', keys.pruned)
 end
 
 -- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat
 -- may have delayed theirs, so they get a grace period as long as the delay, up to one lease.
 local function renew_lease(interval_ms)
-  -- With a longer interval, the worker must still survive an outage of the same length.
-  local lease_ms = registration.stale_after_ms + interval_ms - workers.MIN_INTERVAL_MS
+  local lease_ms = registration.stale_after_ms
   grace_until = (silence_ms or 0) >= 0 and tonumber(grace_until) or 0
   if missed_heartbeat and (silence_ms or 0) >= 0 then
     grace_until = math.max(grace_until, now + math.min(silence_ms or STARTUP_GRACE_MS, lease_ms))
@@ -93,33 +84,23 @@ local function refresh_locks()
   return held
 end
 
--- An outage may fall between two heartbeats of a worker with a long interval, so in a large fleet, a time without any
--- heartbeat counts as one. For as long again, up to MAX_INTERVAL_MS, leases that ended after its start stay valid.
-local function detect_outage()
-  local gap_ms = now - (tonumber(last_time) or now)
-  if gap_ms > MIN_OUTAGE_MS then
-    outage_start = last_time
-    call('SET', keys.outage, outage_start, 'PX', math.min(gap_ms, MAX_INTERVAL_MS))
-  end
-end
-
--- Return the names, by id, of up to MAX_STALE_WORKERS workers whose lease has expired, and whether there may be more.
-local function find_stale_workers()
-  local stale, latest = {}, math.min(now, tonumber(outage_start) or now)
-  local worker_ids = call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)
-  for _, id in ipairs(worker_ids) do
+-- Return the names, by id, of up to MAX_STALE_WORKERS workers whose lease has expired. A worker with a long interval
+-- does not notice an outage between two of its heartbeats. So it ignores the leases that have ended in that time, whose
+-- workers may be about to reconnect.
+local function find_stale_workers(interval_ms)
+  local stale, latest = {}, now - (interval_ms - workers.MIN_INTERVAL_MS)
+  for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
     stale[id] = workers.get_info(id).name or id
   end
-  return stale, #worker_ids == MAX_STALE_WORKERS
+  return stale
 end
 
 if not encoded_info and not is_registration_current() then
   return call('HEXISTS', worker_key, 'tasks') == 1 and 'describe' or 'describe tasks'
 end
 call('SET', keys.clock, now, 'PX', clock.DAY_MS)
-clamp_cursor = (tonumber(last_time) or now) > now and '0' or clamp_cursor
-if clamp_cursor then
-  clamp_leases(clamp_cursor)
+if (tonumber(last_time) or now) > now then
+  clamp_leases()
 end
 -- A limit's duration may have passed, or a new limit may apply to the jobs that are running.
 local needs_refresh = now >= (tonumber(refresh_at) or math.huge)
@@ -141,21 +122,12 @@ if encoded_info then
 end
 local fleet_size = call('ZCARD', keys.workers)
 -- Locks expire after two seconds, and a standby for one of them must be ready as soon.
-local has_single_active = #registration.single_active > 0
-local fleet_interval_ms = has_single_active and 0 or math.min(MAX_INTERVAL_MS, fleet_size * FLEET_INTERVAL_MS)
-local interval_ms = math.max(workers.MIN_INTERVAL_MS, fleet_interval_ms)
-if fleet_size * FLEET_INTERVAL_MS > workers.MIN_INTERVAL_MS then
-  detect_outage()
-end
-local stale_workers, has_more_stale = {}, false
-if renew_lease(interval_ms) then
-  stale_workers, has_more_stale = find_stale_workers()
-end
+local interval_ms = #registration.single_active > 0 and workers.MIN_INTERVAL_MS or registration.interval_ms
+local may_recover = renew_lease(interval_ms)
 return cjson.encode({
   lease_id = lease_id,
-  -- Dead workers count toward the fleet's size, so a few survivors would otherwise be slow to recover them all.
-  interval_ms = has_more_stale and workers.MIN_INTERVAL_MS or interval_ms,
-  stale_workers = stale_workers,
+  interval_ms = interval_ms,
+  stale_workers = may_recover and find_stale_workers(interval_ms) or {},
   held = refresh_locks(),
   standby = registration.standby,
   peers = math.min(registration.peers, fleet_size),

@@ -42,8 +42,6 @@ local function define_other_keys()
   keys.running = root .. 'running'
   keys.problems = root .. 'problems'
   keys.clock = root .. 'clock'
-  keys.clamp_cursor = root .. 'clamp_cursor'
-  keys.outage = root .. 'outage'
   keys.revision = root .. 'revision'
   keys.pruned = root .. 'pruned'
   keys.overrides = root .. 'overrides'

@@ -3,9 +3,10 @@
 -- The result is kept in the worker's hash as its `registration`, on which later heartbeats rely:
 --   digest, revision, expires_at  it holds for this description of the worker and this revision, until a time (ms)
 --   preferred                     and while these workers, behind which this one stands by, send heartbeats
---   stale_after_ms, standby       the worker's lease, and the queues on which it is a standby
+--   stale_after_ms, interval_ms   the worker's lease, and its heartbeat interval
+--   standby                       the queues on which it is a standby
 --   single_active                 its queues with a single active consumer
---   peers                         the fewest consumers that any of its queues has; 1 if it must poll by itself
+--   peers                         the fewest consumers that any of its queues has; 1 for a standby, or with a lock
 --   competitors                   the most other consumers that any of its queues has
 local call = require('commands').call
 local clock = require('clock')
@@ -19,8 +20,8 @@ local registration = {}
 
 -- A standby worker polls once in this many polling intervals.
 local STANDBY_BACKOFF_FACTOR = 3
--- Registering again restores what was deleted from outside. With many workers or queues, that is done less often.
-local MIN_TTL_MS, MAX_TTL_MS, TTL_PER_WORKER_MS, TTL_PER_QUEUE_MS = 10000, 300000, 200, 200
+-- Registering again restores what was deleted from outside. A worker with many queues does that less often.
+local HEARTBEATS_PER_REGISTRATION, TTL_PER_QUEUE_MS, MAX_TTL_MS = 20, 200, 300000
 
 -- Expire the deadlines of a worker and its queues, which a backward step of the server's clock has made too distant.
 local function expire_deadlines(worker_id, queue_names)
@@ -104,7 +105,8 @@ function registration.register(worker_id, request)
   local queues_to_unblock = declare_options(worker_id, info, consumed, request.options)
   local standby, preferred = update_standby(worker_id, info, consumed)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)
-  local ttl_ms = math.max(MIN_TTL_MS, call('ZCARD', keys.workers) * TTL_PER_WORKER_MS, #consumed * TTL_PER_QUEUE_MS)
+  local interval_ms = math.floor(info.heartbeat_interval * 1000)
+  local ttl_ms = math.max(HEARTBEATS_PER_REGISTRATION * interval_ms, #consumed * TTL_PER_QUEUE_MS)
   local fewest_consumers, most_consumers = count_consumers(consumed)
   local result = {
     digest = request.digest,
@@ -113,6 +115,7 @@ function registration.register(worker_id, request)
     expires_at = #queues_to_unblock > 0 and 0 or clock.now_ms + math.min(MAX_TTL_MS, ttl_ms),
     preferred = preferred,
     stale_after_ms = math.floor(info.stale_after * 1000),
+    interval_ms = interval_ms,
     standby = standby,
     single_active = single_active,
     peers = (#single_active > 0 or #preferred > 0) and 1 or fewest_consumers,

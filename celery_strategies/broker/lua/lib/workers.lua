@@ -6,7 +6,7 @@ local keys = require('keys')
 local call = commands.call
 
 local workers = {
-  -- The time between two heartbeats of a worker, unless the fleet is large. As in sidecar/heartbeat.py.
+  -- The shortest time between two heartbeats of a worker. As in sidecar/heartbeat.py.
   MIN_INTERVAL_MS = 500,
 }
 
@@ -14,8 +14,6 @@ local workers = {
 local MAX_DELAY_MS = 1000
 -- How many consumers of a higher priority are checked for a recent heartbeat.
 local MAX_CANDIDATES = 100
--- Fewer consumers than this all do a queue's periodic work at the usual intervals.
-local MIN_PEAK = 5
 
 -- Return the description from a worker's last heartbeat (WorkerInfo in models.py), or an empty table.
 function workers.get_info(worker_id)
@@ -41,27 +39,13 @@ local function notify_standby(queue, consumer_priority)
   end
 end
 
--- Record the number of a queue's consumers, if that is large and the largest since it last halved.
-local function record_peak(queue)
-  local count = call('ZCARD', keys.consumers(queue))
-  if count >= MIN_PEAK and count > (tonumber(call('HGET', keys.state(queue), 'peak_consumers')) or 0) then
-    call('HSET', keys.state(queue), 'peak_consumers', count)
-  end
-end
-
 -- Remove a worker from the consumers of a queue, and withdraw the options that it has declared.
 local function leave_queue(worker_id, queue)
   notify_standby(queue, call('ZSCORE', keys.consumers(queue), worker_id))
   local had_precedence = call('ZREVRANK', keys.declarations(queue), worker_id) == 0
   call('ZREM', keys.consumers(queue), worker_id)
   call('ZREM', keys.declarations(queue), worker_id)
-  -- The others do less of the periodic work the more they are, so they must learn when their number has halved.
-  local count = call('ZCARD', keys.consumers(queue))
-  local has_halved = count <= (tonumber(call('HGET', keys.state(queue), 'peak_consumers')) or -1) / 2
-  if has_halved then
-    call('HSET', keys.state(queue), 'peak_consumers', count)
-  end
-  if count > 0 and (had_precedence or has_halved) then
+  if had_precedence and call('EXISTS', keys.consumers(queue)) == 1 then
     commands.increment_revision()
   end
 end
@@ -74,7 +58,6 @@ function workers.set_queues(worker_id, queue_names, consumer_priority, missed_he
     consumed[queue] = true
     local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
     if is_new then
-      record_peak(queue)
       require('queues').request_timer_review(queue)
       require('stats').checkpoint(queue)
     end
