@@ -1,4 +1,5 @@
 -- Redis embeds Lua 5.1 and forbids scripts to create globals.
 std = 'lua51'
-read_globals = { 'redis', 'cjson', 'KEYS', 'ARGV' }
+-- broker/scripts.py replaces the fields of `constants`, `models` and `kombu_names` with their values.
+read_globals = { 'redis', 'cjson', 'KEYS', 'ARGV', 'constants', 'models', 'kombu_names' }
 max_line_length = 120

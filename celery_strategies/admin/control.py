@@ -14,6 +14,7 @@ from celery_strategies.admin.formatting import format_rate
 from celery_strategies.admin.jobs import Jobs
 from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
+from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.broker.models import LimitId, Retention
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor
@@ -22,7 +23,6 @@ from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names
 from celery_strategies.publishing.partitions import validate_override
-from celery_strategies.publishing.tenant import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.settings import ALL_TENANTS, LimitRule, load_settings, validate_name
 
 TASK_HINT = (

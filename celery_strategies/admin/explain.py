@@ -24,9 +24,10 @@ from celery_strategies.admin.snapshot import (
     Snapshot,
     Worker,
 )
+from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
-from celery_strategies.broker.operations.queries import LOCK_TTL_MS, JobList
+from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.store import Store
 
 #: The maximum number of jobs, queues, tenants or workers that a reason lists.

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from celery_strategies.broker.constants import SENT_AT_PROPERTY, SEQUENCE_HEADER
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
     OPERATOR_RETRIES_PROPERTY,
-    SEQUENCE_HEADER,
     Envelope,
 )
-from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_HEADER, SENT_AT_PROPERTY
+from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_HEADER
 
 
 class MessageSummary(NamedTuple):

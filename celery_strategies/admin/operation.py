@@ -17,6 +17,7 @@ from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.search import Message, PartitionSearch, Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.constants import MAX_LREM_DEPTH
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, UniqueMarker
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor
@@ -26,12 +27,7 @@ from celery_strategies.broker.operations.browse import (
     get_fingerprint,
     parse_envelope,
 )
-from celery_strategies.broker.operations.editing import (
-    MAX_LREM_DEPTH,
-    Edit,
-    QueueEditor,
-    StoredMessage,
-)
+from celery_strategies.broker.operations.editing import Edit, QueueEditor, StoredMessage
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import StrategiesError
 from celery_strategies.publishing.limits import get_limit_names

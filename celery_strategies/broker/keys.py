@@ -1,4 +1,4 @@
-"""The Redis keys that Python uses. Scripts use ``lua/lib/keys.lua``; ``docs/architecture.md`` describes them."""
+"""The names of the Redis keys, for Python and for the scripts. ``docs/architecture.md`` describes their contents."""
 
 from __future__ import annotations
 
@@ -6,7 +6,66 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from celery_strategies.broker.constants import KEY_ROOT
 from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueSpec, SubqueueId
+
+#: What follows ``KEY_ROOT`` in each key. A script gets the key ``jobs`` with ``keys.jobs(queue, priority, subqueue)``.
+TEMPLATES = {
+    # Never exists. See ``lua/lib/prelude.lua``.
+    "nothing": "nothing",
+    "queues": "queues",
+    "workers": "workers",
+    "running": "running",
+    "revoked": "revoked",
+    "paused_tasks": "paused_tasks",
+    "problems": "problems",
+    "clock": "clock",
+    "revision": "revision",
+    "pruned": "pruned",
+    "overrides": "overrides",
+    "retention": "retention",
+    "subscriptions": "subscriptions",
+    "partitions": "partitions",
+    "outbox": "outbox",
+    "received": "received",
+    "worker": "worker:<id>",
+    "worker_ids": "worker_ids:<name>",
+    "unknown_since": "unknown_since:<task_id>",
+    "limit": "limit:<limit>",
+    "blocked_queues": "blocked_queues:<limit>",
+    "crashes": "crashes:<digest>",
+    "unique": "unique:<digest>",
+    "generations": "generations:<digest>",
+    "prepaid": "prepaid:<digest>",
+    "audit_log": "audit_log:<stream>",
+    "audited": "audited:<digest>",
+    "foreign_value": "displaced:<key>",
+    "state": "{<queue>}:state",
+    "scheduled": "{<queue>}:scheduled",
+    "dead": "{<queue>}:dead",
+    "consumers": "{<queue>}:consumers",
+    "wakeup": "{<queue>}:wakeup",
+    "classifier": "{<queue>}:classifier",
+    "editor": "{<queue>}:editor",
+    "run_times": "{<queue>}:run_times",
+    "timers": "{<queue>}:timers",
+    "declarations": "{<queue>}:declarations",
+    "unreported": "{<queue>}:unreported",
+    "evictable": "{<queue>}:evictable",
+    "unique_keys": "{<queue>}:unique_keys",
+    "stats": "{<queue>}:stats",
+    "checkpoint": "{<queue>}:stats:<number>",
+    "subqueues": "{<queue>}:subqueues:<priority>",
+    "wait_list": "{<queue>}:wait_list:<limit>",
+    "report_attempts": "{<queue>}:report_attempts:<id>",
+    "jobs": "{<queue>}:jobs:<priority>:<subqueue>",
+    "due": "{<queue>}:due:<priority>:<subqueue>",
+    "scanned": "{<queue>}:scanned:<priority>:<subqueue>",
+    "unblocked": "{<queue>}:unblocked:<priority>:<tenant>",
+}
+#: Matches a parameter of a template.
+PARAMETER = re.compile(r"<(\w+)>")
+_FORMATS = {name: PARAMETER.sub("%s", template) for name, template in TEMPLATES.items()}
 
 
 class KombuNames(NamedTuple):
@@ -32,20 +91,19 @@ class Keys:
     def __init__(self, names: KombuNames = DEFAULT_NAMES) -> None:
         self.names = names
         self.prefix = prefix = names.global_keyprefix
-        self.root = f"{prefix}strategies:"
+        self.root = prefix + KEY_ROOT
         self.unacked = prefix + names.unacked_key
         self.unacked_index = prefix + names.unacked_index_key
-        self.queues = f"{self.root}queues"
-        self.workers = f"{self.root}workers"
-        self.running = f"{self.root}running"
-        self.revoked = f"{self.root}revoked"
-        self.subscriptions = f"{self.root}subscriptions"
-        self.overrides = f"{self.root}overrides"
-        self.retention = f"{self.root}retention"
-        self.partitions = f"{self.root}partitions"
-        self.outbox = f"{self.root}outbox"
-        #: Never exists. See ``lua/lib/prelude.lua``.
-        self.nothing = f"{self.root}nothing"
+        self.queues = self._build("queues")
+        self.workers = self._build("workers")
+        self.running = self._build("running")
+        self.revoked = self._build("revoked")
+        self.subscriptions = self._build("subscriptions")
+        self.overrides = self._build("overrides")
+        self.retention = self._build("retention")
+        self.partitions = self._build("partitions")
+        self.outbox = self._build("outbox")
+        self.nothing = self._build("nothing")
 
     def kombu_list(self, queue: str, priority: int = 0) -> str:
         """Return the key of the list to which Kombu publishes messages of a priority."""
@@ -79,11 +137,11 @@ class Keys:
 
     def worker(self, worker_id: str) -> str:
         """Return the key of the hash with a worker's description and reservations."""
-        return f"{self.root}worker:{worker_id}"
+        return self._build("worker", worker_id)
 
     def worker_ids(self, name: str) -> str:
         """Return the key of the set of the registered workers that have a node name."""
-        return f"{self.root}worker_ids:{name}"
+        return self._build("worker_ids", name)
 
     def parse_worker(self, key: str) -> str:
         """Return the worker id in a result of :meth:`worker`."""
@@ -91,35 +149,35 @@ class Keys:
 
     def limit(self, limit: LimitId) -> str:
         """Return the key of the hash with a limit's rule, rate state and pause."""
-        return f"{self.root}limit:{limit.encode()}"
+        return self._build("limit", limit.encode())
 
     def state(self, queue: str) -> str:
         """Return the key of the hash with a queue's fair share state and lock."""
-        return self._queue_key(queue, "state")
+        return self._build("state", queue)
 
     def subqueues(self, queue: str, priority: int) -> str:
         """Return the key of the sorted set of non-empty subqueues, scored by virtual finish time."""
-        return self._queue_key(queue, f"subqueues:{priority}")
+        return self._build("subqueues", queue, priority)
 
     def jobs(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
         """Return the key of the list with a subqueue's messages."""
-        return self._queue_key(queue, f"jobs:{priority}:{subqueue.encode()}")
+        return self._build("jobs", queue, priority, subqueue.encode())
 
     def due(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
         """Return the key of the list with a subqueue's due and requeued messages, which precede the others."""
-        return self._queue_key(queue, f"due:{priority}:{subqueue.encode()}")
+        return self._build("due", queue, priority, subqueue.encode())
 
     def scanned(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
         """Return the key of the list with the messages that an unfinished scan has taken from :meth:`jobs`."""
-        return self._queue_key(queue, f"scanned:{priority}:{subqueue.encode()}")
+        return self._build("scanned", queue, priority, subqueue.encode())
 
     def unblocked(self, queue: str, priority: int, tenant: str | None) -> str:
         """Return the key of the sorted set of a tenant's throttled subqueues that wait only for the tenant's turn."""
-        return self._queue_key(queue, f"unblocked:{priority}:{SubqueueId(tenant).encode()}")
+        return self._build("unblocked", queue, priority, SubqueueId(tenant).encode())
 
     def jobs_pattern(self) -> str:
         """Return a glob pattern that matches the lists of all subqueues, among other keys."""
-        return self._queue_key("*", "*:[0-9]:*")
+        return self.root + "{*}:*:[0-9]:*"
 
     def parse_jobs(self, key: str) -> tuple[str, int, SubqueueId] | None:
         """Return the queue, priority and subqueue in the key of a subqueue's list, else None."""
@@ -130,48 +188,50 @@ class Keys:
 
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of messages that wait for their ETA."""
-        return self._queue_key(queue, "scheduled")
+        return self._build("scheduled", queue)
 
     def timers(self, queue: str) -> str:
         """Return the key of the sorted set of the limits whose rate or pause holds back a queue's jobs."""
-        return self._queue_key(queue, "timers")
+        return self._build("timers", queue)
 
     def unreported(self, queue: str) -> str:
         """Return the key of the sorted set of the dead letters that must still take Celery's failure path."""
-        return self._queue_key(queue, "unreported")
+        return self._build("unreported", queue)
 
     def dead(self, queue: str) -> str:
         """Return the key of a queue's dead letter stream."""
-        return self._queue_key(queue, "dead")
+        return self._build("dead", queue)
 
     def evictable(self, queue: str) -> str:
         """Return the key of the sorted set of the dead letters that the retention may drop."""
-        return self._queue_key(queue, "evictable")
+        return self._build("evictable", queue)
 
     def unique(self, key: str) -> str:
         """Return the key of the hash that names the job which holds a unique key."""
-        return f"{self.root}unique:{key}"
+        return self._build("unique", key)
 
     def unique_keys(self, queue: str) -> str:
         """Return the key of the sorted set of the unique keys that a queue's jobs hold."""
-        return self._queue_key(queue, "unique_keys")
+        return self._build("unique_keys", queue)
 
     def leases(self, queue: str) -> tuple[str, str]:
         """Return the keys that exist while a queue's backlog is being classified, or scanned by an operator."""
-        return self._queue_key(queue, "classifier"), self._queue_key(queue, "editor")
+        return self._build("classifier", queue), self._build("editor", queue)
 
     def stats(self, queue: str, checkpoint: int | None = None) -> str:
         """Return the key of the hash that counts how a queue's jobs have ended, or of a numbered copy."""
-        return self._queue_key(queue, "stats" if checkpoint is None else f"stats:{checkpoint}")
+        if checkpoint is None:
+            return self._build("stats", queue)
+        return self._build("checkpoint", queue, checkpoint)
 
     def audit_log(self, stream: str) -> str:
         """Return the key of one of the audit log's streams."""
-        return f"{self.root}audit_log:{stream}"
+        return self._build("audit_log", stream)
 
     def wakeup(self, queue: str) -> str:
         """Return the key of the counter that scripts increment to wake idle workers."""
-        return self._queue_key(queue, "wakeup")
+        return self._build("wakeup", queue)
 
-    def _queue_key(self, queue: str, suffix: str) -> str:
-        """Return the name of one of a queue's keys."""
-        return f"{self.root}{{{queue}}}:{suffix}"
+    def _build(self, name: str, *parameters: str | int) -> str:
+        """Return the key for a template and its parameters."""
+        return self.root + _FORMATS[name] % parameters

@@ -14,6 +14,17 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 from kombu.utils import json as kombu_json
 
+from celery_strategies.broker.constants import (
+    BROADCAST_PREFIX,
+    ID_SEPARATOR,
+    LAST_PRIORITY,
+    MARKER_BYTE,
+    MARKER_FIELD,
+    RETENTION_MAX_AGE,
+    RETENTION_MAX_BYTES,
+    RETENTION_MAX_JOBS,
+    SEQUENCE_HEADER,
+)
 from celery_strategies.settings import (
     ALL_TENANTS,
     DEFAULT_PRIORITY_STEPS,
@@ -23,9 +34,7 @@ from celery_strategies.settings import (
 )
 
 #: Every priority that Kombu supports, highest first.
-ALL_PRIORITIES = tuple(range(10))
-#: Separates the parts of an identifier. Tenant names cannot contain it.
-_ID_SEPARATOR = "\n"
+ALL_PRIORITIES = tuple(range(LAST_PRIORITY + 1))
 _PAUSE_PREFIX = "pause of "
 #: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
 STARVATION_SECONDS = 60
@@ -57,12 +66,12 @@ class QueueSpec(NamedTuple):
 
 def get_broadcast_queue(worker_id: str) -> QueueSpec:
     """Return the queue that holds one worker's copies of broadcast messages."""
-    return QueueSpec(f"broadcast@{worker_id}", (0,))
+    return QueueSpec(BROADCAST_PREFIX + worker_id, (0,))
 
 
 def is_broadcast_queue(name: str) -> bool:
     """Return whether a queue is a result of :func:`get_broadcast_queue`."""
-    return name.startswith(get_broadcast_queue("").name)
+    return name.startswith(BROADCAST_PREFIX)
 
 
 class DeliveryTag(NamedTuple):
@@ -134,7 +143,7 @@ class LimitId(NamedTuple):
     def encode(self) -> str:
         """Return the identifier as used in Redis, such as ``task:crm`` or ``queue:emails``."""
         parts = [part for part in (self.queue, self.name) if part is not None]
-        return f"{self.scope}:{_ID_SEPARATOR.join(parts)}"
+        return f"{self.scope}:{ID_SEPARATOR.join(parts)}"
 
     @classmethod
     def parse(cls, text: str) -> LimitId:
@@ -142,7 +151,7 @@ class LimitId(NamedTuple):
         scope, _, target = text.partition(":")
         if scope == "task":
             return cls.for_task(target)
-        parts = target.rsplit(_ID_SEPARATOR, 1) if scope in ("tenant", "retry") else [target]
+        parts = target.rsplit(ID_SEPARATOR, 1) if scope in ("tenant", "retry") else [target]
         return cls(cast("LimitScope", scope), *parts)
 
 
@@ -157,12 +166,12 @@ class SubqueueId(NamedTuple):
     def encode(self) -> str:
         """Return the identifier as used in Redis."""
         tenant = self.tenant or ""
-        return tenant + _ID_SEPARATOR + self.limit.encode() if self.limit else tenant
+        return tenant + ID_SEPARATOR + self.limit.encode() if self.limit else tenant
 
     @classmethod
     def parse(cls, text: str) -> SubqueueId:
         """Parse the result of :meth:`encode`."""
-        tenant, _, limit = text.partition(_ID_SEPARATOR)
+        tenant, _, limit = text.partition(ID_SEPARATOR)
         return cls(tenant or None, LimitId.parse(limit) if limit else None)
 
 
@@ -204,12 +213,12 @@ class UniqueMarker(NamedTuple):
     @staticmethod
     def may_be_in(raw: bytes) -> bool:
         """Return whether a serialized message ends like one with a marker. Any other ends with two braces."""
-        return raw.endswith(b'"}')
+        return len(raw) > 1 and raw[-2] == MARKER_BYTE
 
     @classmethod
     def from_envelope(cls, envelope: Envelope) -> UniqueMarker | None:
         """Return the marker of a message, if it has a valid one."""
-        text = envelope.get("unique")
+        text = envelope.get(MARKER_FIELD)
         match = isinstance(text, str) and re.fullmatch(r"(\w+) (\w+) (start|end|debounce)", text)
         return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None
 
@@ -266,9 +275,6 @@ class QueueOptions:
         return cls(**options)
 
 
-#: The header of a retry that holds the ``sequence_id`` of the job that has published it. A retry that arrives in that
-#: sequence goes to its front. In any other, it is a new job.
-SEQUENCE_HEADER = "x-strategies-sequence"
 #: The header that numbers the jobs of a debounce key in the order of their calls. A retry inherits it.
 GENERATION_HEADER = "x-strategies-generation"
 #: The message property with the Unix time at which a job first raised ``Backoff``.
@@ -492,9 +498,9 @@ class Retention(NamedTuple):
         max_age: Seconds since a job has failed.
     """
 
-    max_jobs: int = 10_000
-    max_bytes: int = 50_000_000
-    max_age: int = 30 * 86_400
+    max_jobs: int = RETENTION_MAX_JOBS
+    max_bytes: int = RETENTION_MAX_BYTES
+    max_age: int = RETENTION_MAX_AGE
 
 
 class RecoveredJobs(NamedTuple):

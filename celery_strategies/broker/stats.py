@@ -15,12 +15,13 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
 from celery_strategies.broker.batching import execute_batched
+from celery_strategies.broker.constants import (
+    CHECKPOINT_INTERVAL_MS,
+    MAX_TASK_NAME_BYTES,
+    WINDOW_MS,
+)
 from celery_strategies.broker.store import Store
 
-#: As in ``lua/lib/stats.lua``.
-CHECKPOINT_INTERVAL_MS, WINDOW_MS = 30_000, 300_000
-#: Longer task names are cut, so that an outcome fits into the slot table.
-MAX_TASK_NAME_BYTES = 200
 #: The upper bounds of the run time buckets, in seconds.
 RUNTIME_BOUNDS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),

@@ -14,6 +14,7 @@ from kombu.utils import json as kombu_json
 
 from celery_strategies.broker.client import PAGE_SIZE
 from celery_strategies.broker.connection import Reply, ResponseError
+from celery_strategies.broker.constants import UNREGISTER_BATCH_SIZE
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
@@ -43,9 +44,6 @@ from celery_strategies.cluster.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.settings import Strategy
 
 logger = logging.getLogger(__name__)
-
-#: As in ``lua/unregister.lua``.
-UNREGISTER_BATCH_SIZE = 25
 
 
 class Store(QueueOperations):

@@ -20,10 +20,10 @@ from celery.worker.state import task_ready
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
     GENERATION_HEADER,
-    SEQUENCE_HEADER,
     Failure,
     FailureCause,
     LimitId,

@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
+from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.validation import suppress_unless_strict
 from celery_strategies.settings import Settings, validate_name
@@ -25,10 +26,6 @@ from celery_strategies.upstream import task_stack
 
 Headers: TypeAlias = dict[str, object]
 
-#: Weights are bounded because a weight such as 1e-17 would exhaust the floating-point precision
-#: of the queue's virtual time.
-MIN_WEIGHT = 1e-6
-MAX_WEIGHT = 1e6
 
 #: The settings whose resolvers are running in this context, to detect recursion.
 _active_resolvers: ContextVar[tuple[str, ...]] = ContextVar("active_resolvers", default=())

@@ -10,13 +10,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
+from celery_strategies.broker.constants import HEARTBEATS_PER_REFRESH
 from celery_strategies.broker.models import RecoveredJobs
 from celery_strategies.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)
 
-#: The reservations are refreshed within this many heartbeat intervals. As in ``broker/lua/heartbeat.lua``.
-HEARTBEATS_PER_REFRESH = 8
 #: One worker in the fleet checks the running jobs of all limits once in this many heartbeat intervals.
 HEARTBEATS_PER_PRUNE = 20
 #: Seconds between two runs of Kombu's recovery for stock workers.

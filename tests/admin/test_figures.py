@@ -9,8 +9,9 @@ import pytest
 
 from celery_strategies.admin import Control, check_jobs, collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.broker.constants import CHECKPOINT_INTERVAL_MS
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.broker.stats import CHECKPOINT_INTERVAL_MS, encode_outcome, get_stats
+from celery_strategies.broker.stats import encode_outcome, get_stats
 from celery_strategies.settings import LimitRule
 from tests.broker.conftest import set_clock  # noqa: F401
 

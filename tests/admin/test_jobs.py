@@ -12,8 +12,8 @@ import pytest
 
 from celery_strategies.admin import Control, Jobs, JobSelector, JobState, collect_snapshot, connect
 from celery_strategies.admin.search import Search
+from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import (
-    SEQUENCE_HEADER,
     Placement,
     QueueOptions,
     QueueSpec,

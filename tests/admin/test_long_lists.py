@@ -9,9 +9,9 @@ import pytest
 
 from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot, iter_audit_log
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.constants import MAX_LREM_DEPTH
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, MessageReader
-from celery_strategies.broker.operations.editing import MAX_LREM_DEPTH
 from celery_strategies.broker.operations.queries import get_kombu_lists
 
 COUNT = 3 * MAX_LREM_DEPTH

@@ -11,9 +11,9 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
-    SEQUENCE_HEADER,
     DeliveryTag,
     JobProgress,
     LimitId,

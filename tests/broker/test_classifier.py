@@ -9,7 +9,8 @@ from collections import defaultdict
 import pytest
 
 from celery_strategies.admin.messages import summarize_message
-from celery_strategies.broker.models import SEQUENCE_HEADER, QueueOptions, QueueSpec, SubqueueId
+from celery_strategies.broker.constants import SEQUENCE_HEADER
+from celery_strategies.broker.models import QueueOptions, QueueSpec, SubqueueId
 from tests.broker.fleet import FAIR, KEYS, Fleet
 
 #: Custom headers that look alike, or that hide a tenant's name in the wrong place.

@@ -6,6 +6,8 @@ import re
 
 import pytest
 
+from celery_strategies.broker import scripts
+from celery_strategies.broker.keys import TEMPLATES
 from celery_strategies.broker.models import DeliveryTag, LimitId, QueueOptions, SubqueueId
 from celery_strategies.broker.scripts import (
     PRODUCER_SCRIPTS,
@@ -23,7 +25,19 @@ def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
         assert f"\n-- {section}: " in read_source(name)
     first_call = re.search(r"redis\.call\(.*", load_script(name).source)[0]
     command = "LPUSHX" if name in PRODUCER_SCRIPTS else "DEL"
-    assert first_call.startswith(f"redis.call('{command}', ARGV[1] .. 'strategies:nothing'")
+    assert first_call.startswith(f"redis.call('{command}', KEYS[#KEYS]")
+
+
+@pytest.mark.parametrize(
+    "name", ["constants.LOCK_TLL_MS", "models.Placement.BACK", "kombu_names.sepp", "keys.wokers"]
+)
+def test_a_script_with_a_misspelled_name_cannot_be_loaded(name, monkeypatch):
+    body = f"local keys = require('keys')\nreturn {name}"
+    monkeypatch.setattr(
+        scripts, "read_source", lambda file: body if file == name else read_source(file)
+    )
+    with pytest.raises((AttributeError, KeyError), match=name.rpartition(".")[2]):
+        load_script(name)
 
 
 def test_only_the_broker_sends_redis_commands():
@@ -34,10 +48,7 @@ def test_only_the_broker_sends_redis_commands():
 
 def test_the_architecture_page_describes_every_key():
     page = (ROOT / "docs" / "architecture.md").read_text()
-    names = re.findall(r"(?:keyed_by_\w+\(|root \.\. )'(\w+)'", read_source("lib/keys"))
-    names += re.findall(
-        r"\{self\.root\}(\w+)", (ROOT / "celery_strategies/broker/keys.py").read_text()
-    )
+    names = [re.match(r"(?:\{<queue>\}:)?(\w+)", template)[1] for template in TEMPLATES.values()]
     assert len(names) > 15
     assert [name for name in names if not re.search(rf"\| `(\{{q\}}:)?{name}[:`]", page)] == []
 

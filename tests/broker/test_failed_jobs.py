@@ -6,7 +6,6 @@ import pytest
 
 from celery_strategies.broker.models import FailureCause, QueueSpec, RaisedError, Retention
 from celery_strategies.broker.operations.queries import get_retention
-from celery_strategies.broker.scripts import read_source
 from tests.broker.fleet import Fleet, build_message, get_name
 
 
@@ -26,9 +25,8 @@ def get_kept(fleet: Fleet) -> tuple[str, int]:
     return " ".join(names), int(fleet.client.hget("strategies:{jobs}:state", "evicted") or 0)
 
 
-def test_the_scripts_and_python_have_the_same_defaults(fleet: Fleet):
+def test_the_retention_has_defaults(fleet: Fleet):
     assert get_retention(fleet.store) == (10000, 50000000, 30 * 86400)
-    assert "= 10000, 50000000, 30 * 86400\n" in read_source("lib/dead_letters")
 
 
 def test_a_failure_is_kept_together_with_its_ack(fleet: Fleet):

@@ -6,11 +6,8 @@ import json
 
 import pytest
 
-from celery_strategies.broker.models import (
-    SEQUENCE_HEADER,
-    QueueOptions,
-    RequeueReason,
-)
+from celery_strategies.broker.constants import SEQUENCE_HEADER
+from celery_strategies.broker.models import QueueOptions, RequeueReason
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import Fleet, build_message
 from tests.support.waiting import wait_until

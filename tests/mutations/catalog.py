@@ -34,7 +34,9 @@ MUTATIONS = {
         "previous and acked_tag == ''",
     ),
     "recovery-drops-unstarted-job": Mutation(
-        "broker/lua/unregister.lua", "progress ~= 'finished' and", "progress == 'started' and"
+        "broker/lua/unregister.lua",
+        "progress ~= models.JobProgress.FINISHED and",
+        "progress == models.JobProgress.STARTED and",
     ),
     "recovery-reruns-acked-job": Mutation(
         "broker/lua/unregister.lua",
@@ -50,7 +52,9 @@ MUTATIONS = {
         "broker/lua/unregister.lua", "started_count == 1", "started_count >= 1"
     ),
     "group-blocks-one-priority": Mutation(
-        "broker/lua/lib/subqueues.lua", "and '0123456789' or priority", "and priority or priority"
+        "broker/lua/lib/subqueues.lua",
+        "and constants.PRIORITY_DIGITS or priority",
+        "and priority or priority",
     ),
     "purge-strands-next-waiter": Mutation(
         "broker/lua/lib/subqueues.lua", "limits.mark_changed(limit_id)"

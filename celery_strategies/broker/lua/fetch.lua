@@ -17,8 +17,6 @@ local call = commands.call
 
 local worker_id, slot, acked_tag, strategy, sequence, outcome = unpack(ARGV, 2, 7)
 local FIRST_QUEUE_ARGUMENT = 8
--- Only a message with a unique key has this before its last byte.
-local QUOTE = 34
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
@@ -171,7 +169,7 @@ local function reserve_next()
     local message, reservation = pop_queue(position)
     if message then
       reservation.queue, reservation.tag = queue_names[position], tag
-      if message:byte(-2) == QUOTE then
+      if message:byte(-2) == constants.MARKER_BYTE then
         message = require('unique').on_reserved(reservation, message)
       end
       reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)

@@ -17,8 +17,6 @@ local worker_id, digest, renew_locks, encoded_info, task_names = ARGV[2], ARGV[3
 local FIRST_OPTIONS_ARGUMENT = 7
 local worker_key, now = keys.worker(worker_id), clock.now_ms
 
--- As in sidecar/recoverer.py.
-local HEARTBEATS_PER_REFRESH = 8
 -- How long a new worker waits before it recovers others, in case it is the first to reach a server that was down.
 local STARTUP_GRACE_MS = 1000
 -- For how long a problem is passed to the workers after it last occurred.
@@ -64,7 +62,7 @@ local function renew_lease(interval_ms)
   if missed_heartbeat and (silence_ms or 0) >= 0 then
     grace_until = math.max(grace_until, now + math.min(silence_ms or STARTUP_GRACE_MS, lease_ms))
   end
-  local visibility_seconds = math.ceil((lease_ms + HEARTBEATS_PER_REFRESH * interval_ms) / 1000)
+  local visibility_seconds = math.ceil((lease_ms + constants.HEARTBEATS_PER_REFRESH * interval_ms) / 1000)
   local times = { 'heartbeat_at', now, 'interval_ms', interval_ms, 'lease_ms', lease_ms, 'grace_until', grace_until }
   call('HSET', worker_key, 'visibility_seconds', visibility_seconds, unpack(times))
   call('ZADD', keys.workers, now + lease_ms, worker_id)
@@ -88,7 +86,7 @@ end
 -- does not notice an outage between two of its heartbeats. So it ignores the leases that have ended in that time, whose
 -- workers may be about to reconnect.
 local function find_stale_workers(interval_ms)
-  local stale, latest = {}, now - (interval_ms - workers.MIN_INTERVAL_MS)
+  local stale, latest = {}, now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
   for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
     stale[id] = workers.get_info(id).name or id
   end
@@ -122,7 +120,7 @@ if encoded_info then
 end
 local fleet_size = call('ZCARD', keys.workers)
 -- Locks expire after two seconds, and a standby for one of them must be ready as soon.
-local interval_ms = #registration.single_active > 0 and workers.MIN_INTERVAL_MS or registration.interval_ms
+local interval_ms = #registration.single_active > 0 and constants.MIN_HEARTBEAT_INTERVAL_MS or registration.interval_ms
 local may_recover = renew_lease(interval_ms)
 return cjson.encode({
   lease_id = lease_id,

@@ -18,9 +18,6 @@ local subqueues = require('subqueues')
 
 local call = commands.call
 
--- The end of a message has its unique delivery tag. As in browse.py.
-local FINGERPRINT_BYTES = 1000
-
 -- Return the next message of the tenant whose turn it is in a priority, or nil.
 local function peek_subqueues(queue, priority)
   local tenant = fair_share.peek(queue, priority)
@@ -59,7 +56,7 @@ local function observe_next_job(queue, priorities)
     return 0
   end
   budget.spend(message)
-  local fingerprint = redis.sha1hex(message:sub(-FINGERPRINT_BYTES))
+  local fingerprint = redis.sha1hex(message:sub(-constants.FINGERPRINT_BYTES))
   local previous, since = unpack(call('HMGET', state, 'next_job', 'next_job_since'))
   if previous == fingerprint and (tonumber(since) or math.huge) <= clock.now_ms then
     return clock.now_ms - since

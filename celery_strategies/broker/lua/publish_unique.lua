@@ -20,8 +20,6 @@ local key, queue, hash = request.key, request.queue, keys.unique(request.key)
 local CLOCK_TOLERANCE_MS = 60000
 -- For how long a job in Kombu's list holds its key if nothing shows whether a stock consumer has taken the job.
 local MAX_LISTED_MS = 3600000
--- As in stats.py.
-local MAX_TASK_NAME_BYTES = 200
 
 local token, id, holder_queue, list, listed_at, expires_at, deadline =
   unpack(call('HMGET', hash, 'token', 'id', 'queue', 'list', 'listed_at', 'expires_at', 'deadline'))
@@ -31,13 +29,14 @@ local is_reserved = token and unique.is_reserved(key, holder_queue)
 -- message does not show its age, the holder is presumed to have left after some time.
 local function has_left_list()
   local next_message = commands.call_list('LINDEX', list, -1)
-  local sent_at = next_message and tonumber(next_message:sub(-1000):match('"sent_at": ?([%d.]+)'))
+  local pattern = '"' .. constants.SENT_AT_PROPERTY .. '": ?([%d.]+)'
+  local sent_at = next_message and tonumber(next_message:sub(-1000):match(pattern))
   if sent_at and 1000 * sent_at <= listed_at + CLOCK_TOLERANCE_MS then
     return false
   elseif next_message and not sent_at then
     return clock.now_ms > listed_at + MAX_LISTED_MS
   end
-  for priority = 0, 9 do
+  for priority = 0, constants.LAST_PRIORITY do
     local kombu_list, scanned = scans.get_lists(holder_queue, 'kombu', priority)
     if kombu_list == list then
       return call('EXISTS', scanned) == 0 -- An operator's scan moves messages there.
@@ -65,7 +64,8 @@ local function build_message(message_token, task_id)
     end)
     message = message:gsub('"generation' .. request.token .. '"', call('HGET', hash, 'generation') or '0')
   end
-  return message:sub(1, -2) .. ', "unique": "' .. key .. ' ' .. message_token .. ' ' .. request.mode .. '"}'
+  local marker = key .. ' ' .. message_token .. ' ' .. request.mode
+  return message:sub(1, -2) .. ', "' .. constants.MARKER_FIELD .. '": "' .. marker .. '"}'
 end
 
 -- Make this call's message the holder of the key.
@@ -86,7 +86,7 @@ if is_taken and request.kind == 'call' then
     call('HSET', hash, 'pending', build_message(token, id), 'due_at', due_at)
     call('PEXPIRE', hash, math.max(call('PTTL', hash), clock.DAY_MS + math.ceil(request.delay_ms)))
   end
-  stats.record(queue, '0 merged::' .. request.task:sub(1, MAX_TASK_NAME_BYTES))
+  stats.record(queue, '0 merged::' .. request.task:sub(1, constants.MAX_TASK_NAME_BYTES))
   return { id, is_reserved and 1 or 0 }
 end
 

@@ -15,18 +15,20 @@ local MAX_CRASHES_AT_FRONT = 5
 if not reservation then
   return 0
 end
-local message, started = reservations.get_message(reservation), reason ~= 'not_started'
+local message, started = reservations.get_message(reservation), reason ~= models.RequeueReason.NOT_STARTED
 local failure
 if message then
   message = started and messages.mark_redelivered(message) or message
-  local crashes = (reason == 'crashed' or reason == 'failed') and dead_letters.record_crash(message) or 0
+  local has_failed = reason == models.RequeueReason.FAILED
+  local crashes = (has_failed or reason == models.RequeueReason.CRASHED) and dead_letters.record_crash(message) or 0
   failure = dead_letters.get_poison_reason(crashes, max_deliveries)
   if started and reservations.is_acked(reservation.tag) then
     failure = 'worker lost: the job was interrupted after it had started and was acked'
   end
-  local may_recur = reason == 'rejected' or reason == 'failed' or crashes > MAX_CRASHES_AT_FRONT
+  local may_recur = has_failed or reason == models.RequeueReason.REJECTED or crashes > MAX_CRASHES_AT_FRONT
   if failure then
-    dead_letters.add(reservation, message, { reason = failure, cause = 'worker_lost', started = true })
+    local details = { reason = failure, cause = models.FailureCause.WORKER_LOST, started = true }
+    dead_letters.add(reservation, message, details)
   elseif may_recur and not reservation.ordered then
     subqueues.push_to_kombu(reservation.queue, reservation.priority, message)
   else

@@ -17,12 +17,12 @@ if not reservation then
   return 0
 end
 local message = reservations.get_message(reservation)
-if message and placement == 'keep_position' and reservation.ordered then
+if message and placement == models.Placement.KEEP_POSITION and reservation.ordered then
   local limit_id = ids.retry_limit(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
   limit_rules.pause(limit_id, math.ceil(clock.precise_ms + delay_ms))
   settlement.throttle(reservation, message, limit_id)
 elseif message then
-  scheduled.add(reservation, message, due_ms, placement == 'kombu_list')
+  scheduled.add(reservation, message, due_ms, placement == models.Placement.KOMBU_LIST)
 end
 settlement.release(reservation, false)
 limits.finish()

@@ -57,7 +57,7 @@ end
 if ARGV[4] == '0' and priority == '0' and options.needs_unblock then
   options.needs_unblock = 'in progress' -- A change of the options sets it to true again.
   queues.save_options(queue, options)
-elseif cursor == '0' and priority == '9' and options.needs_unblock == 'in progress' then
+elseif cursor == '0' and tonumber(priority) == constants.LAST_PRIORITY and options.needs_unblock == 'in progress' then
   options.needs_unblock = nil
   queues.save_options(queue, options)
 end

@@ -23,8 +23,6 @@ local workers = require('workers')
 local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
 local known_progress = ARGV[5] ~= '' and cjson.decode(ARGV[5])
 local given_tags = ARGV[6] ~= '' and cjson.decode(ARGV[6])
--- As in store.py.
-local BATCH_SIZE = 25
 
 local lease_expiry = tonumber(call('ZSCORE', keys.workers, worker_id))
 if not lease_expiry or only_if_stale and lease_expiry > clock.now_ms then
@@ -34,13 +32,15 @@ local worker_key, info = keys.worker(worker_id), workers.get_info(worker_id)
 -- A worker that is killed during its shutdown counts against no job: a long job may outlast many deploys.
 local crashed = max_deliveries and not info.stopping
 
--- Return how far a reserved job got: 'not_started', 'started' or 'finished'. Without a report, it may have started.
+-- Return how far a reserved job got, as a JobProgress. Without a report, it may have started.
 local function get_progress(reservation)
   if not known_progress then
-    return 'started'
+    return models.JobProgress.STARTED
   end
   -- The report has each slot's last job. Another one is either newer, or else acked and older.
-  return known_progress[reservation.tag] or reservations.is_acked(reservation.tag) and 'finished' or 'not_started'
+  return known_progress[reservation.tag]
+    or reservations.is_acked(reservation.tag) and models.JobProgress.FINISHED
+    or models.JobProgress.NOT_STARTED
 end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
@@ -50,7 +50,7 @@ for _, tag in ipairs(given_tags or {}) do
 end
 for _, reservation in ipairs(held) do
   fetched_at[reservation] = select(3, reservations.parse_tag(reservation.tag))
-  started_count = started_count + (get_progress(reservation) == 'started' and 1 or 0)
+  started_count = started_count + (get_progress(reservation) == models.JobProgress.STARTED and 1 or 0)
 end
 table.sort(held, function(a, b)
   return fetched_at[a] > fetched_at[b]
@@ -75,7 +75,7 @@ end
 -- returns true. Its dead letters stay.
 local function delete_broadcast_queue()
   local queue = ids.broadcast_queue(worker_id)
-  if backlog.delete_batch(queue, '0', BATCH_SIZE) > 0 then
+  if backlog.delete_batch(queue, '0', constants.UNREGISTER_BATCH_SIZE) > 0 then
     return false
   end
   call('DEL', keys.state(queue), keys.wakeup(queue), keys.timers(queue), keys.unreported(queue))
@@ -90,27 +90,28 @@ local function delete_broadcast_queue()
 end
 
 local settled, requeued, failed = 0, 0, 0
-while settled < math.min(#held, BATCH_SIZE) and budget.has_remaining() do
+while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_remaining() do
   settled = settled + 1
   local reservation = held[settled]
   local progress = get_progress(reservation)
-  local message = progress ~= 'finished' and reservations.get_message(reservation)
+  local message = progress ~= models.JobProgress.FINISHED and reservations.get_message(reservation)
   if not message then
     unique.finish(reservation)
   else
     budget.spend(message)
     budget.spend(message) -- Marking and hashing the message take as long as moving it.
-    message = progress == 'started' and messages.mark_redelivered(message) or message
-    local reason = progress == 'started' and get_failure_reason(reservation, message)
+    message = progress == models.JobProgress.STARTED and messages.mark_redelivered(message) or message
+    local reason = progress == models.JobProgress.STARTED and get_failure_reason(reservation, message)
     if reason then
-      dead_letters.add(reservation, message, { reason = reason, cause = 'worker_lost', started = true })
+      local details = { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true }
+      dead_letters.add(reservation, message, details)
       failed = failed + 1
     else
       settlement.requeue_front(reservation, message)
       requeued = requeued + 1
     end
   end
-  settlement.release(reservation, progress ~= 'not_started')
+  settlement.release(reservation, progress ~= models.JobProgress.NOT_STARTED)
   -- Otherwise the last batch would have to read such a field for every slot.
   call('HDEL', worker_key, select(2, reservations.parse_tag(reservation.tag)) .. ':sequence')
 end

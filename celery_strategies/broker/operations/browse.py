@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched
+from celery_strategies.broker.constants import FINGERPRINT_BYTES, SCAN_BATCH_SIZE
 from celery_strategies.broker.models import (
     DeliveryTag,
     Envelope,
@@ -18,10 +19,8 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.store import Store
 
-#: The bounds of one read. The number is ``BATCH_SIZE`` in ``lua/lib/scans.lua``.
-MAX_BATCH_SIZE, MAX_BATCH_BYTES = 500, 500_000
-#: As in ``lua/maintain_queues.lua``.
-FINGERPRINT_BYTES = 1000
+#: The most bytes of one read.
+MAX_BATCH_BYTES = 500_000
 
 
 class QueuedMessage(NamedTuple):
@@ -97,13 +96,13 @@ class MessageReader:
     def __init__(self, store: Store) -> None:
         self.store = store
         self._execute = store.connection.execute
-        self._batch_size = min(8, MAX_BATCH_SIZE)
+        self._batch_size = min(8, SCAN_BATCH_SIZE)
 
     def _adapt(self, messages: Sequence[bytes]) -> None:
         """Choose the size of the next batch."""
         if messages:
             fitting = MAX_BATCH_BYTES // max(1, *map(len, messages))
-            self._batch_size = max(2, min(fitting, 2 * self._batch_size, MAX_BATCH_SIZE))
+            self._batch_size = max(2, min(fitting, 2 * self._batch_size, SCAN_BATCH_SIZE))
 
     def read_front(self, job_list: JobList, offset: int = 0) -> list[bytes]:
         """Return a batch of a list's messages in fetch order, skipping the first *offset*."""

@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeAlias
 
 from celery_strategies.broker import transfers
 from celery_strategies.broker.connection import REDIS_ERRORS, Argument
+from celery_strategies.broker.constants import MAX_LREM_DEPTH
 from celery_strategies.broker.models import LimitId, QueueSpec
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import (
@@ -27,8 +28,6 @@ from celery_strategies.broker.operations.browse import (
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.store import Store
 
-#: How far from the front of a list a job can be removed directly. As in ``lua/edit_jobs.lua``.
-MAX_LREM_DEPTH = 1000
 #: Jobs for each script call.
 EDIT_BATCH_SIZE = 50
 #: Seconds to wait while another caller holds a lease.

@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker.batching import execute_batched, scan_keys
 from celery_strategies.broker.connection import Argument
+from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     LimitId,
@@ -27,8 +28,6 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule
 
-#: As in ``lua/lib/locks.lua``.
-LOCK_TTL_MS = 2000
 #: Seconds to spend on scanning for Kombu's bindings, since the database may have millions of other keys.
 BINDING_SCAN_TIMEOUT = 0.25
 

@@ -12,7 +12,7 @@ local backlog = {}
 function backlog.delete_batch(queue, priorities, batch_size)
   local remaining, deleted = batch_size, call('ZCARD', keys.scheduled(queue))
   call('UNLINK', keys.scheduled(queue))
-  for priority = 0, 9 do
+  for priority = 0, constants.LAST_PRIORITY do
     local list, index = keys.kombu_list(queue, priority), keys.subqueues(queue, priority)
     local length = priorities:find(priority) and commands.call_list('LLEN', list)
     if length then

@@ -15,8 +15,6 @@ local classifier = {}
 -- Small messages are read this many at a time. Their size is unknown until then, so a call may read, but not move, as
 -- many large ones beyond its byte budget.
 local MAX_READ, MAX_SMALL_BYTES = 32, 10000
--- Only a message with a unique key has this before its last byte.
-local QUOTE = 34
 
 -- The messages of one call that are bound for the back of their tenants' subqueues.
 local Batch = {}
@@ -93,7 +91,7 @@ local function fill_batch(batch, list, limit)
     for i = #chunk, 1, -1 do
       local message = chunk[i]
       batch:add(message)
-      if message:byte(-2) == QUOTE then
+      if message:byte(-2) == constants.MARKER_BYTE then
         require('unique').on_classified(message)
       end
       count = count + 1

@@ -14,8 +14,6 @@ local workers = require('workers')
 
 local dead_letters = {}
 
--- As Retention in models.py.
-local DEFAULT_MAX_JOBS, DEFAULT_MAX_BYTES, DEFAULT_MAX_AGE_SECONDS = 10000, 50000000, 30 * 86400
 -- How many more letters this call may drop. A later call continues.
 local evictions_left = 100
 
@@ -41,8 +39,8 @@ end
 -- Return a queue's retention limits: jobs, bytes and milliseconds.
 local function get_retention()
   local jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
-  local age_ms = 1000 * (tonumber(age) or DEFAULT_MAX_AGE_SECONDS)
-  return tonumber(jobs) or DEFAULT_MAX_JOBS, tonumber(bytes) or DEFAULT_MAX_BYTES, age_ms
+  local age_ms = 1000 * (tonumber(age) or constants.RETENTION_MAX_AGE)
+  return tonumber(jobs) or constants.RETENTION_MAX_JOBS, tonumber(bytes) or constants.RETENTION_MAX_BYTES, age_ms
 end
 
 -- Delete a letter and all references to it. Returns its fields, or nil if the stream has no such entry.
@@ -131,7 +129,7 @@ function dead_letters.add(reservation, message, failure)
   end
   unique.finish(reservation)
   local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
-  if failure.cause == 'reported' then
+  if failure.cause == models.FailureCause.REPORTED then
     dead_letters.make_evictable(queue, entry_id, letter)
   else
     call('ZADD', keys.unreported(queue), 0, entry_id)

@@ -1,10 +1,9 @@
 -- Build and parse the identifiers of limits and subqueues. models.py has the Python side.
--- The separator is a line break, which tenant names cannot contain.
 local ids = {
   -- The tenant of jobs without a tenant header.
   NO_TENANT = '',
   -- A hash field that cannot collide with a tenant name.
-  ALL_TENANTS = '\n',
+  ALL_TENANTS = constants.ID_SEPARATOR,
 }
 
 -- Return the id of the limit on a whole queue.
@@ -14,12 +13,12 @@ end
 
 -- Return the id of the limit on one tenant or group of a queue.
 function ids.tenant_limit(queue, tenant)
-  return 'tenant:' .. queue .. '\n' .. tenant
+  return 'tenant:' .. queue .. constants.ID_SEPARATOR .. tenant
 end
 
 -- Return the id of an ordered sequence. Workers copy it to a header of the retries of the sequence's jobs.
 function ids.sequence(queue, priority, tenant)
-  return queue .. '\n' .. priority .. ':' .. tenant
+  return queue .. constants.ID_SEPARATOR .. priority .. ':' .. tenant
 end
 
 -- Return the id of the limit whose pause delays the first job of an ordered sequence until its retry is due.
@@ -32,7 +31,7 @@ end
 function ids.parse_limit(limit_id)
   local scope, target = limit_id:match('^(%a+):(.*)$')
   if scope == 'tenant' then
-    return scope, target:match('^(.*)\n([^\n]*)$')
+    return scope, target:match('^(.*)' .. constants.ID_SEPARATOR .. '(.*)$')
   end
   return scope, (scope == 'queue' or scope == 'tenants') and target or nil
 end
@@ -40,7 +39,7 @@ end
 -- Return the id of the subqueue for a tenant's jobs that a task limit throttles. The id of the subqueue for the
 -- tenant's other jobs is the tenant name.
 function ids.throttled_subqueue(tenant, limit_id)
-  return tenant .. '\n' .. limit_id
+  return tenant .. constants.ID_SEPARATOR .. limit_id
 end
 
 -- Return a subqueue's tenant and, for a throttled subqueue, the task limit id. A nil subqueue has NO_TENANT.
@@ -48,8 +47,11 @@ function ids.parse_subqueue(subqueue)
   if not subqueue then
     return ids.NO_TENANT, nil
   end
-  local tenant, limit_id = subqueue:match('^([^\n]*)\n(.*)$')
-  return tenant or subqueue, limit_id
+  local position = subqueue:find(constants.ID_SEPARATOR, 1, true)
+  if not position then
+    return subqueue, nil
+  end
+  return subqueue:sub(1, position - 1), subqueue:sub(position + 1)
 end
 
 -- Return the wait list member for a subqueue in a priority.
@@ -64,7 +66,7 @@ end
 
 -- Return the name of the queue that holds a worker's copies of broadcast messages.
 function ids.broadcast_queue(worker_id)
-  return 'broadcast@' .. worker_id
+  return constants.BROADCAST_PREFIX .. worker_id
 end
 
 return ids

@@ -177,7 +177,7 @@ end
 function limits.finish()
   limits.unblock_changed()
   for queue in pairs(fair_share.activated_queues) do
-    for priority = 0, 9 do
+    for priority = 0, constants.LAST_PRIORITY do
       if fair_share.peek(queue, priority) then
         queues.wake_workers(queue)
         break

@@ -11,9 +11,6 @@ local workers = require('workers')
 
 local locks = {}
 
--- How long an owner without a running job keeps the lock if it does not renew it.
-local LOCK_TTL_MS = 2000
-
 -- Return the fencing token (a string) under which a worker may fetch, or nil if a job is running, another worker holds
 -- the lock, or the worker is a standby. Writes nothing: the lock is acquired only together with a job.
 function locks.check(queue, worker_id)
@@ -25,7 +22,7 @@ function locks.check(queue, worker_id)
   elseif owner == worker_id and tonumber(token) then
     return token
   end
-  local is_fresh = owner and math.abs(clock.now_ms - (tonumber(renewed_at) or 0)) < LOCK_TTL_MS
+  local is_fresh = owner and math.abs(clock.now_ms - (tonumber(renewed_at) or 0)) < constants.LOCK_TTL_MS
   if is_fresh and call('EXISTS', keys.worker(owner)) == 1 then
     return nil
   end

@@ -4,11 +4,8 @@ local ids = require('ids')
 
 local messages = {}
 
-local MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
--- As in stats.py.
-local MAX_TASK_NAME_BYTES = 200
--- As in models.py.
-local SEQUENCE_HEADER = 'x-strategies-sequence'
+-- Matches the characters that a tenant's name cannot contain.
+local INVALID_IN_TENANT = '[%z' .. constants.ID_SEPARATOR .. ']'
 
 -- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
 -- Otherwise return the message unchanged.
@@ -45,17 +42,17 @@ function messages.read_headers(message, options)
   local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
   if type(tenant) == 'number' then
     tenant = string.format('%.0f', tenant)
-  elseif type(tenant) ~= 'string' or tenant:find('[%z\n]') then
+  elseif type(tenant) ~= 'string' or tenant:find(INVALID_IN_TENANT) then
     tenant = ids.NO_TENANT
   end
-  weight = weight and weight > 0 and math.min(MAX_WEIGHT, math.max(MIN_WEIGHT, weight)) or nil
-  return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[SEQUENCE_HEADER]
+  weight = weight and weight > 0 and math.min(constants.MAX_WEIGHT, math.max(constants.MIN_WEIGHT, weight)) or nil
+  return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[constants.SEQUENCE_HEADER]
 end
 
 -- Return the task name in a message's headers, or an empty string.
 function messages.read_task(message)
   local task = decode_headers(message).task
-  return type(task) == 'string' and task:sub(1, MAX_TASK_NAME_BYTES) or ''
+  return type(task) == 'string' and task:sub(1, constants.MAX_TASK_NAME_BYTES) or ''
 end
 
 -- Return the position after the last occurrence of `text` in a message, or nil.

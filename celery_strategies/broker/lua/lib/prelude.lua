@@ -4,9 +4,9 @@
 
 -- Redis checks maxmemory only at a script's first write, and always allows DEL, so workers can drain a full server. On
 -- a replica, this line fails before the script has changed anything.
--- Callers declare this key as the last of KEYS. Because the key never exists, a cluster refuses the whole script while
+-- Callers pass the key `nothing` as the last of KEYS. It never exists, so a cluster refuses the whole script while
 -- the hash slot is migrating, when some of the script's keys may already be on another node.
-redis.call('DEL', ARGV[1] .. 'strategies:nothing')
+redis.call('DEL', KEYS[#KEYS])
 
 local loaders, loaded = {}, {}
 

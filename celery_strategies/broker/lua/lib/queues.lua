@@ -26,7 +26,7 @@ end
 -- Return whether any priority of a queue has subqueues.
 function queues.has_subqueues(queue)
   local indexes = {}
-  for priority = 0, 9 do
+  for priority = 0, constants.LAST_PRIORITY do
     indexes[priority + 1] = keys.subqueues(queue, priority)
   end
   return call('EXISTS', unpack(indexes)) > 0

@@ -7,9 +7,7 @@ local call = require('commands').call
 local ids = require('ids')
 local keys = require('keys')
 
-local scans = {
-  BATCH_SIZE = 500,
-}
+local scans = {}
 
 local LEASE_MS = 3000
 

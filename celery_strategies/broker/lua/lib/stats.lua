@@ -5,8 +5,6 @@ local keys = require('keys')
 
 local stats = {}
 
--- As in stats.py.
-local CHECKPOINT_INTERVAL_MS, WINDOW_MS = 30000, 300000
 local TOTALS_TTL_MS = 7 * clock.DAY_MS
 
 -- Count an encoded Outcome (see stats.py). Does nothing for an empty string.
@@ -28,23 +26,24 @@ end
 
 -- Copy a queue's counters, unless that was done in the current interval.
 function stats.checkpoint(queue)
-  local totals, copy = keys.stats(queue), keys.stats(queue, math.floor(clock.now_ms / CHECKPOINT_INTERVAL_MS))
+  local totals = keys.stats(queue)
+  local copy = keys.checkpoint(queue, math.floor(clock.now_ms / constants.CHECKPOINT_INTERVAL_MS))
   if call('EXISTS', copy) == 0 then
     if call('HLEN', totals) > 0 then
       call('PEXPIRE', totals, TOTALS_TTL_MS)
       call('COPY', totals, copy)
     end
     call('HSET', copy, 'at', clock.now_ms)
-    call('PEXPIRE', copy, WINDOW_MS + CHECKPOINT_INTERVAL_MS)
+    call('PEXPIRE', copy, constants.WINDOW_MS + constants.CHECKPOINT_INTERVAL_MS)
   end
 end
 
 -- Delete a queue's counters and their checkpoints.
 function stats.delete(queue)
-  local latest = math.floor(clock.now_ms / CHECKPOINT_INTERVAL_MS)
+  local latest = math.floor(clock.now_ms / constants.CHECKPOINT_INTERVAL_MS)
   call('DEL', keys.stats(queue))
-  for number = latest - WINDOW_MS / CHECKPOINT_INTERVAL_MS - 1, latest do
-    call('DEL', keys.stats(queue, number))
+  for number = latest - constants.WINDOW_MS / constants.CHECKPOINT_INTERVAL_MS - 1, latest do
+    call('DEL', keys.checkpoint(queue, number))
   end
 end
 

@@ -36,7 +36,7 @@ end
 
 -- Return whether a tenant's jobs must keep their order, and an earlier one waits for a limit or for its retry.
 function subqueues.is_behind_throttled_job(queue, priority, tenant, options)
-  local priorities = queues.is_group(options, tenant) and '0123456789' or priority
+  local priorities = queues.is_group(options, tenant) and constants.PRIORITY_DIGITS or priority
   return queues.keeps_order(options, tenant) and subqueues.has_throttled(queue, priorities, tenant)
 end
 
@@ -136,7 +136,7 @@ function subqueues.remove_throttled(queue, priority, subqueue)
   local was_listed = call('ZREM', keys.subqueues(queue, priority), subqueue) == 1
   if was_listed and call('HINCRBY', keys.state(queue), field, -1) <= 0 then
     call('HDEL', keys.state(queue), field)
-    for other_priority = 0, 9 do
+    for other_priority = 0, constants.LAST_PRIORITY do
       if fair_share.get_score(queue, other_priority, tenant) == fair_share.BLOCKED then
         wait_lists.unblock_tenant(queue, other_priority, tenant)
       end

@@ -19,11 +19,14 @@ local unique = {}
 -- Only a safeguard, against keys that were deleted from outside. Counts from the job's ETA, or its last move.
 local TTL_MS = 7 * clock.DAY_MS
 local RESERVED = 'inf'
-local QUOTE, MAX_MARKER_BYTES = 34, 120
+local MAX_MARKER_BYTES = 120
 
 -- Return the marker of a message, or nil. Any other Kombu message ends with two braces, which is quick to see.
 function unique.get_marker(message)
-  return message:byte(-2) == QUOTE and message:sub(-MAX_MARKER_BYTES):match('"unique": ?"(%x+ %x+ %a+)"}$') or nil
+  if message:byte(-2) ~= constants.MARKER_BYTE then
+    return nil
+  end
+  return message:sub(-MAX_MARKER_BYTES):match('"' .. constants.MARKER_FIELD .. '": ?"(%x+ %x+ %a+)"}$')
 end
 
 -- Return the key of a marker and the name of its hash, if the marker's message holds the key. Else return nil.

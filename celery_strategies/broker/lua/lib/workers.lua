@@ -5,10 +5,7 @@ local keys = require('keys')
 
 local call = commands.call
 
-local workers = {
-  -- The shortest time between two heartbeats of a worker. As in sidecar/heartbeat.py.
-  MIN_INTERVAL_MS = 500,
-}
+local workers = {}
 
 -- Once a heartbeat is this late, standby workers take over the worker's queues, though not its jobs.
 local MAX_DELAY_MS = 1000
@@ -24,7 +21,7 @@ end
 -- Return whether the next heartbeat is not yet late, given the worker's fields `heartbeat_at` and `interval_ms`.
 function workers.is_recent(heartbeat_at, interval_ms)
   local silence_ms = math.abs(clock.now_ms - (tonumber(heartbeat_at) or 0))
-  return silence_ms < (tonumber(interval_ms) or workers.MIN_INTERVAL_MS) + MAX_DELAY_MS
+  return silence_ms < (tonumber(interval_ms) or constants.MIN_HEARTBEAT_INTERVAL_MS) + MAX_DELAY_MS
 end
 
 -- Return whether a worker has sent a recent heartbeat.

@@ -20,7 +20,7 @@ elseif source == 'kombu' and (queues.get_options(queue) or {}).tenant_header the
   return 'has tenants'
 end
 local list, scanned = scans.get_lists(queue, source, priority, subqueue)
-if not commands.call_list('LPOS', list, last_message, 'RANK', -1, 'MAXLEN', scans.BATCH_SIZE) then
+if not commands.call_list('LPOS', list, last_message, 'RANK', -1, 'MAXLEN', constants.SCAN_BATCH_SIZE) then
   return 'done'
 end
 call('LLEN', scanned) -- Displaces a key of another type.

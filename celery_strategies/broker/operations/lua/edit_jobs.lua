@@ -21,12 +21,10 @@ local call = commands.call
 
 local queue = ARGV[2]
 local ARGUMENTS_PER_JOB = 8
--- Removing from a list takes time in proportion to the distance from its end. As in editing.py.
-local MAX_LREM_DEPTH = 1000
 
 -- Remove a message that is near the front of a list, and return whether there was one.
 local function remove_from_list(key, message)
-  local position = commands.call_list('LPOS', key, message, 'RANK', -1, 'MAXLEN', MAX_LREM_DEPTH)
+  local position = commands.call_list('LPOS', key, message, 'RANK', -1, 'MAXLEN', constants.MAX_LREM_DEPTH)
   return position and call('LREM', key, -1, message) == 1
 end
 

@@ -8,7 +8,7 @@ local keys = require('keys')
 local subqueues = require('subqueues')
 
 local queue, actual = ARGV[2], 0
-for priority = 0, 9 do
+for priority = 0, constants.LAST_PRIORITY do
   for _, subqueue in ipairs(call('ZRANGE', keys.subqueues(queue, priority), 0, -1)) do
     actual = actual + subqueues.get_length(queue, priority, subqueue)
   end

@@ -23,7 +23,7 @@ local list, scanned = scans.get_lists(queue, source, priority, subqueue)
 -- Move up to `count` jobs from the back of another list to the front of `list`, and return how many were moved.
 local function move_back(other, count)
   local moved = 0
-  while moved < math.min(count, scans.BATCH_SIZE) and budget.has_remaining() do
+  while moved < math.min(count, constants.SCAN_BATCH_SIZE) and budget.has_remaining() do
     budget.spend(call('LMOVE', other, list, 'LEFT', 'RIGHT'))
     moved = moved + 1
   end

@@ -22,7 +22,7 @@ local queue, batch_size, moved = ARGV[2], tonumber(ARGV[3]), 0
 if call('ZCARD', keys.consumers(queue)) > 0 then
   return nil
 end
-for priority = 0, 9 do
+for priority = 0, constants.LAST_PRIORITY do
   if not commands.call_list('LLEN', keys.kombu_list(queue, priority)) then
     return redis.error_reply('WRONGTYPE the queue is not a list')
   end
@@ -41,7 +41,7 @@ local function select_subqueue(priority)
   return tenant
 end
 
-for priority = 0, 9 do
+for priority = 0, constants.LAST_PRIORITY do
   for _ = moved + 1, batch_size do
     local subqueue = budget.has_remaining() and select_subqueue(priority)
     if not subqueue then

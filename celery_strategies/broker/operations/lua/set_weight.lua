@@ -8,7 +8,7 @@ local keys = require('keys')
 
 local queue, tenant, weight = ARGV[2], ARGV[3], tonumber(ARGV[4])
 local old_costs = {}
-for priority = 0, 9 do
+for priority = 0, constants.LAST_PRIORITY do
   old_costs[priority] = fair_share.get_cost(queue, priority, tenant)
 end
 if weight then
@@ -16,6 +16,6 @@ if weight then
 else
   call('HDEL', keys.state(queue), 'weight_override:' .. tenant)
 end
-for priority = 0, 9 do
+for priority = 0, constants.LAST_PRIORITY do
   fair_share.adjust(queue, priority, tenant, fair_share.get_cost(queue, priority, tenant) - old_costs[priority])
 end

@@ -1,0 +1,64 @@
+"""The constants that Python and the Lua scripts share.
+
+A script writes ``constants.LOCK_TTL_MS``, and ``scripts.py`` puts the value in its place.
+"""
+
+from __future__ import annotations
+
+from celery_strategies.settings.models import MAX_PRIORITY_LEVELS, MIN_HEARTBEAT_INTERVAL
+
+# Identifiers
+
+#: Follows Kombu's prefix in every key that is not Kombu's own.
+KEY_ROOT = "strategies:"
+#: Separates the parts of an identifier. Tenant names cannot contain it.
+ID_SEPARATOR = "\n"
+#: Precedes the worker id in the name of a worker's broadcast queue.
+BROADCAST_PREFIX = "broadcast@"
+#: The number of the lowest priority. The highest is 0.
+LAST_PRIORITY = MAX_PRIORITY_LEVELS - 1
+#: Every priority, in the form in which scripts receive the priorities of a queue.
+PRIORITY_DIGITS = "".join(map(str, range(MAX_PRIORITY_LEVELS)))
+
+# Messages
+
+#: The header of a retry that holds the ``sequence_id`` of the job that has published it. A retry that arrives in that
+#: sequence goes to its front. In any other, it is a new job.
+SEQUENCE_HEADER = "x-strategies-sequence"
+#: The message property with the Unix time of publication, from which queue latency is computed. Unlike a header, tasks
+#: do not see it.
+SENT_AT_PROPERTY = "sent_at"
+#: The last field of a unique or debounced job's envelope. See ``UniqueMarker``.
+MARKER_FIELD = "unique"
+#: The last byte but one of a message with that field, whose value is a string. Any other message ends with two braces.
+MARKER_BYTE = ord('"')
+#: This many bytes at the end of a message identify it, because they include its delivery tag.
+FINGERPRINT_BYTES = 1000
+#: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time.
+MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
+
+# Workers
+
+MIN_HEARTBEAT_INTERVAL_MS = round(1000 * MIN_HEARTBEAT_INTERVAL)
+#: A worker's reservations are refreshed within this many heartbeat intervals.
+HEARTBEATS_PER_REFRESH = 8
+#: How long an owner without a running job keeps the lock of a queue if it does not renew it.
+LOCK_TTL_MS = 2000
+
+# Statistics and failed jobs
+
+#: How often a queue's counters are copied, and the period that recent figures cover.
+CHECKPOINT_INTERVAL_MS, WINDOW_MS = 30_000, 300_000
+#: Longer task names are cut in the counters, so that an outcome fits into the slot table.
+MAX_TASK_NAME_BYTES = 200
+#: The defaults of ``Retention``. The age is in seconds.
+RETENTION_MAX_JOBS, RETENTION_MAX_BYTES, RETENTION_MAX_AGE = 10_000, 50_000_000, 30 * 86_400
+
+# The bounds of one script call
+
+#: The reservations of a stopped or dead worker that one call settles.
+UNREGISTER_BATCH_SIZE = 25
+#: The messages that one step of an operator's scan reads or moves.
+SCAN_BATCH_SIZE = 500
+#: How far from the front of a list a job can be removed directly. The time for that grows with the distance.
+MAX_LREM_DEPTH = 1000
