@@ -84,7 +84,7 @@ nav:
           - Run async def tasks: how-to/async.md
           - Publish tasks from FastAPI: how-to/fastapi.md
           - Integrate with Django: how-to/django.md
-          - Publish and subscribe to events: how-to/events.md
+          - Publish and subscribe to topics: how-to/topics.md
           - Consume a queue without Celery: how-to/programs.md
       - Deployment:
           - Choose a Redis server: how-to/redis.md
@@ -101,6 +101,7 @@ nav:
       - Metrics: reference/metrics.md
       - Log messages: reference/log.md
       - Python API: reference/python.md
+      - Glossary: reference/glossary.md
   - Internals:
       - How it works: how-it-works.md
       - Guarantees: guarantees.md

@@ -120,9 +120,11 @@ class QueueOperations(ScriptClient):
         Returns:
             The number of messages moved, or None if a strategies worker still consumes the queue.
         """
-        while (moved := self.run_script("rollback", queue, batch_size)) is not None and moved < 0:
-            pass  # The call has only freed unique keys.
-        return moved
+        while reply := self.run_script("rollback", queue, batch_size):
+            moved, freed = reply
+            if moved or not freed:
+                return moved
+        return None
 
     def purge(
         self, queue: str, priorities: Iterable[int] = ALL_PRIORITIES, batch_size: int = 25
@@ -135,9 +137,11 @@ class QueueOperations(ScriptClient):
             batch_size: The number of subqueues that one call deletes.
         """
         total, digits = 0, "".join(map(str, priorities))
-        while deleted := self.run_script("purge", queue, digits, batch_size):
-            total += max(0, deleted)
-        return total
+        while True:
+            deleted, freed = self.run_script("purge", queue, digits, batch_size)
+            if not deleted and not freed:
+                return total
+            total += deleted
 
     def reindex_subqueues(
         self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False

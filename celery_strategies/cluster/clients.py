@@ -18,7 +18,7 @@ from celery_strategies.cluster.nodes import Address, Cluster, get_slot
 
 T = TypeVar("T")
 
-#: The bounds of the exponential backoff between two attempts, in seconds.
+#: The bounds of the doubling delay between two attempts, in seconds.
 MIN_RETRY_DELAY, MAX_RETRY_DELAY = 0.01, 0.25
 #: Those of the result backend's commands that are safe to repeat. For scripts, see ``ClusterBackend``.
 IDEMPOTENT_COMMANDS = ("GET", "SET", "DEL", "EXPIRE", "EVAL", "EVALSHA")

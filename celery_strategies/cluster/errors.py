@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from redis import exceptions
 
-#: Seconds between two attempts after a :class:`RedirectError`, for which there is no backoff.
+#: Seconds between two attempts after a :class:`RedirectError`, for which there is no delay.
 REDIRECT_DELAY = 0.05
 
 

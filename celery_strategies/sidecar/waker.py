@@ -9,10 +9,10 @@ import time
 from celery_strategies.broker.models import HeartbeatReply
 from celery_strategies.sidecar.context import SidecarContext
 
-#: The bounds of the exponential backoff after a wakeup that found no job, in seconds.
-MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
-#: The longest backoff under contention, in seconds for each other consumer.
-BACKOFF_PER_COMPETITOR = 0.02
+#: The bounds of the doubling cooldown after a wakeup that found no job, in seconds.
+MIN_COOLDOWN, MAX_COOLDOWN = 0.05, 1.0
+#: The longest cooldown under contention, in seconds for each other consumer.
+COOLDOWN_PER_COMPETITOR = 0.02
 #: The bounds of the time that a worker leaves others to fetch a new job under contention, in seconds.
 MIN_DEFERRAL, MAX_DEFERRAL = 0.003, 0.008
 #: A standby adds this many seconds, so that active workers look first. If it is active on some queues, it adds half.
@@ -23,18 +23,18 @@ class Waker:
     """Track the worker's queues with ``CLIENT TRACKING``, or poll them where Redis refuses that.
 
     The waker wakes one slot. A slot that finds a job wakes the next slot. A slot that finds none notifies the sidecar,
-    which then checks the queues and resumes tracking. If the wakeup found no job, a random backoff precedes that check.
+    which then checks the queues and resumes tracking. If the wakeup found no job, a random cooldown comes first.
 
     Redis notifies every worker of a new message, but only one gets the job. The others are under *contention* until
     they next run a job, and a standby always is. Such a worker defers to the others: after a notification it waits a
-    moment, checks the queues, and backs off if the job is gone.
+    moment, checks the queues, and cools down if the job is gone.
 
-    During that backoff, the shared flag ``tracking`` is false, and one of two rules keeps the worker quiet:
+    During that cooldown, the shared flag ``tracking`` is false, and one of two rules keeps the worker quiet:
 
     - If its queues have equally many consumers, Redis goes on tracking them, but the sidecar sleeps through the
-      notifications. Having received one, the worker backs off again.
+      notifications. Having received one, the worker cools down again.
     - Otherwise a queue may depend on this worker. The sidecar listens, but does not track a changed key again until
-      the backoff has ended.
+      the cooldown has ended.
     """
 
     def __init__(self, context: SidecarContext) -> None:
@@ -42,10 +42,10 @@ class Waker:
         self._worker = context.table.worker
         self._can_track = False
         self._check_at = 0.0
-        self._backoff = 0.0
-        self._max_contention_backoff = 0.0
-        #: Which of the two rules applies during a backoff.
-        self._sleeps_through_backoff = False
+        self._cooldown = 0.0
+        self._max_contention_cooldown = 0.0
+        #: Which of the two rules applies during a cooldown.
+        self._sleeps_through_cooldown = False
         self._standby_deferral = 0.0
         #: Whether a slot was woken and has not yet become idle again, and whether it should find a job.
         self._awaits_slot = self._expects_job = False
@@ -64,12 +64,12 @@ class Waker:
     @property
     def is_listening(self) -> bool:
         """Whether a notification must end the sidecar's sleep."""
-        return self._worker.tracking or not (self._has_contention and self._sleeps_through_backoff)
+        return self._worker.tracking or not (self._has_contention and self._sleeps_through_cooldown)
 
     @property
     def _has_contention(self) -> bool:
         """Whether to defer to other workers. Not while a pause or a limit seems to hold messages back."""
-        has_lost = self._backoff > 0 and not self._worker.has_run_job
+        has_lost = self._cooldown > 0 and not self._worker.has_run_job
         return (has_lost or self._standby_deferral > 0) and not self._had_messages
 
     def on_connect(self) -> None:
@@ -79,12 +79,12 @@ class Waker:
         self._wake_slot(expects_job=False)
 
     def on_heartbeat(self, reply: HeartbeatReply) -> None:
-        """Adapt the backoff to the number of consumers, so that a few of them take over from each other quickly."""
+        """Adapt the cooldown to the number of consumers, so that a few of them take over from each other quickly."""
         queues = set(self._context.queue_names)
         competitors = 0 if reply.locks.held.keys() >= queues else reply.competitors
-        self._max_contention_backoff = min(competitors * BACKOFF_PER_COMPETITOR, MAX_BACKOFF)
+        self._max_contention_cooldown = min(competitors * COOLDOWN_PER_COMPETITOR, MAX_COOLDOWN)
         # Unlike `competitors`, `peers` counts this worker. It is 1 for a standby, and with a single active consumer.
-        self._sleeps_through_backoff = reply.peers >= reply.competitors + 1
+        self._sleeps_through_cooldown = reply.peers >= reply.competitors + 1
         standby = set(reply.locks.standby)
         share = 0.0 if not standby else 1.0 if standby >= queues else 0.5
         self._standby_deferral = share * STANDBY_DEFERRAL
@@ -92,7 +92,7 @@ class Waker:
     def on_queues_changed(self) -> None:
         """Mark tracking as off, so that :meth:`run_if_due` tracks the new queues as soon as a slot is idle."""
         self._worker.tracking = self._was_notified = False
-        self._check_at = self._backoff = 0.0
+        self._check_at = self._cooldown = 0.0
         self._counters = []
 
     def on_invalidation(self) -> None:
@@ -109,17 +109,17 @@ class Waker:
         self._wake_slot(expects_job=True)
 
     def on_slot_idle(self) -> None:
-        """Plan the next check: after a backoff if the last wakeup should have found a job and did not, else at once."""
+        """Plan the next check: after a cooldown if the last wakeup found no job where it expected one, else at once."""
         is_deferring = self._was_notified and self.is_listening
         if self._worker.has_run_job or (self._awaits_slot and not self._expects_job):
-            self._check_at = self._backoff = 0.0
+            self._check_at = self._cooldown = 0.0
             self._was_notified = False
         elif self._awaits_slot and not is_deferring:
-            self._back_off()
+            self._cool_down()
         self._awaits_slot = False
 
     def run_if_due(self, now: float) -> None:
-        """Check the queues. Wake a slot if they may have a job, back off if others have taken one, or else track them.
+        """Check the queues. Wake a slot if they may have a job, cool down if others took one, or else track them.
 
         Does nothing before ``next_run``. Where Redis refuses tracking, this is one poll, and plans the next.
         """
@@ -131,22 +131,22 @@ class Waker:
         self._had_messages, self._counters = context.connection.check_queues(
             context.store.keys.kombu_lists(context.control_log.queues),
             self._get_counter_keys(),
-            track=self._sleeps_through_backoff or not was_notified,
+            track=self._sleeps_through_cooldown or not was_notified,
         )
         if self._had_messages or self._counters != previous:
-            # A changed counter may refer to a job that a slot has already fetched, which must not start a backoff.
+            # A changed counter may refer to a job that a slot has already fetched, which must not start a cooldown.
             self._wake_slot(expects_job=self._had_messages or has_contention)
         elif was_notified:
-            self._back_off()
+            self._cool_down()
         elif not self._can_track:
             self._worker.tracking = False
             self._check_at = time.monotonic() + context.info.polling_interval
 
-    def _back_off(self) -> None:
-        """Double the backoff up to its limit, and plan the next check after a random part of it."""
-        limit = MAX_BACKOFF if self._had_messages else self._max_contention_backoff
-        self._backoff = min(max(2 * self._backoff, MIN_BACKOFF), limit)
-        self._check_at = time.monotonic() + self._backoff * random.random()
+    def _cool_down(self) -> None:
+        """Double the cooldown up to its limit, and plan the next check after a random part of it."""
+        limit = MAX_COOLDOWN if self._had_messages else self._max_contention_cooldown
+        self._cooldown = min(max(2 * self._cooldown, MIN_COOLDOWN), limit)
+        self._check_at = time.monotonic() + self._cooldown * random.random()
 
     def _wake_slot(self, *, expects_job: bool) -> None:
         """Wake one idle slot, and suspend tracking until a slot is idle again."""
@@ -155,7 +155,7 @@ class Waker:
         if not self._awaits_slot:
             self._worker.has_run_job = False
         self._awaits_slot, self._expects_job = True, expects_job
-        self._check_at = time.monotonic() + MAX_BACKOFF  # In case the woken slot dies.
+        self._check_at = time.monotonic() + MAX_COOLDOWN  # In case the woken slot dies.
         self._context.slot_wakeup.notify()
 
     def _get_counter_keys(self) -> list[str]:

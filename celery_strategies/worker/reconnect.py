@@ -1,4 +1,4 @@
-"""End Celery's reconnect backoff as soon as Redis is reachable.
+"""End Celery's reconnect delay as soon as Redis is reachable.
 
 Slots resume at once after an outage, while Celery's consumer waits up to 30 seconds for its next attempt. Until then,
 the running jobs could be neither inspected nor revoked.
@@ -23,7 +23,7 @@ class _RedisIsBackError(Exception):
     """Interrupts Kombu's sleep between two connection attempts."""
 
 
-def shorten_backoff(connection: Connection, worker: WorkerState) -> Connection:
+def shorten_reconnect_delay(connection: Connection, worker: WorkerState) -> Connection:
     """Make the next ``ensure_connection`` on *connection* start over, once, when the sidecar has reached Redis."""
     ensure_connection: Callable[..., Connection] = connection.ensure_connection
 

@@ -22,7 +22,7 @@ from celery_strategies.utils import override_item
 from celery_strategies.worker import upstream
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
-from celery_strategies.worker.reconnect import shorten_backoff
+from celery_strategies.worker.reconnect import shorten_reconnect_delay
 from celery_strategies.worker.restore import StateRestorer
 
 logger = get_logger(__name__)
@@ -60,7 +60,9 @@ class SlotsStep(bootsteps.StartStopStep):
             if consumer.connection is not None:
                 # An additional connection, such as a green worker's for remote control, must not cause a failback.
                 broker.start_at_selected_server(connection)
-            connection = ensure_connected(shorten_backoff(connection, consumer.pool.table.worker))
+            connection = ensure_connected(
+                shorten_reconnect_delay(connection, consumer.pool.table.worker)
+            )
             broker.select_server(connection)
             if consumer.connection is None:
                 self.restorer.on_consumer_connect()

@@ -80,7 +80,7 @@ def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     monkeypatch.setattr("celery_strategies.broker.client.load_script", load_script_with_clock)
     monkeypatch.setattr(store_module, "time", store)
     monkeypatch.setattr(
-        browse, "MAX_BATCH_SIZE", 2
+        browse, "SCAN_BATCH_SIZE", 2
     )  # So that a scan of a few jobs takes several calls.
     monkeypatch.setattr(store_module.logger, "disabled", True)
     return store

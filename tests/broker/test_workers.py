@@ -148,7 +148,7 @@ def test_a_queue_is_left_to_living_workers_of_higher_priority(fleet: Fleet) -> N
     fleet.publish("a*9")
     fleet.publish("b*1", "other")
     low, high = fleet.slot("jobs other", worker="low"), fleet.slot(worker="high")
-    assert low.fetch() == "a1"  # A standby polls once in each backoff period.
+    assert low.fetch() == "a1"  # A standby polls once in each of its poll intervals.
     assert [low.fetch(), low.fetch()] == ["b1", None]
     assert high.fetch() == "a2"
     fleet.store.unregister("high")

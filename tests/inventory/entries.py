@@ -334,7 +334,7 @@ BEHAVIOUR = {
     "Callbacks in `consumer.on_task_message`": different("They are not called."),
     "A pool without children": same("pool shrink to zero"),
     "Children that keep crashing at startup": different(
-        "They are restarted with a backoff of up to 30 s. billiard ends the worker after 100 restarts in a second."
+        "They are restarted after a delay of up to 30 s. billiard ends the worker after 100 restarts in a second."
     ),
     "The hooks of a custom `Request`": different(
         "With prefork they run in the child, unless that has died. The main process then builds a second request."

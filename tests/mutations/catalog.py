@@ -82,7 +82,7 @@ MUTATIONS = {
     ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/lib/wait_lists.lua",
-        "to_step(fair_share.get_cost(queue, priority, tenant))",
+        "to_step(fair_share.get_stride(queue, priority, tenant))",
         "DEFAULT_STEP",
     ),
     "position-is-never-deleted": Mutation(

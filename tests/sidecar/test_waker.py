@@ -13,7 +13,7 @@ from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import TrackingConnection
 from celery_strategies.broker.models import LockState, QueueSpec
 from celery_strategies.sidecar import waker as module
-from celery_strategies.sidecar.waker import MAX_BACKOFF, MAX_DEFERRAL, Waker
+from celery_strategies.sidecar.waker import MAX_COOLDOWN, MAX_DEFERRAL, Waker
 
 
 class IdleWorker:
@@ -63,7 +63,7 @@ class IdleWorker:
 
 @pytest.fixture
 def start(redis, monkeypatch):
-    # Every backoff is as long as it may be.
+    # Every cooldown is as long as it may be.
     monkeypatch.setattr(module.random, "random", lambda: 1.0)
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0))
     workers = []
@@ -79,9 +79,9 @@ def start(redis, monkeypatch):
 
 @pytest.mark.parametrize(
     ("consumers", "expected"),
-    [(2, [0.02] * 6), (6, [0.1] * 6), (100, [0.1, 0.2, 0.4, 0.8, MAX_BACKOFF, MAX_BACKOFF])],
+    [(2, [0.02] * 6), (6, [0.1] * 6), (100, [0.1, 0.2, 0.4, 0.8, MAX_COOLDOWN, MAX_COOLDOWN])],
 )
-def test_the_backoff_grows_without_a_fetch_while_others_take_the_jobs(start, consumers, expected):
+def test_the_cooldown_grows_without_a_fetch_while_others_take_the_jobs(start, consumers, expected):
     worker = start(consumers, consumers - 1)
     worker.lose_race()
     worker.check()
@@ -113,7 +113,7 @@ def test_a_job_that_no_other_worker_takes_ends_the_contention(start):
     assert worker.notify.call_count == 2
 
 
-def test_a_queue_with_fewer_consumers_does_not_wait_for_the_backoff_of_a_busy_one(start):
+def test_a_queue_with_fewer_consumers_does_not_wait_for_the_cooldown_of_a_busy_one(start):
     worker = start(peers=1)
     worker.lose_race()
     worker.check()
@@ -135,14 +135,14 @@ def test_messages_that_may_not_start_do_not_delay_those_of_another_queue(start):
         worker.waker.on_slot_idle()
         worker.check()
     worker.waker.on_slot_idle()
-    assert worker.waker.next_run == MAX_BACKOFF
+    assert worker.waker.next_run == MAX_COOLDOWN
     assert worker.waker.is_listening
     worker.notify.reset_mock()
     worker.publish("own")
     worker.notify.assert_called_once()
 
 
-def test_the_notification_of_a_woken_slots_own_fetch_starts_no_backoff(start):
+def test_the_notification_of_a_woken_slots_own_fetch_starts_no_cooldown(start):
     worker = start()
     worker.lose_race()
     worker.client.lpush("shared", "job")
@@ -153,7 +153,7 @@ def test_the_notification_of_a_woken_slots_own_fetch_starts_no_backoff(start):
     assert worker.waker.next_run == 0
 
 
-def test_a_worker_that_has_run_a_job_since_its_backoff_defers_to_no_other(start):
+def test_a_worker_that_has_run_a_job_since_its_cooldown_defers_to_no_other(start):
     worker = start()
     worker.lose_race()
     worker.check()

@@ -96,7 +96,7 @@ def test_no_wake_up_is_ever_lost(redis, start_workers, slots):
         workers.fetched.get(timeout=0.01)
 
 
-def test_a_slot_that_runs_out_of_jobs_ends_the_backoff_although_it_was_not_woken(redis):
+def test_a_slot_that_runs_out_of_jobs_ends_the_cooldown_although_it_was_not_woken(redis):
     config = WorkerConfig("worker", WorkerInfo("worker", pid=os.getpid()), (), 1)
     context = SlotContext(config, Connection(redis.url), Settings())
     context.control_log.broadcast(AddQueue(QueueSpec("jobs"), QueueOptions(), 0))

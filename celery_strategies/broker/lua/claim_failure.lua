@@ -18,10 +18,10 @@ for i = 4, #ARGV do
     local letter = dead_letters.get(queue, entry_id) -- An operator may have retried or deleted it.
     if letter then
       local attempt = call('INCR', keys.report_attempts(queue, entry_id))
-      local backoff_ms = claim_ms * 2 ^ (attempt - 1)
-      call('PEXPIRE', keys.report_attempts(queue, entry_id), clock.DAY_MS + backoff_ms)
+      local delay_ms = claim_ms * 2 ^ (attempt - 1)
+      call('PEXPIRE', keys.report_attempts(queue, entry_id), clock.DAY_MS + delay_ms)
       if attempt < MAX_ATTEMPTS then
-        call('ZADD', keys.unreported(queue), now + backoff_ms, entry_id)
+        call('ZADD', keys.unreported(queue), now + delay_ms, entry_id)
       end
       return { queue, entry_id, letter.message, letter.reason, letter.cause, attempt, letter.started or '0' }
     end

@@ -77,9 +77,9 @@ local tag = reservations.build_tag(worker_id, slot)
 standby = commands.decode(standby, worker_key)
 local is_standby_poll = false
 
--- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each backoff period,
+-- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each poll interval,
 -- a fetch polls such queues anyway. Sets `is_standby_poll` when that poll is due.
-local function is_backing_off(queue)
+local function is_standing_by(queue)
   if not standby or not standby.queues[queue] then
     return false
   end
@@ -109,7 +109,7 @@ end
 -- or nil if no job of the queue may run. Sets `uses_limits` if the queue has options.
 local function pop_queue(position)
   local queue, digits = queue_names[position], priorities[position]
-  if is_backing_off(queue) or is_known_empty(position) then
+  if is_standing_by(queue) or is_known_empty(position) then
     return nil
   elseif encoded_options[position] then
     uses_limits = true
@@ -188,7 +188,7 @@ if not reply then
   call('HSET', worker_key, sequence_field, sequence)
 end
 if is_standby_poll then
-  call('HSET', worker_key, 'next_poll', clock.now_ms + standby.backoff_ms)
+  call('HSET', worker_key, 'next_poll', clock.now_ms + standby.poll_interval_ms)
 end
 if uses_limits then
   require('limits').finish()

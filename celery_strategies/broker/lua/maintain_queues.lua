@@ -21,7 +21,10 @@ local call = commands.call
 -- Return the next message of the tenant whose turn it is in a priority, or nil.
 local function peek_subqueues(queue, priority)
   local tenant = fair_share.peek(queue, priority)
-  for _, list in ipairs(tenant and { subqueues.get_lists(queue, priority, tenant) } or {}) do
+  if not tenant then
+    return nil
+  end
+  for _, list in ipairs({ subqueues.get_lists(queue, priority, tenant) }) do
     local message = call('LINDEX', list, -1)
     if message then
       return message

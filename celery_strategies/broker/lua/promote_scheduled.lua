@@ -14,8 +14,10 @@ for first = 3, #ARGV, GROUP_SIZE do
   for i, queue in ipairs(group) do
     group_keys[2 * i - 1], group_keys[2 * i] = keys.timers(queue), keys.scheduled(queue)
   end
-  for _, queue in ipairs(call('EXISTS', unpack(group_keys)) > 0 and group or {}) do
-    candidates[#candidates + 1] = queue
+  if call('EXISTS', unpack(group_keys)) > 0 then
+    for _, queue in ipairs(group) do
+      candidates[#candidates + 1] = queue
+    end
   end
 end
 if #candidates == 0 then

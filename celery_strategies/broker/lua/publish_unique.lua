@@ -75,6 +75,17 @@ local function take_key()
   unique.set_queued(key, queue, request.delay_ms)
 end
 
+-- Return whether a message that goes to Kombu's list becomes the holder of the key.
+local function should_take_key(is_taken)
+  if request.mode == 'debounce' then
+    return false -- Only a call takes a debounce key, and its message is scheduled.
+  elseif request.kind == 'retry' then
+    -- A job that holds its key until it ends passes the key on to its own retry.
+    return request.mode == 'end' and id == request.id
+  end
+  return not is_taken
+end
+
 if token == request.token then
   return { id, 0 }
 end
@@ -109,10 +120,7 @@ if request.mode == 'debounce' and request.kind == 'call' then
 end
 local destination = keys.kombu_list(queue, request.priority)
 redis.call('LPUSH', destination, build_message(request.token, request.id))
-local is_own_retry = request.kind == 'retry' and id == request.id
-if
-  request.mode ~= 'debounce' and (is_own_retry and request.mode == 'end' or request.kind ~= 'retry' and not is_taken)
-then
+if should_take_key(is_taken) then
   take_key()
   call('HSET', hash, 'list', destination, 'listed_at', clock.now_ms)
 end

@@ -19,9 +19,11 @@ function backlog.delete_batch(queue, priorities, batch_size)
       deleted = deleted + length
       commands.call_list('UNLINK', list)
     end
-    -- From the end, where the throttled subqueues are: a tenant stays listed while one of them is unblocked.
-    for _, subqueue in ipairs(remaining > 0 and call('ZREVRANGE', index, 0, remaining - 1) or {}) do
-      deleted, remaining = deleted + subqueues.delete(queue, priority, subqueue), remaining - 1
+    if remaining > 0 then
+      -- From the end, where the throttled subqueues are: a tenant stays listed while one of them is unblocked.
+      for _, subqueue in ipairs(call('ZREVRANGE', index, 0, remaining - 1)) do
+        deleted, remaining = deleted + subqueues.delete(queue, priority, subqueue), remaining - 1
+      end
     end
   end
   return deleted

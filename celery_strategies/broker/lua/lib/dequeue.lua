@@ -63,7 +63,7 @@ end
 -- outside) and a partial reservation. A throttled subqueue then rejoins its wait list, or is removed if it is empty.
 local function pop_and_charge(queue, priority, subqueue, finish_time)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local cost, weight = fair_share.charge(queue, priority, tenant, finish_time)
+  local stride, weight = fair_share.charge(queue, priority, tenant, finish_time)
   local message, due = subqueues.pop(queue, priority, subqueue)
   if throttled_by then
     wait_lists.advance_time(queue, priority, subqueue)
@@ -74,7 +74,7 @@ local function pop_and_charge(queue, priority, subqueue, finish_time)
       wait_lists.join(queue, priority, subqueue)
     end
   end
-  return message, { subqueue = subqueue, due = due, cost = cost, weight = weight }
+  return message, { subqueue = subqueue, due = due, stride = stride, weight = weight }
 end
 
 -- Acquire each limit in `states` that has a rule, and add it to the reservation, which is not saved here. The caller

@@ -3,6 +3,8 @@
 -- Each priority of a queue has an index in which tenants are scored by the virtual finish time of their next job. The
 -- lowest goes next, and its finish time becomes the priority's virtual time. A tenant has one score for all its jobs:
 -- its throttled subqueues are listed in the same index, but always as BLOCKED.
+--
+-- A tenant's stride is the virtual time by which one job advances its score. At weight 2, it is half that at weight 1.
 local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
@@ -10,7 +12,7 @@ local keys = require('keys')
 local reservations = require('reservations')
 
 -- Virtual times are integers, which Redis parses much faster than fractions. One job (or, when sharing by time, one
--- second) at weight 1 costs UNIT * TIE_RANGE. Every weight up to 16 divides UNIT, so equal shares tie exactly, and the
+-- second) at weight 1 takes UNIT * TIE_RANGE. Every weight up to 16 divides UNIT, so equal shares tie exactly, and the
 -- remainder modulo TIE_RANGE breaks the tie.
 local UNIT, TIE_RANGE = 720720, 4096
 -- The number of tenants whose mean run time a queue remembers.
@@ -18,7 +20,7 @@ local MAX_RUN_TIMES = 10000
 
 local fair_share = {
   BLOCKED = 'inf',
-  DEFAULT_COST = UNIT * TIE_RANGE,
+  DEFAULT_STRIDE = UNIT * TIE_RANGE,
   -- The set of queues in which this script has made a job eligible. limits.finish() wakes their workers.
   activated_queues = {},
 }
@@ -28,10 +30,10 @@ local function weight_field(priority, tenant)
   return 'weight:' .. priority .. ':' .. tenant
 end
 
--- Return the virtual time that one job costs a tenant, the priority's current virtual time, and the tenant's weight
--- header, if any. When sharing by time, the cost is for `run_time_ms`, which defaults to the tenant's mean. All are
--- numbers. The cost uses an operator's weight override, else the header, else 1.
-function fair_share.get_cost(queue, priority, tenant, run_time_ms)
+-- Return a tenant's stride, the priority's current virtual time, and the tenant's weight header, if any. All are
+-- numbers. When sharing by time, the stride is for `run_time_ms`, which defaults to the tenant's mean. The stride uses
+-- an operator's weight override, else the header, else 1.
+function fair_share.get_stride(queue, priority, tenant, run_time_ms)
   local fields = { 'time:' .. priority, 'weight_override:' .. tenant, weight_field(priority, tenant), 'share_by_time' }
   local virtual_time, override, weight, share_by_time = unpack(call('HMGET', keys.state(queue), unpack(fields)))
   local size = 1
@@ -69,14 +71,14 @@ function fair_share.get_score(queue, priority, subqueue)
   return call('ZSCORE', keys.subqueues(queue, priority), subqueue)
 end
 
--- Make a tenant eligible, one job's cost after the current virtual time: the tenant neither waits for another's backlog
+-- Make a tenant eligible, one stride after the current virtual time: the tenant neither waits for another's backlog
 -- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
 -- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
 function fair_share.activate(queue, priority, tenant)
   local index = keys.subqueues(queue, priority)
-  local cost, virtual_time = fair_share.get_cost(queue, priority, tenant)
+  local stride, virtual_time = fair_share.get_stride(queue, priority, tenant)
   local tie_breaker = math.min(call('ZCARD', index), TIE_RANGE - 1)
-  call('ZADD', index, math.max(virtual_time - TIE_RANGE, 0) + cost + tie_breaker, tenant)
+  call('ZADD', index, math.max(virtual_time - TIE_RANGE, 0) + stride + tie_breaker, tenant)
   fair_share.activated_queues[queue] = true
 end
 
@@ -86,14 +88,14 @@ function fair_share.block(queue, priority, subqueue)
   return call('ZADD', keys.subqueues(queue, priority), fair_share.BLOCKED, subqueue) == 1
 end
 
--- Charge the tenant from peek() for one job, and advance the virtual time. Returns the cost and the weight header.
+-- Charge the tenant from peek() for one job, and advance the virtual time. Returns the stride and the weight header.
 function fair_share.charge(queue, priority, tenant, finish_time)
-  local cost, virtual_time, weight = fair_share.get_cost(queue, priority, tenant)
-  call('ZADD', keys.subqueues(queue, priority), finish_time + cost, tenant)
+  local stride, virtual_time, weight = fair_share.get_stride(queue, priority, tenant)
+  call('ZADD', keys.subqueues(queue, priority), finish_time + stride, tenant)
   if finish_time > virtual_time then
     call('HSET', keys.state(queue), 'time:' .. priority, finish_time - finish_time % TIE_RANGE)
   end
-  return cost, weight
+  return stride, weight
 end
 
 -- Add `delta` to the virtual finish time of a tenant. A blocked tenant stays blocked, and an unlisted one unlisted.
@@ -107,8 +109,8 @@ function fair_share.charge_run_time(reservation)
   local queue, priority, tenant = reservation.queue, reservation.priority, ids.parse_subqueue(reservation.subqueue)
   local _, _, fetched_at_us = reservations.parse_tag(reservation.tag)
   local run_time_ms = math.max(1, clock.now_ms - math.floor(fetched_at_us / 1000))
-  local actual_cost = fair_share.get_cost(queue, priority, tenant, run_time_ms)
-  fair_share.adjust(queue, priority, tenant, actual_cost - reservation.cost)
+  local actual_stride = fair_share.get_stride(queue, priority, tenant, run_time_ms)
+  fair_share.adjust(queue, priority, tenant, actual_stride - reservation.stride)
   local run_times = keys.run_times(queue)
   if call('HLEN', run_times) > MAX_RUN_TIMES then
     call('HDEL', run_times, call('HRANDFIELD', run_times))

@@ -19,7 +19,7 @@ local workers = require('workers')
 local registration = {}
 
 -- A standby worker polls once in this many polling intervals.
-local STANDBY_BACKOFF_FACTOR = 3
+local STANDBY_POLL_FACTOR = 3
 -- Registering again restores what was deleted from outside. A worker with many queues does that less often.
 local HEARTBEATS_PER_REGISTRATION, TTL_PER_QUEUE_MS, MAX_TTL_MS = 20, 200, 300000
 
@@ -46,7 +46,7 @@ end
 -- Store, for fetch.lua, on which of its queues a worker is a standby. Returns the set of those queues, and the ids of
 -- the workers because of which it is.
 local function update_standby(worker_id, info, queue_names)
-  local standby = { queues = {}, backoff_ms = STANDBY_BACKOFF_FACTOR * info.polling_interval * 1000 }
+  local standby = { queues = {}, poll_interval_ms = STANDBY_POLL_FACTOR * info.polling_interval * 1000 }
   local preferred, is_listed = {}, {}
   for _, queue in ipairs(queue_names) do
     local other = workers.find_preferred_consumer(queue, info.consumer_priority)

@@ -10,7 +10,7 @@
 --   share_by_time  true if the tenant is charged for the job's run time
 --   fencing_token  set if the queue has a single active consumer
 --   due            true if the message came from its subqueue's list of due jobs
---   cost, weight   the virtual time that the fetch charged the tenant, and the tenant's weight header
+--   stride, weight the virtual time that the fetch charged the tenant, and the tenant's weight header
 --   ordered        true if the job is the first of an ordered sequence
 --   suspect, isolated   see admit_suspect.lua
 -- The message itself is in Kombu's `unacked` hash, in Kombu's format, so that stock workers can restore it.
@@ -66,10 +66,12 @@ end
 
 -- Make a heartbeat ask for refresh_reservations.lua when the first of a reservation's limit durations has passed.
 function reservations.plan_refresh(reservation)
-  for _, limit_id in ipairs(reservation.limit_expiry and reservation.limits or {}) do
-    local key, expiry = keys.worker((reservations.parse_tag(reservation.tag))), reservation.limit_expiry[limit_id]
-    if expiry and expiry < (tonumber(call('HGET', key, 'refresh_at')) or math.huge) then
-      call('HSET', key, 'refresh_at', expiry)
+  if reservation.limit_expiry then
+    for _, limit_id in ipairs(reservation.limits or {}) do
+      local key, expiry = keys.worker((reservations.parse_tag(reservation.tag))), reservation.limit_expiry[limit_id]
+      if expiry and expiry < (tonumber(call('HGET', key, 'refresh_at')) or math.huge) then
+        call('HSET', key, 'refresh_at', expiry)
+      end
     end
   end
 end

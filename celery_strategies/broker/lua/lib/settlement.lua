@@ -17,15 +17,15 @@ local settlement = {}
 local UNSTARTED_JOBS_PER_TURN = 100
 
 -- Give a tenant back the turn that a fetch charged, in the queue and on the wait list of the job's task limit. Clears
--- `reservation.cost`, so that release() does not refund or charge it again.
+-- `reservation.stride`, so that release() does not refund or charge it again.
 local function refund_turn(reservation)
-  local queue, priority, cost = reservation.queue, reservation.priority, reservation.cost
+  local queue, priority, stride = reservation.queue, reservation.priority, reservation.stride
   local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
-  fair_share.adjust(queue, priority, tenant, -cost)
+  fair_share.adjust(queue, priority, tenant, -stride)
   if throttled_by then
-    wait_lists.refund(queue, priority, reservation.subqueue, cost)
+    wait_lists.refund(queue, priority, reservation.subqueue, stride)
   end
-  reservation.cost = nil
+  reservation.stride = nil
 end
 
 -- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has
@@ -38,11 +38,11 @@ function settlement.release(reservation, started)
   end
   reservations.delete_message(reservation.tag)
   call('HDEL', keys.worker(worker_id), slot)
-  if reservation.cost and not started then
+  if reservation.stride and not started then
     if call('HINCRBY', keys.state(reservation.queue), 'unstarted', 1) % UNSTARTED_JOBS_PER_TURN ~= 0 then
       refund_turn(reservation)
     end
-  elseif reservation.cost and reservation.share_by_time then
+  elseif reservation.stride and reservation.share_by_time then
     fair_share.charge_run_time(reservation)
   end
   if reservation.fencing_token then
@@ -85,7 +85,7 @@ function settlement.requeue_front(reservation, message, keep_charge)
   end
   subqueues.push(queue, priority, subqueue, message, { front = true, due = true, weight = reservation.weight })
   fair_share.activated_queues[queue] = true
-  if reservation.cost and not keep_charge then
+  if reservation.stride and not keep_charge then
     refund_turn(reservation)
   end
 end

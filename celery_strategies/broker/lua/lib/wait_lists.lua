@@ -15,9 +15,9 @@ local PRIORITY_SCALE = 1e14
 -- The virtual time that one job costs at weight 1, and at most.
 local DEFAULT_STEP, MAX_STEP = 10080, 1e7
 
--- Convert a fair share cost to the coarser virtual time of a wait list.
-local function to_step(cost)
-  return math.max(1, math.min(MAX_STEP, math.floor(DEFAULT_STEP * cost / fair_share.DEFAULT_COST + 0.5)))
+-- Convert a fair share stride to the coarser virtual time of a wait list.
+local function to_step(stride)
+  return math.max(1, math.min(MAX_STEP, math.floor(DEFAULT_STEP * stride / fair_share.DEFAULT_STRIDE + 0.5)))
 end
 
 -- Return the field of the queue's state hash with a throttled subqueue's position, which outlasts an unblocking.
@@ -42,14 +42,14 @@ function wait_lists.get_position(queue, priority, subqueue)
   return tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue))) or 0
 end
 
--- Put a throttled subqueue on its task limit's wait list, one job's cost after the list's virtual time.
+-- Put a throttled subqueue on its task limit's wait list, one stride after the list's virtual time.
 function wait_lists.join(queue, priority, subqueue)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
   local virtual_time = tonumber(call('HGET', keys.limit(limit_id), time_field(queue, priority))) or 0
   -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
   local previous = tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
   local tie_breaker = previous and previous % 1 or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
-  local position = virtual_time + to_step(fair_share.get_cost(queue, priority, tenant)) + tie_breaker
+  local position = virtual_time + to_step(fair_share.get_stride(queue, priority, tenant)) + tie_breaker
   call('HSET', keys.state(queue), position_field(priority, subqueue), position)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
 end
@@ -69,11 +69,11 @@ function wait_lists.advance_time(queue, priority, subqueue)
   end
 end
 
--- Move a throttled subqueue forward on its task limit's wait list by the fair share `cost` of a job, if it is listed.
-function wait_lists.refund(queue, priority, subqueue, cost)
+-- Move a throttled subqueue forward on its task limit's wait list by the `stride` of a job, if it is listed.
+function wait_lists.refund(queue, priority, subqueue, stride)
   local _, limit_id = ids.parse_subqueue(subqueue)
   if call('ZSCORE', keys.wait_list(queue, limit_id), ids.waiter(priority, subqueue)) then
-    local position = wait_lists.get_position(queue, priority, subqueue) - to_step(cost)
+    local position = wait_lists.get_position(queue, priority, subqueue) - to_step(stride)
     call('HSET', keys.state(queue), position_field(priority, subqueue), position)
     wait_lists.add(limit_id, queue, priority, subqueue, position)
   end

@@ -1,7 +1,7 @@
 -- Delete a queue's new and scheduled messages, and a batch of its subqueues. Running jobs and dead letters stay.
 -- ARGV: prefix, queue, priorities of Kombu's lists (digits), batch size (subqueues)
--- Returns: the number of messages deleted, or -1 if the call has only freed unique keys
--- Safe to repeat: call it until it returns 0.
+-- Returns: {messages deleted, unique keys freed}
+-- Safe to repeat: call it until both numbers are 0.
 local backlog = require('backlog')
 local limits = require('limits')
 local unique = require('unique')
@@ -9,9 +9,10 @@ local unique = require('unique')
 local KEYS_PER_CALL = 500
 
 -- The keys go first, because a key without its job would suppress new jobs.
-if unique.release_queued(ARGV[2], KEYS_PER_CALL, unique.delete) == KEYS_PER_CALL then
-  return -1
+local freed = unique.release_queued(ARGV[2], KEYS_PER_CALL, unique.delete)
+if freed == KEYS_PER_CALL then
+  return { 0, freed }
 end
 local deleted = backlog.delete_batch(ARGV[2], ARGV[3], tonumber(ARGV[4]))
 limits.finish()
-return deleted
+return { deleted, freed }

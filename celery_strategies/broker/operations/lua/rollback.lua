@@ -3,10 +3,9 @@
 -- The caller first removes the tenant header and the limits from the queue's options.
 -- When all are moved, free their unique keys, which a stock worker may not do.
 -- ARGV: prefix, queue, batch size
--- Returns: the number of messages moved, or minus that of the keys freed, or nil if a strategies worker still
---   consumes the queue
+-- Returns: {messages moved, keys freed}, or nil if a strategies worker still consumes the queue
 -- Errors: WRONGTYPE if a foreign key has the name of one of Kombu's lists
--- Safe to repeat: call it until it returns 0.
+-- Safe to repeat: call it until both numbers are 0.
 local budget = require('budget')
 local commands = require('commands')
 local fair_share = require('fair_share')
@@ -63,4 +62,5 @@ moved = moved
   + scheduled.drain(queue, math.huge, batch_size - moved, function(priority, message)
     subqueues.push_to_kombu(queue, priority, message)
   end)
-return moved > 0 and moved or -unique.release_queued(queue, batch_size, unique.hand_over)
+local freed = moved == 0 and unique.release_queued(queue, batch_size, unique.hand_over) or 0
+return { moved, freed }

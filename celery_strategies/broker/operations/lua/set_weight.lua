@@ -7,9 +7,9 @@ local fair_share = require('fair_share')
 local keys = require('keys')
 
 local queue, tenant, weight = ARGV[2], ARGV[3], tonumber(ARGV[4])
-local old_costs = {}
+local old_strides = {}
 for priority = 0, constants.LAST_PRIORITY do
-  old_costs[priority] = fair_share.get_cost(queue, priority, tenant)
+  old_strides[priority] = fair_share.get_stride(queue, priority, tenant)
 end
 if weight then
   call('HSET', keys.state(queue), 'weight_override:' .. tenant, weight)
@@ -17,5 +17,5 @@ else
   call('HDEL', keys.state(queue), 'weight_override:' .. tenant)
 end
 for priority = 0, constants.LAST_PRIORITY do
-  fair_share.adjust(queue, priority, tenant, fair_share.get_cost(queue, priority, tenant) - old_costs[priority])
+  fair_share.adjust(queue, priority, tenant, fair_share.get_stride(queue, priority, tenant) - old_strides[priority])
 end
