@@ -154,6 +154,24 @@ def test_a_terminated_job_whose_outcome_cannot_be_stored_is_kept(redis, app, sta
 # G2
 
 
+def test_a_worker_with_a_long_interval_keeps_its_job_over_a_restart_and_recovers_others(
+    broker, start, send, log
+):
+    settings = {"strategies_heartbeat_interval": 1, "strategies_stale_after": 4}
+    start(**settings)
+    send("pay", "jobs", "late", 100)
+    log.wait(1)
+    start(**settings)
+    doomed = start("other", **settings)
+    broker.restart()
+    doomed.crash()
+    workers = broker.client.keys("strategies:worker:*")
+    assert {broker.client.hget(key, "interval_ms") for key in workers} == {"1000"}
+    wait_until(lambda: broker.client.zcard("strategies:workers") == 2, "the dead worker is gone")
+    send("next")
+    assert log.wait(2) == ["pay", "next"]
+
+
 def test_a_disconnected_worker_keeps_its_job_while_its_lease_lasts(
     broker, proxy, start, start_redis, send, log
 ):
