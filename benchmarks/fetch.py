@@ -23,7 +23,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from kombu import Connection
 
-from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.models import (
     DeliveryTag,
     LimitId,
@@ -35,6 +34,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.editing import Edit, QueueEditor
+from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.scripts import SCRIPT_NAMES, load_script
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule

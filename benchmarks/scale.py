@@ -40,8 +40,8 @@ from celery import Celery  # noqa: E402
 from kombu import Connection  # noqa: E402
 
 from benchmarks.speed import TIMES_KEY, Tool, build_tools, get_redis_cpu_time, run_worker  # noqa: E402
-from celery_strategies.broker.connect import open_store  # noqa: E402
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo  # noqa: E402
+from celery_strategies.broker.operations.store import open_store  # noqa: E402
 from celery_strategies.broker.store import Store  # noqa: E402
 from celery_strategies.ipc.control_log import AddQueue  # noqa: E402
 from celery_strategies.ipc.reports import ReportWriter  # noqa: E402

@@ -91,8 +91,8 @@ def add_worker_options() -> None:
         option(
             ["--partition"],
             metavar="NAME",
-            help="On a Redis Cluster, the partition of a spread queue that the worker serves. "
-            "Overrides strategies_partition.",
+            help="On a Redis Cluster, the partition that the worker serves: one of a spread queue, or a former "
+            "one to drain. Overrides strategies_partition.",
         ),
     ]
 
@@ -108,7 +108,7 @@ def _extend_queue_purge() -> None:
         deleted: int = queue_purge(channel, queue, **options)
         if channel.connection.driver_type != "redis":
             return deleted
-        from celery_strategies.broker.operations.purge import purge_hidden_jobs  # Imports redis-py.
+        from celery_strategies.cluster.purge import purge_hidden_jobs  # Imports redis-py.
 
         priorities = get_used_priorities(current_app, queue, channel.priority_steps)
         return deleted + purge_hidden_jobs(channel, queue, priorities, deleted)

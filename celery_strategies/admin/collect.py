@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from celery import Celery
@@ -25,8 +25,6 @@ from celery_strategies.admin.snapshot import (
     Worker,
     get_queued_state,
 )
-from celery_strategies.broker import transfers
-from celery_strategies.broker.connect import get_cluster
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import (
@@ -34,7 +32,6 @@ from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
     QueueSpec,
-    is_broadcast_queue,
 )
 from celery_strategies.broker.operations import diagnostics, queries
 from celery_strategies.broker.operations.browse import MessageReader
@@ -45,15 +42,15 @@ from celery_strategies.broker.operations.queries import (
     WorkerRecord,
 )
 from celery_strategies.broker.stats import Stats, get_stats
-from celery_strategies.broker.store import Store
 from celery_strategies.cluster.errors import CLUSTER_ERRORS
 from celery_strategies.cluster.nodes import Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.cluster.stores import PartitionStore, get_cluster
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
 
 
-def collect_snapshot(app: Celery, store: Store) -> Snapshot:
+def collect_snapshot(app: Celery, store: PartitionStore) -> Snapshot:
     """Read the state of all workers, queues and limits.
 
     The reads are batched so that they do not block Redis. Counts can therefore be slightly inconsistent under load.
@@ -66,51 +63,53 @@ def collect_snapshot(app: Celery, store: Store) -> Snapshot:
     Returns:
         The snapshot, with workers and queues sorted by name.
     """
-    if store.partition_map is None:
+    if store.partitions.map is None:
         return _collect_partition(app, store, find_declared_queues(app, store))
     declared, cluster = find_declared_queues(app, store), get_cluster(app.connection_for_read())
     partitions = [
-        _read_partition(app, each, declared, cluster)
-        for each in queries.get_partition_stores(store)
+        _read_partition(app, each, declared, cluster) for each in store.partitions.get_all()
     ]
-    mapped = store.partition_map.names
+    mapped = store.partitions.map.names
     return merge_partitions(
         [each for each in partitions if each.name in mapped or _is_in_use(each)]
     )
 
 
-def _read_partition(app: Celery, store: Store, declared: set[str], cluster: Cluster) -> Partition:
+def _read_partition(
+    app: Celery, store: PartitionStore, declared: set[str], cluster: Cluster
+) -> Partition:
     """Read one partition of a cluster. Raise ConnectionLost only for the default one."""
     primary = snapshot = error = None
-    in_transit = 0
+    unreported = {}
     with suppress(*CLUSTER_ERRORS):
         primary = str(cluster.get_primary(get_slot(store.keys.prefix)))
     try:
-        in_transit = transfers.count_in_transit(store)
         snapshot = _collect_partition(app, store, declared)
+        foreign = [name for name in snapshot.queues if not store.is_mapped(name)]
+        unreported = {name: queries.count_unreported(store, name) for name in foreign}
     except ConnectionLost as lost:
         if store.partition == DEFAULT_PARTITION:
             raise
-        error = truncate_line(str(lost))
+        snapshot, error = None, truncate_line(str(lost))
     names = declared.union(snapshot.queues if snapshot else ())
-    queues = tuple(sorted(name for name in names if is_mapped_here(store, name)))
-    return Partition(str(store.partition), primary, queues, snapshot, error, in_transit)
+    queues = tuple(sorted(name for name in names if store.is_mapped(name)))
+    return Partition(str(store.partition), primary, queues, snapshot, error, unreported)
 
 
 def _is_in_use(partition: Partition) -> bool:
     """Return whether a partition has workers or jobs, or may have, because it is unreachable."""
     snapshot = partition.snapshot
-    return snapshot is None or bool(snapshot.workers or snapshot.queues or partition.in_transit)
+    return snapshot is None or bool(snapshot.workers or snapshot.queues)
 
 
-def _collect_partition(app: Celery, store: Store, declared: set[str]) -> Snapshot:
+def _collect_partition(app: Celery, store: PartitionStore, declared: set[str]) -> Snapshot:
     """Read a single server, or one partition. A queue that is mapped elsewhere is included only if it is in use."""
     collector = _Collector(app, store)
     options = queries.get_queue_options(store)
     consumed = {name for worker in collector.workers for name in worker.queues}
     names = {*declared, *options, *consumed}
     names.update(limit_id.queue for limit_id in collector.overrides if limit_id.queue)
-    foreign = {name for name in names - consumed if not is_mapped_here(store, name)}
+    foreign = {name for name in names - consumed if not store.is_mapped(name)}
     specs = [QueueSpec(name, get_own_priorities(app, store, name)) for name in foreign]
     names -= foreign - queries.find_used_queues(store, specs)
     queues = {name: collector.collect_queue(name, options.get(name)) for name in sorted(names)}
@@ -129,19 +128,10 @@ def _collect_partition(app: Celery, store: Store, declared: set[str]) -> Snapsho
     )
 
 
-def find_declared_queues(app: Celery, store: Store) -> set[str]:
+def find_declared_queues(app: Celery, store: PartitionStore) -> set[str]:
     """Return the queues that the app configures or maps to a partition, and those that have a binding."""
-    mapped = store.partition_map.by_queue if store.partition_map else ()
+    mapped = store.partitions.map.by_queue if store.partitions.map else ()
     return {*app.amqp.queues, *mapped, *queries.get_bound_queues(store)}
-
-
-def is_mapped_here(store: Store, queue: str) -> bool:
-    """Return whether a queue's new jobs arrive in the store's partition. Always true on a single server."""
-    return (
-        store.partition_map is None
-        or store.partition in store.partition_map.get_partitions(queue)
-        or is_broadcast_queue(queue)
-    )
 
 
 def get_consumed_priorities(app: Celery, queue: str) -> tuple[int, ...]:
@@ -150,7 +140,7 @@ def get_consumed_priorities(app: Celery, queue: str) -> tuple[int, ...]:
     return get_used_priorities(app, queue, steps)
 
 
-def get_own_priorities(app: Celery, store: Store, queue: str) -> tuple[int, ...]:
+def get_own_priorities(app: Celery, store: PartitionStore, queue: str) -> tuple[int, ...]:
     """Return the priorities whose lists certainly belong to a queue."""
     if (
         store.keys.names.sep == DEFAULT_NAMES.sep
@@ -199,7 +189,7 @@ def _build_activity(totals: Stats, recent: Stats, window_seconds: float | None) 
     return Activity(totals, recent, recent.attempts / window_seconds)
 
 
-def find_live_workers(store: Store, name: str) -> list[Worker]:
+def find_live_workers(store: PartitionStore, name: str) -> list[Worker]:
     """Return the live workers with a node name. This reads no queues, so it is cheap enough for probes.
 
     Fails if Redis refuses writes, because healthy workers then cannot send heartbeats and would appear dead.
@@ -211,8 +201,8 @@ def find_live_workers(store: Store, name: str) -> list[Worker]:
     Returns:
         The workers of that name whose lease has not expired.
     """
-    partitions, failure = store.partition_map.names if store.partition_map else [None], None
-    for each in map(store.for_partition, partitions):
+    failure = None
+    for each in _iter_stores_for_probe(store):
         try:
             diagnostics.probe_writes(each)
             records = queries.get_workers(each, queries.get_time_ms(each), name)
@@ -224,6 +214,12 @@ def find_live_workers(store: Store, name: str) -> list[Worker]:
     if failure is not None:
         raise failure
     return []
+
+
+def _iter_stores_for_probe(store: PartitionStore) -> Iterator[PartitionStore]:
+    """Yield the stores of all partitions. The default one, which may be down, is asked for the former ones last."""
+    yield from store.partitions.get_mapped()
+    yield from store.partitions.get_former()
 
 
 def _build_worker(record: WorkerRecord) -> Worker:
@@ -279,7 +275,7 @@ def mark_blocked(
 class _Collector:
     """Reads the time and the workers once, then joins them with each queue and limit."""
 
-    def __init__(self, app: Celery, store: Store) -> None:
+    def __init__(self, app: Celery, store: PartitionStore) -> None:
         self.app, self.store = app, store
         self.reader = MessageReader(store)
         self.now_ms = queries.get_time_ms(store)

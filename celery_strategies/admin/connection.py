@@ -7,10 +7,10 @@ from contextlib import contextmanager, suppress
 
 from celery import Celery
 
-from celery_strategies.broker.connect import open_store, validate_broker, validate_server
+from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.models import QueueSpec
-from celery_strategies.broker.store import Store
+from celery_strategies.cluster.stores import PartitionStore, open_partitions
 from celery_strategies.errors import StrategiesError, truncate_line
 
 #: Seconds to wait for each reply from Redis.
@@ -18,7 +18,7 @@ REPLY_TIMEOUT = 3
 
 
 @contextmanager
-def connect(app: Celery) -> Iterator[Store]:
+def connect(app: Celery) -> Iterator[PartitionStore]:
     """Open a connection to the broker for the duration of a ``with`` block.
 
     Args:
@@ -33,7 +33,7 @@ def connect(app: Celery) -> Iterator[Store]:
     """
     connection = app.connection_for_read()
     validate_broker(connection)
-    store = open_store(connection, timeout=REPLY_TIMEOUT)
+    store = open_partitions(connection, REPLY_TIMEOUT).default
     try:
         validate_server(store)
         yield store
@@ -46,7 +46,7 @@ def connect(app: Celery) -> Iterator[Store]:
         cause = store.describe_error(error, map(QueueSpec, app.amqp.queues))
         raise StrategiesError(f"Redis refused a command: {cause}") from None
     finally:
-        store.close()
+        store.partitions.close()
 
 
 def import_task_names(app: Celery) -> set[str]:

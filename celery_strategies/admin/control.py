@@ -16,13 +16,13 @@ from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.broker.models import LimitId, Retention
-from celery_strategies.broker.operations import audit, queries
+from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
-from celery_strategies.broker.store import Store
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.cluster.routes import validate_override
+from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names
-from celery_strategies.publishing.partitions import validate_override
 from celery_strategies.settings import ALL_TENANTS, LimitRule, load_settings, validate_name
 
 TASK_HINT = (
@@ -55,7 +55,7 @@ class Control:
         ```
     """
 
-    def __init__(self, app: Celery, store: Store, actor: Actor | None = None) -> None:
+    def __init__(self, app: Celery, store: PartitionStore, actor: Actor | None = None) -> None:
         self.app = app
         self.store = store
         self.actor = actor or Actor.for_current_user()
@@ -91,12 +91,12 @@ class Control:
                 )
         return queue
 
-    def _get_stores(self, queue: str | None = None) -> list[Store]:
+    def _get_stores(self, queue: str | None = None) -> list[PartitionStore]:
         """Return the stores of the partitions that have a queue, or of all partitions."""
         if queue is None or not self.snapshot.partitions:
-            return queries.get_partition_stores(self.store)
+            return self.store.partitions.get_all()
         return [
-            self.store.for_partition(name)
+            self.store.partitions.get(name)
             for name, partition in self.snapshot.partitions.items()
             if queue in (partition.snapshot.queues if partition.snapshot else partition.queues)
         ]
@@ -110,7 +110,7 @@ class Control:
             until_ms: When to resume automatically, as a Unix time in milliseconds.
         """
         self.get_queue(queue, tenant)
-        queries.record_partitions(self.store)  # For resume(), in case the mapping changes.
+        self.store.partitions.record()  # For resume(), in case the mapping changes.
         for store in self._get_stores(queue):
             store.pause(queue, tenant, until_ms)
         self._audit("pause", queue=queue, tenant=tenant, until_ms=until_ms)
@@ -235,9 +235,9 @@ class Control:
 
     def _override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
         """Set or clear an override, unless the rule would apply separately in several partitions."""
-        if rule is not None and self.store.partition_map is not None:
+        if rule is not None and self.store.partitions.map is not None:
             import_task_names(self.app)  # The routes of the tasks decide.
-            validate_override(self.app, self.store.partition_map, limit)
+            validate_override(self.app, self.store.partitions.map, limit)
         for store in self._get_stores(limit.queue):
             store.override_limit(limit, rule)
 
@@ -287,12 +287,12 @@ class Control:
             if each.name != DEFAULT_PARTITION
         ):
             raise StrategiesError(
-                f"stock workers read only the default partition: remove {queue} from the partitions, and run "
-                f"`jobs move --queue {queue} --to {queue}` first"
+                f"stock workers read only the default partition: remove {queue} from the partitions, and drain "
+                "its former ones first, as `celery strategies doctor` says"
             )
         for worker in self.snapshot.workers:
             if not worker.is_alive:
-                store = self.store.for_partition(self.snapshot.get_partition_name(worker))
+                store = self.store.partitions.get(self.snapshot.get_partition_name(worker))
                 store.unregister(worker.id, only_if_stale=True)
         options = replace(
             state.options,

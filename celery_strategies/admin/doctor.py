@@ -20,9 +20,9 @@ from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
 from celery_strategies.broker.operations import diagnostics
-from celery_strategies.broker.store import Store
+from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
-from celery_strategies.consumer.queues import build_queue_options
+from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
 from celery_strategies.worker.differences import find_differences
@@ -61,15 +61,15 @@ def run_checks(app: Celery) -> Iterator[Finding]:
     yield from _check_versions()
     try:
         with connect(app) as store:
-            if store.partition_map is None:
+            if store.partitions.map is None:
                 yield from _check_store(store)
             snapshot = collect_snapshot(app, store)
-            if store.partition_map is None:
+            if store.partitions.map is None:
                 yield from _check_consumers(app, snapshot)
             else:
-                yield from check_partition_placement(app, settings, store.partition_map, snapshot)
+                yield from check_partition_placement(app, settings, store.partitions.map, snapshot)
                 yield from check_partition_health(snapshot)
-                if store.partition_map.by_queue and diagnostics.requires_full_coverage(store):
+                if store.partitions.map.by_queue and diagnostics.requires_full_coverage(store):
                     message = "all partitions stop while any shard has no primary"
                     hint = "set cluster-require-full-coverage to no"
                     yield Finding("partitions", message, hint, is_error=False)
@@ -97,7 +97,7 @@ def _check_versions() -> Iterator[Finding]:
             )
 
 
-def _check_store(store: Store) -> Iterator[Finding]:
+def _check_store(store: PartitionStore) -> Iterator[Finding]:
     """Check the server, the permissions and the keys of a single server, or of one partition."""
     yield from _check_server(store)
     yield from _check_permissions(store)
@@ -106,12 +106,12 @@ def _check_store(store: Store) -> Iterator[Finding]:
 
 
 def _check_partition_server(
-    app: Celery, store: Store, partition: Partition, own_workers: Collection[str]
+    app: Celery, store: PartitionStore, partition: Partition, own_workers: Collection[str]
 ) -> Iterator[Finding]:
     """Run the checks of a single server on a partition, unless it is unreachable."""
     if partition.snapshot is None:
         return
-    findings = list(_check_store(store.for_partition(partition.name)))
+    findings = list(_check_store(store.partitions.get(partition.name)))
     # Stock workers read only the default partition. check_partition_health() reports a partition without any worker.
     if partition.name == DEFAULT_PARTITION or partition.workers:
         queues = {name: partition.snapshot.queues[name] for name in partition.queues}
@@ -122,7 +122,7 @@ def _check_partition_server(
         yield replace(finding, message=f"partition {partition.name}: {finding.message}")
 
 
-def _check_server(store: Store) -> Iterator[Finding]:
+def _check_server(store: PartitionStore) -> Iterator[Finding]:
     """Check the server's version, role, eviction policy and persistence."""
     info = diagnostics.get_server_info(store)
     if tuple(map(int, info.version.split(".")[:2])) < (6, 2):
@@ -136,7 +136,7 @@ def _check_server(store: Store) -> Iterator[Finding]:
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
 
 
-def _check_permissions(store: Store) -> Iterator[Finding]:
+def _check_permissions(store: PartitionStore) -> Iterator[Finding]:
     """Check that Redis accepts the commands that workers use."""
     try:
         diagnostics.probe_worker_commands(store)

@@ -16,6 +16,7 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
+from celery_strategies.admin.partitions import get_drain_command
 from celery_strategies.admin.snapshot import (
     JobState,
     Partition,
@@ -28,7 +29,7 @@ from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.operations.queries import JobList
-from celery_strategies.broker.store import Store
+from celery_strategies.cluster.stores import PartitionStore
 
 #: The maximum number of jobs, queues, tenants or workers that a reason lists.
 MAX_LISTED_NAMES = 3
@@ -70,7 +71,7 @@ class Explanation:
     reasons: list[Reason]
 
 
-def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
+def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:
     """Describe a job, and list everything that keeps it from running now.
 
     Args:
@@ -80,7 +81,7 @@ def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
     """
     partition = snapshot.partitions.get(job.partition or "")
     if partition and partition.snapshot:
-        return _explain_in_partition(store.for_partition(partition.name), partition, job)
+        return _explain_in_partition(store.partitions.get(partition.name), partition, job)
     description, message = _describe_job(store, snapshot, job) + _describe_key(job), job.stored
     if not isinstance(message, QueuedMessage):
         return Explanation(description, [])
@@ -96,21 +97,24 @@ def explain_job(store: Store, snapshot: Snapshot, job: Job) -> Explanation:
     return Explanation(description, reasons or [is_next])
 
 
-def _explain_in_partition(store: Store, partition: Partition, job: Job) -> Explanation:
+def _explain_in_partition(store: PartitionStore, partition: Partition, job: Job) -> Explanation:
     """Explain a job by the state of its partition alone, since only that partition's workers can fetch it."""
     assert partition.snapshot is not None
     explanation = explain_job(store, partition.snapshot, job)
     reasons = list(explanation.reasons)
-    if job.queue in partition.left_behind and job.state not in (JobState.RUNNING, JobState.FAILED):
-        message = (
-            f"{job.queue} is no longer mapped to this partition. "
-            f"Run `celery strategies jobs move --queue {job.queue} --to {job.queue}`"
-        )
+    is_waiting = job.state not in (JobState.RUNNING, JobState.FAILED)
+    if (
+        is_waiting
+        and job.queue in partition.left_behind
+        and not partition.snapshot.queues[job.queue].consumers
+    ):
+        command = get_drain_command(partition, job.queue)
+        message = f"{job.queue} is no longer mapped to this partition. Drain it with `{command}`"
         reasons.insert(0, Reason(FetchStep.SLOTS, message))
     return Explanation(f"(partition {partition.name}) {explanation.description}", reasons)
 
 
-def _describe_job(store: Store, snapshot: Snapshot, job: Job) -> str:
+def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     """Return the phrase for :attr:`Explanation.description`."""
     if job.failure:
         return f"has failed with {job.failure.error}: {job.failure.reason}"
@@ -142,7 +146,9 @@ def _describe_key(job: Job) -> str:
     return f". It is unique until its {job.unique}, and has suppressed {format_count(job.merged_calls, 'duplicate')}"
 
 
-def _describe_reservation(store: Store, snapshot: Snapshot, tag: DeliveryTag | None) -> str:
+def _describe_reservation(
+    store: PartitionStore, snapshot: Snapshot, tag: DeliveryTag | None
+) -> str:
     """Describe which worker holds a job, and what happens to the job if that worker is dead."""
     if tag is None:
         return "is reserved by a stock worker"
@@ -163,7 +169,7 @@ class _Explainer:
 
     def __init__(
         self,
-        store: Store,
+        store: PartitionStore,
         snapshot: Snapshot,
         queue: Queue,
         job: Job,

@@ -12,21 +12,20 @@ from itertools import islice
 
 from celery import Celery
 
-from celery_strategies.admin.collect import get_consumed_priorities, is_mapped_here
+from celery_strategies.admin.collect import get_consumed_priorities
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
 from celery_strategies.admin.operation import Operation, ProgressCallback
 from celery_strategies.admin.search import Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
-from celery_strategies.broker import transfers
 from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.editing import Edit, StoredMessage
-from celery_strategies.broker.store import Store
-from celery_strategies.consumer.queues import is_broadcast
+from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.settings import validate_name
 
@@ -59,7 +58,7 @@ class Jobs:
         ```
     """
 
-    def __init__(self, app: Celery, store: Store, actor: Actor | None = None) -> None:
+    def __init__(self, app: Celery, store: PartitionStore, actor: Actor | None = None) -> None:
         self.app = app
         self.store = store
         self.actor = actor or Actor.for_current_user()
@@ -152,7 +151,7 @@ class Jobs:
         """
         workers = [
             worker
-            for store in queries.get_partition_stores(self.store)
+            for store in self.store.partitions.get_all()
             for worker in queries.get_workers(store, queries.get_time_ms(store))
         ]
         tasks = import_task_names(self.app).union(*(worker.task_names for worker in workers))
@@ -244,8 +243,7 @@ class Jobs:
         """Move queued and scheduled jobs to the back of another queue, where their retries then go as well.
 
         A job keeps its tenant and its ETA. It keeps its priority too, or gets the next higher one that the queue has.
-        On a cluster, the jobs of *to* itself are moved too if they are in a partition to which it is no longer mapped.
-        A job is skipped if its revoke, its limits or its unique key would not apply in the partition of *to*.
+        On a cluster, a job stays in its partition. It is skipped unless *to* is mapped to that partition.
 
         Args:
             selector: The jobs to move. Failed and broadcast jobs are not considered, and running ones are skipped.
@@ -255,7 +253,7 @@ class Jobs:
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
-            StrategiesError: The queue is unknown, unreachable or for broadcasts, or only failed jobs are selected.
+            StrategiesError: The queue is unknown or for broadcasts, or only failed jobs are selected.
             ValueError: The queue's name is invalid.
         """
         operation = self._begin("move", selector, set(JobState) - {JobState.FAILED}, to=to)
@@ -264,29 +262,23 @@ class Jobs:
             search.require_queue(to)
         if is_broadcast_queue(to) or (configured and is_broadcast(configured)):
             raise StrategiesError(f"cannot move jobs to {to}, which is a broadcast queue")
-        if selector.queue == to and self.store.partition_map is None:
+        if selector.queue == to:
             raise StrategiesError(f"the jobs are already in {to}")
-        if (partition_map := self.store.partition_map) and not dry_run:
-            reachable = {part.store.partition: part.store for part in search.parts}
-            if down := ", ".join(sorted({*partition_map.get_partitions(to)} - reachable.keys())):
-                raise StrategiesError(f"cannot move jobs to {to}: partition {down} is unreachable")
-            for store in reachable.values():  # Finish any move that was interrupted.
-                transfers.deliver_outbox(store)
-            queries.record_partitions(self.store)
         for part in search.parts:
-            in_place = to if is_mapped_here(part.store, to) else None
             part.queues = [
-                queue
-                for queue in part.queues
-                if queue != in_place and not is_broadcast_queue(queue)
+                name for name in part.queues if name != to and not is_broadcast_queue(name)
             ]
         steps = get_consumed_priorities(self.app, to)
 
-        def move(job: Job, message: StoredMessage) -> Edit:
+        def move(job: Job, message: StoredMessage) -> Edit | str:
+            if not self.store.partitions.get(job.partition).is_mapped(to):
+                return f"in another partition than {to}"
             priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
             return Edit(message, rewrite_message(message.raw, queue=to), to, priority)
 
-        return operation.run(move, dry_run, on_progress, applies_to_all=partition_map is None)
+        return operation.run(
+            move, dry_run, on_progress, applies_to_all=not self.store.partitions.map
+        )
 
     def delete(
         self,

@@ -6,33 +6,27 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
 from typing import TypeAlias
 
-from celery import Celery, Task
+from celery import Celery
 
 from celery_strategies.admin.collect import get_own_priorities
-from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
 from celery_strategies.admin.search import Message, PartitionSearch, Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.constants import MAX_LREM_DEPTH
-from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, UniqueMarker
+from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.browse import (
     QueuedMessage,
     ReservedMessage,
     get_fingerprint,
-    parse_envelope,
 )
 from celery_strategies.broker.operations.editing import Edit, QueueEditor, StoredMessage
-from celery_strategies.broker.store import Store
+from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
-from celery_strategies.publishing.limits import get_limit_names
-from celery_strategies.publishing.partitions import get_task_partitions
-from celery_strategies.settings import LimitRule, load_settings
 
 #: The audit log names up to this many ids.
 MAX_AUDITED_IDS = 20
@@ -61,7 +55,7 @@ class Operation:
     def __init__(
         self,
         app: Celery,
-        store: Store,
+        store: PartitionStore,
         actor: Actor,
         name: str,
         selector: JobSelector,
@@ -208,54 +202,11 @@ class Operation:
                 "running" if isinstance(message, ReservedMessage) else self._edit(job, message)
             )
             if isinstance(decision, Edit):
-                decision = self._route(job, decision)
-            if isinstance(decision, Edit):
                 edits.append(decision)
                 self._unchanged_ids.discard(job.id)
             elif decision is not None and not self._was_changed(job):
                 self._skipped[decision].add(get_fingerprint(message.raw))
         return edits
-
-    def _route(self, job: Job, edit: Edit) -> Edit | str:
-        """On a cluster, send an edit's replacement to a partition of its queue, or return why that is not possible."""
-        partition_map = self._store.partition_map
-        if partition_map is None or edit.queue is None:
-            return edit
-        if edit.queue == job.queue and job.partition in partition_map.get_partitions(job.queue):
-            return edit
-        raw = edit.message.raw
-        marker = (
-            UniqueMarker.from_envelope(parse_envelope(raw)) if UniqueMarker.may_be_in(raw) else None
-        )
-        partition = partition_map.choose(edit.queue, marker.key if marker else None)
-        # Later calls look for the key where it is now, unless the mapping of their queue has changed.
-        must_keep_key = job.unique and edit.queue != job.queue
-        if partition == job.partition or (
-            must_keep_key and job.partition in partition_map.get_partitions(edit.queue)
-        ):
-            return edit
-        # The destination may have forgotten the revoke, since it had no such job.
-        if job.is_revoked:
-            return "revoked"
-        task = self._tasks.get(job.task)
-        if must_keep_key or (
-            task
-            and edit.queue != job.queue
-            and get_limit_names(task, self._configured_limits)
-            and partition not in get_task_partitions(task, partition_map)
-        ):
-            return "limit or unique key in another partition"
-        return edit._replace(partition=partition)
-
-    @cached_property
-    def _tasks(self) -> dict[str | None, Task]:
-        """The app's tasks by name."""
-        return {name: self._app.tasks[name] for name in import_task_names(self._app)}
-
-    @cached_property
-    def _configured_limits(self) -> Mapping[str, LimitRule]:
-        """The task limits in the settings."""
-        return load_settings(self._app.conf).limits.tasks
 
     def _was_changed(self, job: Job) -> bool:
         """Return whether a job that was selected by its id has been changed, after which it may be seen again."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import count
@@ -12,14 +13,14 @@ from celery import Celery
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Partition, Snapshot
-from celery_strategies.broker.connect import get_cluster
 from celery_strategies.broker.models import LimitId
 from celery_strategies.cluster.errors import CLUSTER_ERRORS
 from celery_strategies.cluster.nodes import Address, Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION, PartitionMap
-from celery_strategies.consumer.queues import validate_spread_queue
+from celery_strategies.cluster.placement import validate_spread_queue
+from celery_strategies.cluster.routes import find_spanning_limits
+from celery_strategies.cluster.stores import get_cluster
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.publishing.partitions import find_spanning_limits
 from celery_strategies.settings import Settings
 
 
@@ -92,11 +93,8 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding(
                 "partitions", f"partition {name} has {format_count(jobs)} and no worker", hint
             )
-        for queue, jobs in partition.left_behind.items():
-            message = f"{queue} has {format_count(jobs)} in partition {name}, to which it is no longer mapped"
-            hint = f"celery strategies jobs move --queue {queue} --to {queue}"
-            yield Finding("partitions", message, hint)
-        yield from _check_failed_jobs(partition)
+        for queue_name in partition.unreported:
+            yield from _check_drain(partition, queue_name)
         if partition.queues and partition.snapshot.retention != snapshot.retention:
             message = (
                 f"partition {name} has another retention of failed jobs than the default partition"
@@ -105,17 +103,32 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
         yield from _check_pauses(snapshot, partition)
 
 
-def _check_failed_jobs(partition: Partition) -> Iterator[Finding]:
-    """Report the failed jobs of unmapped queues that may await Celery's failure path, which only their workers take."""
+def get_drain_command(partition: Partition, queue: str) -> str:
+    """Return the command that runs the jobs which a queue has left in a former partition."""
+    return f"celery worker -P strategies -Q {shlex.quote(queue)} --partition {partition.name}"
+
+
+def _check_drain(partition: Partition, name: str) -> Iterator[Finding]:
+    """Report what a queue has left in a former partition, or that its workers there can stop."""
     assert partition.snapshot is not None
-    for name, queue in partition.snapshot.queues.items():
-        if name not in partition.queues and queue.failed_not_run:
-            message = (
-                f"{name} has {format_count(queue.failed_not_run, 'failed job')} in partition {partition.name}, to "
-                "which it is no longer mapped. Their results and chords may still be pending"
-            )
-            hint = f"celery strategies jobs retry --queue {name}"
-            yield Finding("partitions", message, hint)
+    queue = partition.snapshot.queues[name]
+    workers = ", ".join(worker.name for worker in queue.consumers + queue.standby)
+    if name in partition.left_behind:
+        counts = queue.counts
+        message = (
+            f"{name} is no longer mapped to partition {partition.name}, but has jobs there: "
+            f"{counts.backlog:,} waiting, {counts.scheduled:,} scheduled, {counts.running:,} running"
+        )
+        if unreported := partition.unreported[name]:
+            message += f", {unreported:,} failed whose results and chords are pending"
+        hint = f"keep {workers} running" if workers else get_drain_command(partition, name)
+        yield Finding("partitions", message, hint, is_error=not workers)
+    elif workers:
+        message = f"{name} is drained in partition {partition.name}"
+        if queue.counts.failed:
+            message += f", apart from {format_count(queue.counts.failed, 'failed job')} that a retry would run there"
+        hint = f"once all producers have the new mapping, {workers} can stop consuming {name}"
+        yield Finding("partitions", message, hint, is_error=False)
 
 
 def _check_pauses(snapshot: Snapshot, partition: Partition) -> Iterator[Finding]:

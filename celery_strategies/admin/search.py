@@ -20,7 +20,6 @@ from celery_strategies.admin.collect import (
     find_declared_queues,
     get_own_priorities,
     get_paused_limits,
-    is_mapped_here,
     mark_blocked,
 )
 from celery_strategies.admin.messages import summarize_message
@@ -39,8 +38,8 @@ from celery_strategies.broker.operations.browse import (
     parse_envelope,
 )
 from celery_strategies.broker.operations.queries import JobList
-from celery_strategies.broker.store import Store
-from celery_strategies.consumer.queues import build_queue_options
+from celery_strategies.broker.queues import build_queue_options
+from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.settings import read_settings
 
@@ -77,17 +76,17 @@ class Search:
     """
 
     def __init__(
-        self, app: Celery, store: Store, selector: JobSelector, timeout: float = math.inf
+        self, app: Celery, store: PartitionStore, selector: JobSelector, timeout: float = math.inf
     ) -> None:
         self._app, self._store, self.selector = app, store, selector
         deadline = time.monotonic() + timeout
         self.parts: list[PartitionSearch] = []
-        for each in queries.get_partition_stores(store):
+        for each in store.partitions.get_all():
             try:
                 self.parts.append(PartitionSearch(app, each, selector, deadline))
             except ConnectionLost:
                 # The jobs of one queue can be handled while a partition of other queues is down.
-                if not self.parts or selector.queue is None or is_mapped_here(each, selector.queue):
+                if not self.parts or selector.queue is None or each.is_mapped(selector.queue):
                     raise
         self.now_ms = self.parts[0].now_ms
         if selector.queue is not None:
@@ -155,7 +154,9 @@ class Search:
 class PartitionSearch:
     """The part of a search that reads one partition, or a single server. It reads options and workers when created."""
 
-    def __init__(self, app: Celery, store: Store, selector: JobSelector, deadline: float) -> None:
+    def __init__(
+        self, app: Celery, store: PartitionStore, selector: JobSelector, deadline: float
+    ) -> None:
         self._deadline = deadline
         self.app, self.store, self.selector = app, store, selector
         self.reader = MessageReader(store)

@@ -331,8 +331,8 @@ class Partition:
     snapshot: Snapshot | None
     #: Why the partition is unreachable.
     error: str | None = None
-    #: Jobs that an interrupted operation has removed from their queue, and not yet added to another partition.
-    in_transit: int = 0
+    #: For each queue that is now mapped elsewhere, the failed jobs whose results and chords no worker has updated yet.
+    unreported: dict[str, int] = field(default_factory=dict)
 
     @property
     def workers(self) -> list[Worker]:
@@ -348,12 +348,14 @@ class Partition:
 
     @property
     def left_behind(self) -> dict[str, int]:
-        """The number of queued and scheduled jobs, for each queue that has any here but is now mapped elsewhere."""
-        return {
-            name: count
-            for name, queue in (self.snapshot.queues.items() if self.snapshot else ())
-            if name not in self.queues and (count := queue.counts.backlog + queue.counts.scheduled)
+        """The number of jobs that still need a worker here, for each queue that has any but is now mapped elsewhere."""
+        queues = self.snapshot.queues if self.snapshot else {}
+        totals = {
+            name: counts.backlog + counts.scheduled + counts.running + unreported
+            for name, unreported in self.unreported.items()
+            for counts in [queues[name].counts]
         }
+        return {name: total for name, total in totals.items() if total}
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Protocol, cast
 
 from kombu import Connection
@@ -17,32 +17,30 @@ from celery_strategies.broker.connection import ConnectFailed, RedisConnection
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
-from celery_strategies.cluster.nodes import Cluster, parse_failover_timeout
-from celery_strategies.cluster.partitions import (
-    DEFAULT_PARTITION,
-    PARTITION_OPTION,
-    get_partition,
-    get_partition_map,
-    is_cluster,
-)
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
+#: The internal transport option for ``Store.topic_prefix``.
+TOPIC_PREFIX_OPTION = "_topic_prefix"
 
 
 def validate_broker(connection: Connection) -> None:
     """Check the broker URL, without connecting.
 
     Raises:
-        ImproperlyConfigured: The broker is not Redis, or its partitions are invalid.
+        ImproperlyConfigured: The broker is not Redis.
     """
     name = str(connection.transport_cls)
     if connection.transport.driver_type != "redis" or (
-        "cluster" in name and not is_cluster(connection)
+        "cluster" in name and not _has_seed_urls(connection)
     ):
         raise unsupported_broker(name)
-    get_partition_map(connection)
+
+
+def _has_seed_urls(connection: Connection) -> bool:
+    """Return whether the URLs name nodes of one cluster, among which the transport finds the right one itself."""
+    return getattr(connection.transport, "has_seed_urls", False)
 
 
 def validate_server(store: Store) -> None:
@@ -71,21 +69,20 @@ def get_kombu_names(connection: Connection) -> KombuNames:
     """Return the names that a connection's channels use: the transport options, or else the channel's defaults."""
     transport: Any = connection.transport
     options = connection.transport_options or {}
-    names = KombuNames._make(
+    return KombuNames._make(
         str(getattr(transport.Channel, name) if options.get(name) is None else options[name])
         for name in KombuNames._fields
     )
-    if partition_map := get_partition_map(connection):
-        key_prefix = partition_map.get_key_prefix(get_partition(connection))
-        return names._replace(global_keyprefix=key_prefix)
-    return names
 
 
-def split_failover_list(connection: Connection, partition: str | None = None) -> list[Connection]:
-    """Return a connection for each server in a broker URL.
+def split_failover_list(
+    connection: Connection, overrides: Mapping[str, object] | None = None
+) -> list[Connection]:
+    """Return a connection for each server in a broker URL. A list of Sentinels counts as one, and so does a cluster.
 
-    A list of Sentinels counts as one server. So does a cluster, whose connection is confined to *partition*, by default
-    the default partition.
+    Args:
+        connection: Has the URL.
+        overrides: Transport options that replace those of the connection.
     """
     # The user's functions, such as an errback, are for Kombu's own retries, and the sidecar could not load them.
     options = {
@@ -93,18 +90,14 @@ def split_failover_list(connection: Connection, partition: str | None = None) ->
         for name, value in (connection.transport_options or {}).items()
         if not callable(value)
     }
-    if is_cluster(connection):
-        parse_failover_timeout(options, "broker_transport_options")
-        # Slots and the sidecar have their own retry loops, which must not block.
-        options |= {PARTITION_OPTION: partition, "failover_timeout": 0}
     arguments: dict[str, Any] = {
         **connection.info(),
         "failover_strategy": None,
-        "transport_options": options,
+        "transport_options": {**options, **(overrides or {})},
     }
     connection = Connection(**arguments)  # Not clone(), which fails for a pooled connection.
     is_sentinel = isinstance(connection.transport, SentinelTransport)
-    if not connection.alt or is_sentinel or is_cluster(connection):
+    if not connection.alt or is_sentinel or _has_seed_urls(connection):
         return [connection]
     servers = [connection.clone(alternates=None) for _ in connection.alt]
     for server, url in zip(servers, connection.alt, strict=True):
@@ -155,13 +148,13 @@ class Broker:
         Does nothing if the broker has no *selection*, or if the server is not in its list.
         """
         for index, server in enumerate(self.servers):
-            if self._selection and _get_address(server) == _get_address(connection):
+            if self._selection and get_address(server) == get_address(connection):
                 self._selection.server_index = index
 
     def start_at_selected_server(self, connection: Connection) -> None:
         """Make a new Kombu connection with this failover list try the selected server first."""
         index = self.server_index
-        if 0 < index < len(connection.alt) and _get_address(connection) == _get_address(
+        if 0 < index < len(connection.alt) and get_address(connection) == get_address(
             self.servers[0]
         ):
             connection.switch(connection.alt[index])
@@ -174,30 +167,12 @@ class Broker:
         """Return a store that connects on first use, with a socket timeout in seconds."""
         server = self.servers[0]
         store = Store(connection_class(self, timeout), get_kombu_names(server))
-        if partition_map := get_partition_map(server):
-
-            def open_partition(partition: str) -> Store:
-                """Return a store with the same options for another partition."""
-                other = self._for_partition(partition).open_store(connection_class, timeout)
-                other.connection.retry_stale = store.connection.retry_stale
-                other.connection.redirect_timeout = store.connection.redirect_timeout
-                return other
-
-            store.set_partition(partition_map, get_partition(server), open_partition)
+        store.topic_prefix = (server.transport_options or {}).get(TOPIC_PREFIX_OPTION)
         return store
-
-    def _for_partition(self, partition: str) -> Broker:
-        """Return the broker of another partition of the cluster."""
-        return Broker(split_failover_list(self.servers[0], partition), None, self._get_credentials)
-
-    def open_routing_channel(self, timeout: float) -> AbstractContextManager[Channel]:
-        """Open a Kombu channel to where bindings are kept: the selected server, or a cluster's default partition."""
-        broker = self._for_partition(DEFAULT_PARTITION) if is_cluster(self.servers[0]) else self
-        return broker._open_channel(timeout)
 
     def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
         """Open a redis-py connection with Kombu's address, credentials and certificates."""
-        with self._open_channel(timeout) as channel:
+        with self.open_channel(timeout) as channel:
             pool = channel.client.connection_pool
             # Maintenance notifications need RESP3, and the health check would read the reply to another command.
             options = {
@@ -223,7 +198,7 @@ class Broker:
 
     def restore_stock_messages(self, timeout: float) -> None:
         """Run Kombu's recovery of messages whose visibility timeout has passed, as a stock worker does."""
-        with self._open_channel(timeout) as channel:
+        with self.open_channel(timeout) as channel:
             channel.qos.restore_visible(num=100)
 
     def fetch_credentials(self) -> Credentials:
@@ -236,7 +211,7 @@ class Broker:
         return Credentials(options.get("username"), options.get("password"))
 
     @contextmanager
-    def _open_channel(self, timeout: float) -> Iterator[Channel]:
+    def open_channel(self, timeout: float) -> Iterator[Channel]:
         """Open a Kombu channel on a new connection whose socket operations time out after *timeout* seconds."""
         *others, last = [self.servers[self.server_index]] if self._selection else self.servers
         for server in others:
@@ -262,33 +237,10 @@ class Broker:
         return server.clone(**overrides).ensure_connection(max_retries=0)
 
 
-def _get_address(connection: Connection) -> tuple[object, ...]:
+def get_address(connection: Connection) -> tuple[object, ...]:
     """Return what tells the servers of a failover list apart."""
     info = connection.info()
     return info["hostname"], info["port"], info["virtual_host"]
-
-
-def open_store(connection: Connection, timeout: float = REPLY_TIMEOUT) -> Store:
-    """Return a store outside a worker, which connects on first use.
-
-    Args:
-        connection: Provides the servers' addresses, the credentials and the key names.
-        timeout: The socket timeout, in seconds.
-    """
-    # A connection that has failed over stays with its server.
-    servers = sorted(
-        split_failover_list(connection),
-        key=lambda each: _get_address(each) != _get_address(connection),
-    )
-    store = Broker(servers).open_store(timeout=timeout)
-    store.connection.redirect_timeout = timeout
-    return store
-
-
-def get_cluster(connection: Connection) -> Cluster:
-    """Return the cluster of a Kombu connection that has a cluster's URL scheme, without connecting."""
-    [server] = split_failover_list(connection)
-    return upstream.open_offline_channel(server, EventBuffer()).cluster
 
 
 def close_idle_connections(task_channel: Channel, event_connection: Any) -> None:

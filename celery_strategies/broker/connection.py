@@ -19,7 +19,7 @@ from redis.exceptions import ReadOnlyError as ReadOnlyError
 from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream
-from celery_strategies.cluster.errors import REDIRECT_DELAY, RedirectError, RefusedError
+from celery_strategies.broker.errors import REDIRECT_DELAY, RedirectError, RefusedError
 from celery_strategies.system import wait_readable
 
 Argument: TypeAlias = str | bytes | int | float

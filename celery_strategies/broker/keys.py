@@ -25,9 +25,6 @@ TEMPLATES = {
     "overrides": "overrides",
     "retention": "retention",
     "subscriptions": "subscriptions",
-    "partitions": "partitions",
-    "outbox": "outbox",
-    "received": "received",
     "worker": "worker:<id>",
     "worker_ids": "worker_ids:<name>",
     "unknown_since": "unknown_since:<task_id>",
@@ -101,8 +98,6 @@ class Keys:
         self.subscriptions = self._build("subscriptions")
         self.overrides = self._build("overrides")
         self.retention = self._build("retention")
-        self.partitions = self._build("partitions")
-        self.outbox = self._build("outbox")
         self.nothing = self._build("nothing")
 
     def kombu_list(self, queue: str, priority: int = 0) -> str:

@@ -1,6 +1,9 @@
 """Write messages over a producer's own connections: many in one round trip, or one under a unique key.
 
 Every producer imports this module, so it imports redis-py only when it is used.
+
+Kombu's channel has one key prefix. A cluster's channel has several, each on its own shard. It then provides
+``choose_key_prefix`` and ``get_plain_client``.
 """
 
 from __future__ import annotations
@@ -16,7 +19,6 @@ from kombu.exceptions import OperationalError
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import UniqueMarker, UniqueMode
 from celery_strategies.broker.scripts import load_script
-from celery_strategies.cluster.partitions import PartitionMap
 
 #: Messages per LPUSH. Redis is single-threaded, so a larger command would delay other clients.
 BATCH_SIZE = 500
@@ -68,7 +70,7 @@ Batch: TypeAlias = defaultdict[tuple[str, str], list[str | UniqueCall]]
 
 
 def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishResult]:
-    """Append messages to their lists in a single pipeline, or on a cluster in some for each partition.
+    """Append messages to their lists in a single pipeline, or on a cluster in some for each key prefix.
 
     Args:
         channel: A channel of Kombu's Redis transport.
@@ -80,31 +82,30 @@ def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishRe
     Raises:
         OperationalError: The connection failed. Some messages may have been written.
     """
-    # By partition, and by the number of the pipeline.
-    parts = defaultdict[tuple[str | None, int], Batch](lambda: defaultdict(list))
-    counts = Counter[str | None]()
+    # By key prefix, and by the number of the pipeline.
+    parts = defaultdict[tuple[str, int], Batch](lambda: defaultdict(list))
+    counts = Counter[str]()
+    is_cluster = hasattr(channel, "choose_key_prefix")
     for (queue, name), messages in batch.items():
         for message in messages:
             key = message.key if isinstance(message, UniqueCall) else None
-            partition = _choose_partition(channel, queue, key)
-            number = counts[partition] // TRANSACTION_SIZE if partition else 0
-            parts[partition, number][queue, name].append(message)
-            counts[partition] += 1
+            prefix = _choose_prefix(channel, queue, key)
+            number = counts[prefix] // TRANSACTION_SIZE if is_cluster else 0
+            parts[prefix, number][queue, name].append(message)
+            counts[prefix] += 1
     results = {}
     try:
-        for (partition, _), part in parts.items():
-            results.update(_push_to_partition(channel, partition, part))
+        for (prefix, _), part in parts.items():
+            results.update(_push_part(channel, prefix, part))
     except channel.connection_errors as error:
         raise OperationalError(str(error)) from error
     return results
 
 
-def _push_to_partition(
-    channel: Any, partition: str | None, batch: Batch
-) -> dict[tuple[str, str], PublishResult]:
-    """Do the work of :func:`push_messages` for one partition, or for a single server."""
-    keys, tokens = _get_keys(channel, partition), dict[int, tuple[str, str]]()
-    with get_plain_client(channel, partition).pipeline(transaction=False) as pipeline:
+def _push_part(channel: Any, prefix: str, batch: Batch) -> dict[tuple[str, str], PublishResult]:
+    """Do the work of :func:`push_messages` for one key prefix."""
+    keys, tokens = _get_keys(channel, prefix), dict[int, tuple[str, str]]()
+    with get_plain_client(channel, prefix).pipeline(transaction=False) as pipeline:
         for (_, name), messages in batch.items():
             for is_plain, group in groupby(messages, lambda message: isinstance(message, str)):
                 run: list[Any] = list(group)
@@ -124,41 +125,37 @@ def _push_to_partition(
 
 def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
     """Publish one unique call in one round trip. Raises the errors of redis-py, on which Kombu tries again."""
-    partition = _choose_partition(channel, call.queue, call.key)
-    return _parse_result(_run_script(channel, partition, "publish_unique", *call.get_arguments()))
+    prefix = _choose_prefix(channel, call.queue, call.key)
+    return _parse_result(_run_script(channel, prefix, "publish_unique", *call.get_arguments()))
 
 
 def release_unique(channel: Any, marker: UniqueMarker) -> None:
     """Free the key of a message that a stock worker has received over this channel."""
-    _run_script(channel, None, "release_unique", marker.encode())
+    _run_script(channel, channel.global_keyprefix or "", "release_unique", marker.encode())
 
 
-def get_channel_partition_map(channel: Any) -> PartitionMap | None:
-    """Return the partitions of a cluster's channel, or None for any other channel."""
-    return getattr(channel, "partition_map", None)
-
-
-def get_plain_client(channel: Any, partition: str | None = None) -> Any:
+def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
     """Return a client on a channel's connections. Kombu's own adds the key prefix to only some commands.
 
     Args:
         channel: A channel of Kombu's Redis transport.
-        partition: On a cluster, the partition to reach. By default, the channel's own.
+        prefix: On a cluster, the key prefix whose shard to reach. By default, the channel's own.
     """
     from redis import Redis
 
-    if get_channel_partition_map(channel):
-        return channel.get_plain_client(partition or channel.partition)
+    if hasattr(channel, "get_plain_client"):
+        return channel.get_plain_client(prefix or channel.global_keyprefix)
     client = vars(channel).get("strategies_client")
     if client is None or client.connection_pool is not channel.pool:
         client = vars(channel)["strategies_client"] = Redis(connection_pool=channel.pool)
     return client
 
 
-def _choose_partition(channel: Any, queue: str, unique_key: str | None) -> str | None:
-    """Return the partition for a new job, or None on a single server."""
-    partition_map = get_channel_partition_map(channel)
-    return partition_map.choose(queue, unique_key) if partition_map else None
+def _choose_prefix(channel: Any, queue: str, unique_key: str | None) -> str:
+    """Return the key prefix for a new job."""
+    if hasattr(channel, "choose_key_prefix"):
+        return channel.choose_key_prefix(queue, unique_key)
+    return channel.global_keyprefix or ""
 
 
 def _parse_result(reply: Sequence[Any]) -> PublishResult:
@@ -166,11 +163,11 @@ def _parse_result(reply: Sequence[Any]) -> PublishResult:
     return PublishResult(reply[0].decode(), bool(reply[1]))
 
 
-def _run_script(channel: Any, partition: str | None, name: str, *arguments: str) -> Any:
+def _run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
     """Run ``lua/<name>.lua`` over one of a channel's connections."""
     from redis.exceptions import NoScriptError
 
-    keys, client = _get_keys(channel, partition), get_plain_client(channel, partition)
+    keys, client = _get_keys(channel, prefix), get_plain_client(channel, prefix)
     script = load_script(name, keys.names)
     try:
         return client.evalsha(script.sha1, 1, keys.nothing, keys.prefix, *arguments)
@@ -178,9 +175,7 @@ def _run_script(channel: Any, partition: str | None, name: str, *arguments: str)
         return client.eval(script.source, 1, keys.nothing, keys.prefix, *arguments)
 
 
-def _get_keys(channel: Any, partition: str | None) -> Keys:
-    """Return the names of a channel's keys, or of those in another partition."""
+def _get_keys(channel: Any, prefix: str) -> Keys:
+    """Return the names of a channel's keys under a key prefix."""
     names = KombuNames(*(getattr(channel, name) or "" for name in KombuNames._fields))
-    if partition is not None:
-        names = names._replace(global_keyprefix=channel.partition_map.get_key_prefix(partition))
-    return Keys(names)
+    return Keys(names._replace(global_keyprefix=prefix))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 
 from redis.exceptions import ResponseError
@@ -17,10 +17,7 @@ from celery_strategies.broker.models import (
     Envelope,
     LimitId,
     PendingWork,
-    QueueOptions,
     QueueSpec,
-    Retention,
-    SubqueueId,
     decode_envelope,
     parse_scheduled_entry,
     serialize_rule,
@@ -29,15 +26,7 @@ from celery_strategies.settings import LimitRule
 
 
 class QueueOperations(ScriptClient):
-    """Configure, pause, measure, purge and repair queues."""
-
-    def set_queue_options(self, queue: str, options: QueueOptions) -> None:
-        """Replace the configured options of a queue, until the next heartbeat of one of its workers.
-
-        If the options have changed, also re-evaluates the queue's blocked subqueues.
-        """
-        if self.run_script("set_queue_options", queue, options.encode()):
-            self.unblock_tenants(queue)
+    """Measure queues, change their limits, and repair the running jobs of those limits."""
 
     def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
         """Change the rule of a task limit, unless an operator has overridden it."""
@@ -73,33 +62,6 @@ class QueueOperations(ScriptClient):
             while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
                 yield
 
-    def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
-        """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
-        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms, None)
-
-    def resume(self, queue: str, tenant: str | None = None) -> None:
-        """End the pause of a tenant, or with None of a queue."""
-        self.run_script("resume", _get_pause_target(queue, tenant).encode(), None)
-
-    def pause_task(self, task: str, until_ms: float) -> None:
-        """Stop starting a task's jobs, in all queues, until a Unix time in milliseconds."""
-        self.run_script("pause", LimitId.for_task_pause(task).encode(), until_ms, task)
-
-    def resume_task(self, task: str) -> None:
-        """End the pause of a task."""
-        self.run_script("resume", LimitId.for_task_pause(task).encode(), task)
-
-    def set_retention(self, retention: Retention, queues: Iterable[str]) -> None:
-        """Change how many failed jobs each queue keeps, and drop the surplus of these queues now."""
-        self.run_script("set_retention", *retention)
-        for queue in queues:
-            while not self.run_script("trim_failed", queue):
-                pass
-
-    def set_weight(self, queue: str, tenant: str | None, weight: float | None) -> None:
-        """Override a tenant's weight, also for waiting jobs. With None, the message headers decide again."""
-        self.run_script("set_weight", queue, SubqueueId(tenant).encode(), weight)
-
     def get_scheduled(self, queue: str) -> list[Envelope]:
         """Return the messages that wait for their ETA, earliest first."""
         entries = self._read_sorted_set(self.keys.scheduled(queue))
@@ -113,44 +75,6 @@ class QueueOperations(ScriptClient):
         )
         # The scripts report a key of the wrong type.
         return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
-
-    def rollback(self, queue: str, batch_size: int = 100) -> int | None:
-        """Move a batch of classified and scheduled messages back to Kombu's lists, where stock workers find them.
-
-        Returns:
-            The number of messages moved, or None if a strategies worker still consumes the queue.
-        """
-        while reply := self.run_script("rollback", queue, batch_size):
-            moved, freed = reply
-            if moved or not freed:
-                return moved
-        return None
-
-    def purge(
-        self, queue: str, priorities: Iterable[int] = ALL_PRIORITIES, batch_size: int = 25
-    ) -> int:
-        """Delete a queue's backlog, and return the number of jobs deleted.
-
-        Args:
-            queue: The queue name.
-            priorities: Those whose Kombu lists to delete: see ``Keys.get_own_priorities``.
-            batch_size: The number of subqueues that one call deletes.
-        """
-        total, digits = 0, "".join(map(str, priorities))
-        while True:
-            deleted, freed = self.run_script("purge", queue, digits, batch_size)
-            if not deleted and not freed:
-                return total
-            total += deleted
-
-    def reindex_subqueues(
-        self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False
-    ) -> int:
-        """Restore the index entries of (priority, subqueue) pairs, and return how many entries were missing."""
-        pairs: list[Argument] = []
-        for priority, subqueue in subqueues:
-            pairs += (priority, subqueue.encode())
-        return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
 
     def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
         """Run ``refresh_reservations.lua`` for a worker, yielding the number of corrections in each batch."""
@@ -200,10 +124,6 @@ class QueueOperations(ScriptClient):
         """Return whether Kombu's index has a message whose visibility timeout has begun. Ours begin in the future."""
         return bool(self.connection.execute("ZCOUNT", self.keys.unacked_index, "-inf", time.time()))
 
-    def reconcile_size(self, queue: str) -> int:
-        """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""
-        return self.run_script("reconcile_size", queue)
-
 
 @lru_cache(maxsize=16)
 def _build_work_checks(
@@ -218,8 +138,3 @@ def _build_work_checks(
         keys.kombu_lists(with_tenants),
     )
     return [("EXISTS", *(group or [keys.nothing])) for group in groups]
-
-
-def _get_pause_target(queue: str, tenant: str | None) -> LimitId:
-    """Return the limit that stores the pause of a tenant, or with None of a queue."""
-    return LimitId.for_queue(queue) if tenant is None else LimitId.for_tenant(queue, tenant)

@@ -1,4 +1,4 @@
-"""The operations of workers and operators on Redis: one typed method for each script in ``lua/``."""
+"""The operations of workers on Redis: one typed method for each script in ``lua/``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 import json
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 
@@ -40,7 +40,6 @@ from celery_strategies.broker.models import (
     serialize_rule,
 )
 from celery_strategies.broker.queue_operations import QueueOperations
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.settings import Strategy
 
 logger = logging.getLogger(__name__)
@@ -57,38 +56,8 @@ class Store(QueueOperations):
         names: How Kombu names its keys.
     """
 
-    #: On a cluster, the mapping of its queues, and the partition whose keys this store uses. None on a single server.
-    partition_map: PartitionMap | None = None
-    partition: str | None = None
-
-    # Partitions
-
-    def set_partition(
-        self, partition_map: PartitionMap, partition: str, open_partition: Callable[[str], Store]
-    ) -> None:
-        """Make this the store of a partition, which opens those of the other partitions with a function."""
-        self.partition_map, self.partition = partition_map, partition
-        self._open_partition = open_partition
-        self._other_partitions: dict[str, Store] = {}
-
-    @property
-    def default_store(self) -> Store:
-        """The store of the default partition. On a single server, this store."""
-        return self.for_partition(DEFAULT_PARTITION)
-
-    def for_partition(self, partition: str | None) -> Store:
-        """Return the store of a partition. For None, or on a single server, return this store."""
-        if self.partition_map is None or partition is None or partition == self.partition:
-            return self
-        if partition not in self._other_partitions:
-            self._other_partitions[partition] = self._open_partition(partition)
-        return self._other_partitions[partition]
-
-    def close(self) -> None:
-        """Disconnect, also from other partitions. The next call reconnects."""
-        super().close()
-        for other in self._other_partitions.values() if self.partition_map else ():
-            other.close()
+    #: Precedes the topics of events, if the key prefix does not.
+    topic_prefix: str | None = None
 
     # Reservations
 
@@ -425,6 +394,11 @@ class Store(QueueOperations):
         while reply := run_batch(None):
             yield RecoveredJobs(*reply[:2])
 
+    def get_reservations(self, worker_id: str) -> list[ReservationRecord]:
+        """Return the reservations of one worker."""
+        fields = self.scan_items("HSCAN", self.keys.worker(worker_id))
+        return [ReservationRecord.parse(value) for field, value in fields if field.isdigit()]
+
     def _get_delivery_tags(self, worker_id: str) -> set[DeliveryTag]:
         """Return the tags of a worker's reservations. The scripts report a key or a field that is invalid."""
         tags = set()
@@ -466,9 +440,7 @@ class Store(QueueOperations):
 
     def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
         """Publish (topic, message) pairs with Pub/Sub, without waiting for a reply. Topics get the key prefix."""
-        # Any node of a cluster passes a message on to the others, so only the topic is that of the default partition.
-        partitions = self.partition_map
-        prefix = partitions.get_key_prefix(DEFAULT_PARTITION) if partitions else self.keys.prefix
+        prefix = self.topic_prefix or self.keys.prefix
         self.connection.send_nowait(
             *(("PUBLISH", prefix + topic, message) for topic, message in events)
         )

@@ -110,7 +110,6 @@ def _serialize_partition(partition: Partition) -> dict[str, object]:
             for name, queue in snapshot.queues.items()
         },
         "left_behind": partition.left_behind,
-        "in_transit": partition.in_transit,
     }
 
 
@@ -122,7 +121,7 @@ def _print_partitions(snapshot: Snapshot) -> None:
         note = f"unreachable, and missing from all figures: {partition.error}"
         if partition.snapshot:
             figures = partition.counts.backlog, partition.counts.running, len(partition.workers)
-            left_behind = sum(partition.left_behind.values()) + partition.in_transit
+            left_behind = sum(partition.left_behind.values())
             note = f"{format_count(left_behind)} left behind: see doctor" if left_behind else ""
         queues = truncate_line(",".join(partition.queues))
         rows.append((name, partition.primary or UNKNOWN, *figures, queues, note))

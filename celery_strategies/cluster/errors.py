@@ -4,16 +4,7 @@ from __future__ import annotations
 
 from redis import exceptions
 
-#: Seconds between two attempts after a :class:`RedirectError`, for which there is no delay.
-REDIRECT_DELAY = 0.05
-
-
-class RefusedError(exceptions.ConnectionError):
-    """The command has not run, because its hash slot has no working primary. It is safe to resend."""
-
-
-class RedirectError(RefusedError):
-    """The command has not run, because its hash slot has moved, or is moving."""
+from celery_strategies.broker.errors import RefusedError
 
 
 class ClusterUnreachableError(exceptions.ConnectionError):

@@ -14,13 +14,8 @@ from kombu.utils.encoding import bytes_to_str
 from redis import exceptions
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
-from celery_strategies.cluster.errors import (
-    CLUSTER_ERRORS,
-    ClusterUnreachableError,
-    RedirectError,
-    RefusedError,
-    get_error_code,
-)
+from celery_strategies.broker.errors import RedirectError, RefusedError
+from celery_strategies.cluster.errors import CLUSTER_ERRORS, ClusterUnreachableError, get_error_code
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 
 #: Seconds for which a refused command is resent. With the default ``cluster-node-timeout``, a failover takes up to 25.

@@ -14,6 +14,7 @@ from typing import Any
 
 from kombu import Connection
 
+from celery_strategies.broker.constants import KEY_ROOT
 from celery_strategies.errors import invalid_setting
 from celery_strategies.settings import validate_partition_name
 
@@ -21,6 +22,8 @@ from celery_strategies.settings import validate_partition_name
 DEFAULT_PARTITION = "default"
 #: The internal transport option that moves all keys of a channel into one partition.
 PARTITION_OPTION = "_partition"
+#: The internal transport option that keeps the user's ``global_keyprefix`` in such a channel.
+BASE_PREFIX_OPTION = "_base_keyprefix"
 #: The URL schemes of a cluster, and whether each uses TLS.
 CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 MAPPING_SETTING = "broker_transport_options['partitions']"
@@ -40,13 +43,15 @@ class PartitionMap:
     def __init__(self, options: Mapping[str, Any]) -> None:
         #: The partitions of each mapped queue, sorted. A queue that has several is *spread*.
         self.by_queue = _parse_mapping(options.get("partitions"))
-        self._key_prefix: str = options.get("global_keyprefix") or ""
-        if "{" in self._key_prefix and (
-            self.by_queue or not re.match(r"[^{]*\{[^}]+\}", self._key_prefix)
+        self.base_prefix: str = (
+            options.get(BASE_PREFIX_OPTION, options.get("global_keyprefix")) or ""
+        )
+        if "{" in self.base_prefix and (
+            self.by_queue or not re.match(r"[^{]*\{[^}]+\}", self.base_prefix)
         ):
             rule = "must have no braces, because each partition adds a hash tag of its own"
             raise invalid_setting(
-                "broker_transport_options['global_keyprefix']", self._key_prefix, rule
+                "broker_transport_options['global_keyprefix']", self.base_prefix, rule
             )
 
     @property
@@ -69,8 +74,13 @@ class PartitionMap:
     def get_key_prefix(self, partition: str) -> str:
         """Return what precedes all keys of a partition. A configured prefix that has a hash tag is used as it is."""
         return (
-            self._key_prefix if "{" in self._key_prefix else f"{self._key_prefix}{{{partition}}}:"
+            self.base_prefix if "{" in self.base_prefix else f"{self.base_prefix}{{{partition}}}:"
         )
+
+    @property
+    def registry_key(self) -> str:
+        """The key of the set of all partitions that were ever mapped."""
+        return f"{self.get_key_prefix(DEFAULT_PARTITION)}{KEY_ROOT}partitions"
 
 
 #: Not the module's generator, which an application may seed, and whose state forked producers could share.

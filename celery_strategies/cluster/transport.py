@@ -18,12 +18,14 @@ from typing import Any, NamedTuple, TypeVar
 
 import redis
 from amqp.protocol import queue_declare_ok_t
+from celery import Task
 from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
+from celery_strategies.broker.errors import REDIRECT_DELAY, RefusedError
 from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.cluster import routes
 from celery_strategies.cluster.clients import RetryingClient
-from celery_strategies.cluster.errors import REDIRECT_DELAY, RefusedError
 from celery_strategies.cluster.nodes import (
     Address,
     Cluster,
@@ -120,16 +122,24 @@ class Channel(_KombuChannel):
             # Lets commands find jobs in a partition that the mapping no longer names. Any later channel may do it, too.
             with suppress(*UNAVAILABLE, redis.exceptions.OutOfMemoryError):
                 client = redis.Redis(connection_pool=self.pool)
-                client.sadd(self._get_keys().partitions, *self.partition_map.names)
+                client.sadd(self.partition_map.registry_key, *self.partition_map.names)
 
     @cached_property
     def cluster(self) -> Cluster:
         """The nodes behind the broker URL."""
         return self._create_cluster(asynchronous=False)
 
-    def get_plain_client(self, partition: str) -> redis.Redis:
-        """Return a client for a partition. Unlike Kombu's, it adds no key prefix."""
-        client = RetryingClient(connection_pool=self._get_partition_pool(partition))
+    def choose_key_prefix(self, queue: str, unique_key: str | None) -> str:
+        """Return the key prefix of the partition for a new job. Called by ``broker/publish.py``."""
+        return self.partition_map.get_key_prefix(self.partition_map.choose(queue, unique_key))
+
+    def validate_unique_call(self, task: Task, queue: str) -> None:
+        """Raise UniqueKeyError if a call of a unique task to this queue would miss its duplicates."""
+        routes.validate_unique_call(task, queue, self.partition_map)
+
+    def get_plain_client(self, key_prefix: str) -> redis.Redis:
+        """Return a client for the partition that has a key prefix. Unlike Kombu's, it does not add the prefix."""
+        client = RetryingClient(connection_pool=self._get_partition_pool(key_prefix))
         client.failover_timeout = self.cluster.failover_timeout
         return client
 
@@ -196,32 +206,30 @@ class Channel(_KombuChannel):
     def _create_prefixed_client(self, **kwargs: Any) -> redis.Redis:
         """Return a client for the channel's own partition, or for the one of :meth:`_send_to`."""
         partition, timeout = _destination.get() or (self.partition, self.cluster.failover_timeout)
+        key_prefix = self.partition_map.get_key_prefix(partition)
         if partition != self.partition:
-            kwargs["connection_pool"] = self._get_partition_pool(partition)
-        client = _PrefixedClient(
-            global_keyprefix=self.partition_map.get_key_prefix(partition), **kwargs
-        )
+            kwargs["connection_pool"] = self._get_partition_pool(key_prefix)
+        client = _PrefixedClient(global_keyprefix=key_prefix, **kwargs)
         client.failover_timeout, client.is_ping_optional = timeout, self._is_routing
         return client
 
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:
         """Return the arguments of a pool for the channel's own partition."""
         cluster = self._create_cluster(asynchronous=True) if asynchronous else self.cluster
-        return self._get_pool_params(cluster, self.partition)
+        return self._get_pool_params(cluster, self.partition_map.get_key_prefix(self.partition))
 
-    def _get_pool_params(self, cluster: Cluster, partition: str) -> dict[str, Any]:
-        """Return the arguments of a pool whose connections follow a partition."""
-        slot = get_slot(self.partition_map.get_key_prefix(partition))
-        return cluster.get_pool_params(partial(cluster.get_primary, slot))
+    def _get_pool_params(self, cluster: Cluster, key_prefix: str) -> dict[str, Any]:
+        """Return the arguments of a pool whose connections follow the partition that has a key prefix."""
+        return cluster.get_pool_params(partial(cluster.get_primary, get_slot(key_prefix)))
 
-    def _get_partition_pool(self, partition: str) -> redis.ConnectionPool:
-        """Return the pool of a partition."""
-        if partition == self.partition:
+    def _get_partition_pool(self, key_prefix: str) -> redis.ConnectionPool:
+        """Return the pool of the partition that has a key prefix."""
+        if key_prefix == self.global_keyprefix:
             return self.pool
-        if partition not in self._partition_pools:
-            params = self._get_pool_params(self.cluster, partition)
-            self._partition_pools[partition] = redis.ConnectionPool(**params)
-        return self._partition_pools[partition]
+        if key_prefix not in self._partition_pools:
+            params = self._get_pool_params(self.cluster, key_prefix)
+            self._partition_pools[key_prefix] = redis.ConnectionPool(**params)
+        return self._partition_pools[key_prefix]
 
     def _disconnect_pools(self) -> None:
         """Close the connections to all partitions."""
@@ -354,6 +362,8 @@ class Transport(kombu_redis.Transport):
     """Redis Cluster and Valkey Cluster."""
 
     Channel = Channel
+    #: Tells ``broker/connect.py`` that the URLs are not a failover list.
+    has_seed_urls = True
     supports_batch_publish = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -45,7 +45,9 @@ class SlotContext(SharedState):
     def __init__(self, config: WorkerConfig, connection: Connection, settings: Settings) -> None:
         """Attach to the worker's shared files, and set up its broker without connecting."""
         super().__init__(config)
-        self.broker = Broker(split_failover_list(connection, config.partition), self.table.worker)
+        self.broker = Broker(
+            split_failover_list(connection, config.placement.transport_options), self.table.worker
+        )
         self.settings = settings
 
 
@@ -54,7 +56,7 @@ class WorkerContext(SlotContext):
 
     Args:
         connection: The Kombu connection whose Redis server has the queues.
-        settings: The worker's validated settings. On a cluster, they must name the partition.
+        settings: The worker's validated settings. On a cluster, they must have its placement.
         name: The worker's name in ``celery strategies status``.
         max_slots: The largest number of slots that the worker can grow to.
         target_slots: The number of slots that the worker starts with.
@@ -89,7 +91,7 @@ class WorkerContext(SlotContext):
             polling_interval=settings.polling_interval,
         )
         config = WorkerConfig(
-            uuid.uuid4().hex[:12], info, task_names, max_slots, settings.partition
+            uuid.uuid4().hex[:12], info, task_names, max_slots, settings.placement
         )
         super().__init__(config, connection, settings)
         self.table.worker.target_slots = target_slots

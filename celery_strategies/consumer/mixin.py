@@ -10,7 +10,6 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
-from dataclasses import replace
 from typing import Any, cast
 
 from kombu import Connection, Consumer
@@ -22,16 +21,12 @@ from celery_strategies.broker.connect import validate_broker
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.stats import OutcomeKind, encode_outcome
+from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.messages import MessageSlot, get_owner
-from celery_strategies.consumer.queues import (
-    is_broadcast,
-    resolve_queues,
-    select_partition,
-    validate_partition_queues,
-    validate_queue_names,
-)
+from celery_strategies.consumer.queues import resolve_queues, validate_queue_names
 from celery_strategies.errors import invalid_setting, truncate_line
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
@@ -156,7 +151,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         settings = load_settings(
             {f"strategies_{name}": getattr(self, name, None) for name in SETTING_ATTRIBUTES}
         )
-        settings = replace(settings, partition=select_partition((), settings, self.connection))
+        settings = place_worker(settings, self.connection)
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
@@ -196,7 +191,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                     rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
             validate_queue_names(queues, slot.context.settings, connection)
-            validate_partition_queues(queues, slot.context.settings, connection)
+            validate_placement(queues, slot.context.settings, connection)
             for consumer in consumers:
                 slot.consumers.update({queue.name: consumer for queue in consumer.queues})
             context = slot.context

@@ -29,7 +29,6 @@ from kombu.transport.virtual.base import Message
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import FailureCause
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.cluster.partitions import get_partition_map
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.messages import get_owner
 from celery_strategies.errors import LimitError
@@ -51,7 +50,6 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.publishing.limits import get_job_limits, has_limits
-from celery_strategies.publishing.partitions import get_task_partitions
 from celery_strategies.publishing.sender import SENT_AT_HEADER
 from celery_strategies.settings import Settings
 
@@ -120,7 +118,6 @@ class TaskRunner(Consumer):
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
         self._required_header = get_required_header(context.settings)
-        self._partition_map = get_partition_map(context.broker.servers[0])
         self._rebuild_lock = threading.Lock()
         self.rebuild_handlers()
 
@@ -152,7 +149,7 @@ class TaskRunner(Consumer):
         """Wrap a task's handler so that Celery sees only jobs that are due, not paused, and within their limits."""
         configured = self.context.settings.limits.tasks
         is_limited = has_limits(task, configured)
-        partition_error = self._describe_foreign_limits(task)
+        limit_error = self.context.config.placement.limit_errors.get(task.name)
 
         def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
             """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
@@ -167,8 +164,8 @@ class TaskRunner(Consumer):
                 return
             if is_limited:
                 slot.limits = get_job_limits(task, configured, *get_arguments(message))
-                if partition_error and not all(limit.per_worker for limit in slot.limits):
-                    raise LimitError(partition_error)
+                if limit_error and not all(limit.per_worker for limit in slot.limits):
+                    raise LimitError(limit_error)
             if not slot.admit(task.name):
                 return
             handler(message, protocol1_body, *rest)
@@ -177,21 +174,6 @@ class TaskRunner(Consumer):
                 state.requests.pop(fields["id"], None)
 
         return admit
-
-    def _describe_foreign_limits(self, task: Task) -> str | None:
-        """Return why this worker cannot enforce a task's limits, if they are in another partition of a cluster."""
-        if self._partition_map is None:
-            return None
-        own, expected = (
-            self.context.config.partition,
-            get_task_partitions(task, self._partition_map),
-        )
-        if expected == (own,):
-            return None
-        return (
-            f"the limits of task {task.name} are in partition {', '.join(expected)}, but the job was published to "
-            f"partition {own}. Give the task a route that names its queue, whatever its arguments are"
-        )
 
     def _check_producer(self, headers: TaskFields, fields: TaskFields) -> None:
         """Warn, once for each worker, about a job whose producer has not set the tenant or the group."""

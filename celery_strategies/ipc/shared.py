@@ -15,6 +15,7 @@ from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import ControlLog
 from celery_strategies.ipc.table import SlotTable
 from celery_strategies.ipc.wakeup import WakeupPipe
+from celery_strategies.settings import WorkerPlacement
 from celery_strategies.system import create_anonymous_file
 
 logger = logging.getLogger(__name__)
@@ -32,8 +33,7 @@ class WorkerConfig:
     info: WorkerInfo
     task_names: tuple[str, ...]
     table_capacity: int
-    #: The partition of a cluster that the worker serves. None on a single server.
-    partition: str | None = None
+    placement: WorkerPlacement = field(default_factory=WorkerPlacement)
     table_fd: int = field(default_factory=create_anonymous_file)
     control_log_fd: int = field(default_factory=create_anonymous_file)
     slot_wakeup_fds: tuple[int, int] = field(default_factory=os.pipe)

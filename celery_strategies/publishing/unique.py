@@ -27,11 +27,9 @@ from celery_strategies.broker.publish import (
     Batch,
     PublishResult,
     UniqueCall,
-    get_channel_partition_map,
     push_unique,
     release_unique,
 )
-from celery_strategies.cluster.partitions import PartitionMap
 from celery_strategies.errors import (
     ImproperlyConfigured,
     UniqueKeyError,
@@ -39,7 +37,6 @@ from celery_strategies.errors import (
     truncate_line,
 )
 from celery_strategies.publishing.declarations import Target, build_decorator, get_declaration
-from celery_strategies.publishing.partitions import get_task_partitions
 from celery_strategies.publishing.sender import DUE_AT_PROPERTY
 from celery_strategies.settings import read_settings
 from celery_strategies.upstream import stores_results
@@ -272,25 +269,15 @@ class _Publisher:
         list_name, priority = upstream.get_destination(channel, queue, envelope)
         call = self._build_call(queue, priority, envelope)
         # With an exchange, each queue has a key of its own.
-        if self._kind == "call" and not envelope["properties"]["delivery_info"]["exchange"]:
-            self._validate_partitions(get_channel_partition_map(channel), queue)
+        is_direct = not envelope["properties"]["delivery_info"]["exchange"]
+        if self._kind == "call" and is_direct and hasattr(channel, "validate_unique_call"):
+            channel.validate_unique_call(self._task, queue)  # Only a cluster's channel has it.
         if (batch := current_batch.get()) is not None:
             batch[queue, list_name].append(call)
         elif (
             job_id := resolve_job_id(self._task, channel, call, push_unique(channel, call))
         ) != call.id:
             self._existing_id = job_id
-
-    def _validate_partitions(self, partition_map: PartitionMap | None, queue: str) -> None:
-        """Raise UniqueKeyError for a call to other partitions than the task's, where it would miss its duplicates."""
-        if partition_map is None or not partition_map.by_queue:
-            return
-        expected = get_task_partitions(self._task, partition_map)
-        if partition_map.get_partitions(queue) != expected:
-            raise UniqueKeyError(
-                f"cannot publish task {self._task.name} to queue {queue}, because its keys are in partition "
-                f"{', '.join(expected)}. Give the task a route that names that queue, whatever its arguments are"
-            )
 
     def _build_call(self, queue: str, priority: int, envelope: dict[str, Any]) -> UniqueCall:
         """Describe the call for the script."""

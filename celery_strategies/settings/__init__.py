@@ -15,6 +15,7 @@ from celery_strategies.settings.models import (
     LimitSettings,
     Settings,
     Strategy,
+    WorkerPlacement,
 )
 from celery_strategies.settings.validators import (
     parse_limit_rule,
@@ -32,6 +33,7 @@ __all__ = (
     "LimitSettings",
     "Settings",
     "Strategy",
+    "WorkerPlacement",
     "load_settings",
     "parse_limit_rule",
     "read_settings",

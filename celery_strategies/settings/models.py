@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from kombu import Queue
 
 from celery_strategies.errors import invalid_setting
-
-if TYPE_CHECKING:
-    from celery_strategies.publishing.tenant import Publication
 
 Strategy = Literal["priority", "round_robin", "max_len", "min_len"]
 STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
@@ -72,6 +69,18 @@ class LimitSettings:
 
 
 @dataclass(frozen=True)
+class WorkerPlacement:
+    """What a worker's place in a cluster means for its slots. The defaults are those of a single server."""
+
+    #: Replace the app's transport options in the connections of the slots and the sidecar.
+    transport_options: Mapping[str, object] = field(default_factory=dict)
+    #: By task name: why this worker cannot enforce the task's limits.
+    limit_errors: Mapping[str, str] = field(default_factory=dict)
+    #: Whether the worker may consume queues whose new jobs go elsewhere.
+    may_drain: bool = False
+
+
+@dataclass(frozen=True)
 class Settings:
     """Validated settings, named without their ``strategies_`` prefix.
 
@@ -91,7 +100,7 @@ class Settings:
         stale_after: Length of a worker's lease, in seconds.
         heartbeat_interval: Seconds between two renewals of the lease.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
-        fair_share: The tenant resolver, or True if producers set the header themselves.
+        fair_share: The tenant resolver, called with a ``Publication``, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
         fair_key_header: Header that holds the tenant.
         fair_weight_header: Header that holds the tenant's weight.
@@ -101,6 +110,7 @@ class Settings:
         group_key: The group resolver.
         group_key_header: Header that holds the group.
         strict: Whether producers raise on invalid values instead of logging them.
+        placement: Not a setting. A starting worker derives it from its queues and the broker.
     """
 
     strategy: Strategy = "priority"
@@ -116,16 +126,17 @@ class Settings:
     stale_after: float = 10.0
     heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     unknown_task_grace: float = 15.0
-    fair_share: Callable[[Publication], object] | Literal[True] | None = None
+    fair_share: Callable[[Any], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"
     fair_key_header: str = "fair_key"
     fair_weight_header: str = "fair_weight"
     event_fair_share: Callable[[str, Any], object] | None = None
     limits: LimitSettings = field(default_factory=LimitSettings)
     group_mode: Literal["fifo"] | None = None
-    group_key: Callable[[Publication], object] | None = None
+    group_key: Callable[[Any], object] | None = None
     group_key_header: str = "group_key"
     strict: bool = False
+    placement: WorkerPlacement = field(default_factory=WorkerPlacement)
 
     def get_priority_levels(self, queue: Queue | str) -> int | None:
         """Return the number of priority levels of a queue.

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 
 from celery_strategies.broker.models import STARVATION_REMEDY, STARVATION_SECONDS
-from celery_strategies.broker.operations import queries
 from celery_strategies.sidecar.context import SidecarContext
 
 logger = logging.getLogger(__name__)
@@ -55,7 +54,7 @@ class Maintainer:
         names = context.queue_names
         if queue not in names or now < self._next_warning.get(queue, 0):
             return
-        busy = {job.queue for job in queries.get_reservations(context.store, context.worker_id)}
+        busy = {job.queue for job in context.store.get_reservations(context.worker_id)}
         preferred = [name for name in names[: names.index(queue)] if name in busy]
         if preferred and not context.table.has_idle_slot():
             self._next_warning[queue] = now + WARNING_INTERVAL

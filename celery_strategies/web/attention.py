@@ -46,11 +46,12 @@ def _check_partitions(snapshot: Snapshot) -> Iterator[Problem]:
     """Report what keeps the jobs of a cluster's partitions from running."""
     url = build_url("queues")
     for finding in check_partition_health(snapshot):
-        yield Problem("partition", "danger", finding.message, url, finding.hint)
-    if count := sum(partition.in_transit for partition in snapshot.partitions.values()):
-        message = f"{format_count(count)} on the way to another partition"
         yield Problem(
-            "partition", "warning", message, url, "If this lasts: celery strategies repair"
+            "partition",
+            "danger" if finding.is_error else "warning",
+            finding.message,
+            url,
+            finding.hint,
         )
 
 

@@ -11,7 +11,7 @@ from celery import Celery
 from celery_strategies.admin import Snapshot, collect_snapshot, connect
 from celery_strategies.admin.connection import REPLY_TIMEOUT
 from celery_strategies.admin.formatting import format_duration, format_time
-from celery_strategies.broker.store import Store
+from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.web.history import History
 from celery_strategies.web.samples import SampleBuilder
@@ -108,7 +108,7 @@ class Sampler:
                     self._updated.notify_all()
             self._stopping.wait(MIN_INTERVAL_SECONDS)
 
-    def _poll(self, store: Store, builder: SampleBuilder) -> float:
+    def _poll(self, store: PartitionStore, builder: SampleBuilder) -> float:
         """Collect and record one snapshot. Return the seconds to sleep before the next."""
         polled_at, cpu_start = time.monotonic(), time.thread_time()
         snapshot = collect_snapshot(self.app, store)

@@ -16,24 +16,22 @@ from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
 from celery_strategies.broker.connect import (
-    open_store,
     split_failover_list,
     validate_broker,
     validate_server,
 )
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION, get_partition_map
-from celery_strategies.consumer.queues import (
-    select_partition,
-    validate_partition_queues,
-    validate_queue_names,
+from celery_strategies.cluster.placement import (
+    place_worker,
+    validate_stock_worker,
 )
+from celery_strategies.cluster.stores import open_partitions
+from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.upstream import look_up_tracer_late
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.publishing import unique
-from celery_strategies.publishing.partitions import find_spanning_limits
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.system import validate_platform
 from celery_strategies.topics.bus import get_subscription_ranks
@@ -64,10 +62,7 @@ def configure_worker(worker: WorkController) -> None:
             worker.options.get("partition"),
         )
         if not _uses_strategies(worker, settings):
-            if settings.partition not in (None, DEFAULT_PARTITION):
-                raise invalid_setting(
-                    "strategies_partition", settings.partition, "needs -P strategies"
-                )
+            validate_stock_worker(settings)
             if unique.has_unique_tasks():
                 signals.task_received.connect(unique.release_on_stock_worker)
             return
@@ -76,7 +71,9 @@ def configure_worker(worker: WorkController) -> None:
         for task in worker.app.tasks.values():
             get_max_backoff(task)
         _validate_redis(worker.app, settings)
-        settings = _resolve_partition(worker.app, settings)
+        with worker.app.connection_for_read() as connection:
+            queues = worker.app.amqp.queues.consume_from.values()
+            settings = place_worker(settings, connection, queues, worker.app)
         if settings.pool == "prefork":
             _validate_start_method(worker)
             upstream.resolve_auto_concurrency(worker)
@@ -144,24 +141,8 @@ def _validate_redis(app: Celery, settings: Settings) -> None:
                 setting, value, pickle.dumps, "cannot be pickled for the sidecar process"
             )
         validate_queue_names(app.amqp.queues.values(), settings, connection)
-        with closing(open_store(connection)) as store, suppress(ConnectionLost):
+        with closing(open_partitions(connection).default) as store, suppress(ConnectionLost):
             validate_server(store)
-
-
-def _resolve_partition(app: Celery, settings: Settings) -> Settings:
-    """Return the settings with the worker's partition, if the broker is a cluster.
-
-    Raises:
-        ImproperlyConfigured: The worker's queues, or a limit of the app, would span partitions.
-    """
-    queues = app.amqp.queues.consume_from.values()
-    with app.connection_for_read() as connection:
-        settings = replace(settings, partition=select_partition(queues, settings, connection))
-        validate_partition_queues(queues, settings, connection)
-        if partition_map := get_partition_map(connection):
-            for error in find_spanning_limits(app, settings.limits.tasks, partition_map):
-                raise error
-    return settings
 
 
 def _validate_start_method(worker: WorkController) -> None:

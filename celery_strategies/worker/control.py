@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from celery import Celery
@@ -14,17 +14,15 @@ from celery.utils.functional import maybe_list
 from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.consumer import Consumer
-from celery.worker.control import Panel, control_command, nok, ok
+from celery.worker.control import Panel, control_command, nok
 from kombu import Queue
 
-from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
+from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import LimitId
-from celery_strategies.broker.operations import audit
-from celery_strategies.broker.operations.audit import Actor
-from celery_strategies.broker.operations.queries import get_partition_stores
-from celery_strategies.broker.store import Store
+from celery_strategies.cluster.control import PARTIAL_RESULT, ControlStore
+from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.consumer.queues import validate_partition_queues, validate_queue_names
+from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.control_log import (
@@ -36,9 +34,7 @@ from celery_strategies.ipc.control_log import (
 )
 from celery_strategies.pools.base import SlotHandle, SlotPool
 from celery_strategies.publishing.limits import get_rate_limit
-from celery_strategies.publishing.partitions import validate_override
-from celery_strategies.settings import LimitRule, parse_limit_rule
-from celery_strategies.worker.revokes import REVOKE_RETENTION, RevokeCopier
+from celery_strategies.settings import parse_limit_rule
 
 logger = get_logger(__name__)
 
@@ -53,8 +49,6 @@ FLEET_COMMANDS = (
     "revoke_by_stamped_headers",
     "terminate",
 )
-#: The key under which an error reply lists the partitions in which the command has nevertheless succeeded.
-PARTIAL_RESULT = "changed_partitions"
 
 
 @control_command(signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N] [rate=N/s] [burst=N]")
@@ -76,40 +70,14 @@ def limit(
         limit_id = LimitId.for_task(name)
     else:
         return nok("limit: name or queue is required")
-    context = panel["consumer"].pool.context
-    if override is not None:
-        try:
-            validate_override(panel["app"], context.store.partition_map, limit_id)
-        except ImproperlyConfigured as error:
-            return nok(str(error))
-    return _override_limit(context, queue, limit_id, override)
+    store = _get_control_store(panel["consumer"].pool.context)
+    return store.override_limit(panel["app"], limit_id, override)
 
 
-def _override_limit(
-    context: WorkerContext, queue: str | None, limit_id: LimitId, override: LimitRule | None
-) -> Mapping[str, object]:
-    """Store an override in the partitions of *queue*, or else in all, and return the command's reply."""
-    store = context.store
-    if queue and store.partition_map:
-        stores = list(map(store.for_partition, store.partition_map.get_partitions(queue)))
-    else:
-        stores = get_partition_stores(store)
-    changed, errors = [], []
-    # The worker's own partition goes first, since each one that is down takes a timeout.
-    for each in sorted(stores, key=lambda each: each is not store):
-        try:
-            each.override_limit(limit_id, override, context.worker_id)
-        except REDIS_ERRORS as error:
-            if each.partition is None:
-                raise
-            # A stalled server runs the command when it resumes.
-            verb = "has not" if isinstance(error, ConnectFailed | ResponseError) else "may not have"
-            errors.append(f"the limit {verb} changed in partition {each.partition}: {error}")
-        else:
-            changed.append(each.partition)
-    if errors:
-        return {**nok("; ".join(errors)), PARTIAL_RESULT: sorted(filter(None, changed))}
-    return ok("the limit has changed")
+@lru_cache(maxsize=1)
+def _get_control_store(context: WorkerContext) -> ControlStore:
+    """Return the worker's control store, whose connections and pending revokes outlast a reconnect of the consumer."""
+    return ControlStore(context.broker, context.store, context.worker_id)
 
 
 class ControlHandlers:
@@ -125,7 +93,7 @@ class ControlHandlers:
         self.pool: SlotPool[SlotHandle] = consumer.pool
         self.context = self.pool.context
         self._known_revoked: set[str] = set()
-        self._copiers: dict[Store, RevokeCopier] = {}
+        self._store = _get_control_store(self.context)
         self._sent_commands: list[ControlCommand] = []
         self._task_limits = task_limits
 
@@ -179,9 +147,8 @@ class ControlHandlers:
         }
         if command not in FLEET_COMMANDS:
             details["worker"] = self.context.info.name
-        actor = Actor(None, "remote control")
         try:
-            audit.add_entry(self.context.store, actor, command, details, self.context.worker_id)
+            self._store.audit(command, details)
         except REDIS_ERRORS as error:
             logger.warning("Cannot record the command %s in the audit log: %s", command, error)
 
@@ -195,7 +162,7 @@ class ControlHandlers:
         queues = {queue: Queue.from_dict(queue, **options), **self.pool.app.amqp.queues}
         settings, server = self.context.settings, self.context.broker.servers[0]
         validate_queue_names(queues.values(), settings, server)
-        validate_partition_queues([queues[queue]], settings, server)
+        validate_placement([queues[queue]], settings, server, is_added=True)
 
     def list_scheduled(self) -> list[dict[str, object]]:
         """Return the scheduled jobs of the worker's queues, in the format of ``inspect scheduled``."""
@@ -223,8 +190,7 @@ class ControlHandlers:
         self._known_revoked = set()
         # Redis has the revokes from before this worker started, or while it was disconnected.
         with suppress(ResponseError):  # Slots log why Redis refuses scripts.
-            for store in self._get_revoke_stores():
-                state.revoked.update(store.prune_and_get_revoked(*REVOKE_RETENTION))
+            self._store.load_revoked()
         self.propagate_changes(extend_revokes=False)
 
     def propagate_changes(self, *, extend_revokes: bool = True) -> None:
@@ -268,8 +234,7 @@ class ControlHandlers:
         if new := list(revoked - self._known_revoked):
             self.context.control_log.broadcast(RevokeTasks(new))
             try:
-                for store in self._get_revoke_stores():
-                    store.add_revoked(new, *REVOKE_RETENTION, queues)
+                self._store.add_revoked(new, queues)
             except ResponseError as error:
                 logger.warning(
                     "Cannot store %d revoked task ids: %s. Workers that start later may run these jobs",
@@ -278,18 +243,8 @@ class ControlHandlers:
                 )
                 return
             if queues:
-                self._copy_revoked(new, queues)
+                self._store.copy_revoked(new, queues)
         self._known_revoked = revoked
-
-    def _copy_revoked(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
-        """Store revokes in the other partitions, where producers of unique jobs and commands read them."""
-        for store in get_partition_stores(self.context.store):
-            if store not in self._get_revoke_stores():
-                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids, queues)
-
-    def _get_revoke_stores(self) -> list[Store]:
-        """Return where revokes are kept. The default partition keeps them for partitions that have no worker yet."""
-        return list(dict.fromkeys([self.context.store, self.context.store.default_store]))
 
     def _sends_task_events(self) -> bool:
         """Return whether the main process's event dispatcher sends task events."""

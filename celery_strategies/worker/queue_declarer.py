@@ -10,12 +10,10 @@ from kombu.utils.json import dumps
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import QueueOptions, get_broadcast_queue
+from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.consumer.queues import (
-    is_broadcast,
-    resolve_queues,
-    validate_partition_queues,
-)
+from celery_strategies.consumer.queues import resolve_queues
 
 logger = get_logger(__name__)
 
@@ -58,7 +56,7 @@ class QueueDeclarer(Consumer):
         subscriptions = [queue for queue in self.queues if is_broadcast(queue)]
         lists = [queue for queue in self.queues if not is_broadcast(queue)]
         # A signal receiver or a bootstep may have added queues since the check at startup.
-        validate_partition_queues(lists, context.settings, context.broker.servers[0])
+        validate_placement(lists, context.settings, context.broker.servers[0])
         queues = resolve_queues(lists, context.settings, self.channel.priority_steps)
         copies = get_broadcast_queue(context.worker_id)
         # First, because a stock worker receives a broadcast ahead of its queues. Copies outlive their subscription.

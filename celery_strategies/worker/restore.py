@@ -14,8 +14,9 @@ from celery.worker.consumer import Consumer
 from kombu import Producer, Queue
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT
+from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.subscriptions import SubscriptionStore
-from celery_strategies.consumer.queues import is_broadcast
+from celery_strategies.cluster.stores import get_routing_broker
 from celery_strategies.topics.bus import get_subscriptions
 from celery_strategies.worker.queue_declarer import declare_queue
 
@@ -74,7 +75,8 @@ class StateRestorer:
     def _declare(self, queues: Iterable[Queue]) -> None:
         """Bind the queues to their exchanges, and save the subscriptions."""
         # A new connection, because Kombu skips the bindings that a connection has declared before.
-        with self._consumer.pool.context.broker.open_routing_channel(REPLY_TIMEOUT) as channel:
+        broker = get_routing_broker(self._consumer.pool.context.broker)
+        with broker.open_channel(REPLY_TIMEOUT) as channel:
             for queue in queues:
                 if not is_broadcast(queue):
                     declare_queue(queue.bind(channel))

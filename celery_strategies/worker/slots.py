@@ -145,7 +145,7 @@ class SlotsStep(bootsteps.StartStopStep):
             "strategies": {
                 **{name: getattr(context.info, name) for name in fields},
                 "worker": context.worker_id,
-                **({"partition": context.store.partition} if context.store.partition else {}),
+                **({"partition": context.settings.partition} if context.settings.partition else {}),
                 "queues": [queue.name for queue in context.queues],
             }
         }

@@ -12,7 +12,6 @@ from typing import Any
 
 from kombu import Connection
 
-from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -28,6 +27,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.editing import Edit, QueueEditor
+from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import Strategy
 from tests.support.redis_server import RedisServer

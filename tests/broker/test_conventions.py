@@ -40,10 +40,11 @@ def test_a_script_with_a_misspelled_name_cannot_be_loaded(name, monkeypatch):
         load_script(name)
 
 
-def test_only_the_broker_sends_redis_commands():
+def test_only_broker_and_cluster_send_redis_commands():
     command = re.compile(r"connection\.(execute|pipeline|send_nowait)\(|run_script\(|\.client\b")
     sources = (ROOT / "celery_strategies").rglob("*.py")
-    assert {path.parent.name for path in sources if command.search(path.read_text())} == {"broker"}
+    senders = (path for path in sources if command.search(path.read_text()))
+    assert {path.relative_to(ROOT).parts[1] for path in senders} == {"broker", "cluster"}
 
 
 def test_the_architecture_page_describes_every_key():

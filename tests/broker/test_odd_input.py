@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 from kombu import Connection
 
-from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.models import QueueSpec, RequeueReason, SubqueueId, WorkerInfo
+from celery_strategies.broker.operations.store import open_store
 from tests.broker.fleet import FAIR, Fleet, Slot, build_message
 
 QUEUES = ("plain", "a b", "größe✓", "{a}", "a}:b{", "eu:mail", "v:3x", "a*[b]?", "%s%d", 'a"\\b')

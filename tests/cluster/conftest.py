@@ -11,19 +11,19 @@ from celery import Celery
 from tests.support.redis_cluster import RedisCluster
 
 
-@pytest.fixture(scope="module")
-def module_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
+@pytest.fixture(scope="session")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
     with closing(RedisCluster(tmp_path_factory.mktemp("cluster"))) as cluster:
         cluster.wait_until_replicas_are_listed()  # Otherwise doctor would warn about them.
         yield cluster
 
 
 @pytest.fixture
-def cluster(module_cluster: RedisCluster, app: Celery) -> RedisCluster:
-    """The module's cluster, flushed, as the app's broker and backend. Tests must leave its slots where they are."""
-    module_cluster.flush()
-    app.conf.broker_url = app.conf.result_backend = module_cluster.url
-    return module_cluster
+def cluster(shared_cluster: RedisCluster, app: Celery) -> RedisCluster:
+    """The shared cluster, flushed, as the app's broker and backend. Tests must leave its slots where they are."""
+    shared_cluster.flush()
+    app.conf.broker_url = app.conf.result_backend = shared_cluster.url
+    return shared_cluster
 
 
 @pytest.fixture

@@ -24,6 +24,14 @@ def add_tasks(app: Celery) -> Celery:
     def once(name: str) -> None:
         project.write(name)
 
+    @app.task(name="again", shared=False, bind=True)
+    @unique(until="end")
+    def again(self: Any, name: str) -> None:
+        """Retry once, and then log the job."""
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        project.write(name)
+
     @app.task(name="save", shared=False)
     @debounce(1, key=lambda name: "document")
     def save(name: str) -> None:

@@ -5,18 +5,19 @@ from __future__ import annotations
 import json
 import re
 import signal
-from itertools import count
+from functools import partial
 
 import pytest
 from celery import chord
+from celery.exceptions import ChordError
 from prometheus_client import CollectorRegistry
 
-from celery_strategies import StrategiesError
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
+from celery_strategies.admin import Jobs, JobSelector, JobState, collect_snapshot, connect
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
-from celery_strategies.broker.store import Store
+from celery_strategies.cluster.placement import place_worker
+from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.settings import Settings
 from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks
@@ -30,7 +31,7 @@ def store(cluster, app):
 
     def open_partition(name):
         stores.append(connect(app))
-        return stores[-1].__enter__().for_partition(name)
+        return stores[-1].__enter__().partitions.get(name)
 
     yield open_partition
     for each in stores:
@@ -179,6 +180,7 @@ def test_doctor_names_a_partition_that_lacks_the_retention(map_queues, store, co
     assert get_findings(command, 0) == {}
 
 
+@pytest.mark.slow
 def test_doctor_warns_if_one_shard_can_stop_the_others(start_cluster, map_queues, store, command):
     start_cluster("--cluster-require-full-coverage", "yes").wait_until_replicas_are_listed()
     map_queues(jobs=["a", "b"])
@@ -201,79 +203,100 @@ def test_a_queue_that_was_resumed_elsewhere_returns_to_its_partition_unpaused(
 
 
 @pytest.mark.parametrize("mapping", [{"jobs": "b"}, {}, {"jobs": ["b", "c"]}], ids=str)
-def test_jobs_that_a_changed_mapping_has_left_behind_are_found_and_moved(
+def test_doctor_counts_what_a_changed_mapping_has_left_behind(
     app, map_queues, store, send, command, mapping
 ):
     map_queues(jobs="a")
-    names = [f"{n:03}" for n in range(120)]
-    for name in names:
+    for name in "vwxyz":
         send(name, tenant="acme", task_id=name)
     old = store("a")
     register(old, "worker")
     old.schedule(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, 2e9)
     old.dead_letter(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, "a reason")
-    old.unregister("worker")
+    old.fetch("worker", 0, [QueueSpec("jobs")])
 
     map_queues(**mapping)
-    hint = get_findings(command)[
-        "jobs has 119 jobs in partition a, to which it is no longer mapped"
-    ]
-    assert "no longer mapped" in command("explain 005")
-    output = command(hint.removeprefix("celery strategies ") + " -f")
-    assert output.strip() == "119 jobs moved to jobs"
-    assert command("jobs move -Q jobs --to jobs -f").strip().startswith("0 jobs")
+    left = (
+        "jobs is no longer mapped to partition a, but has jobs there: "
+        "2 waiting, 1 scheduled, 1 running, 1 failed whose results and chords are pending"
+    )
+    assert get_findings(command, 1 if mapping else 0)[left] == "keep worker running"
+    old.connection.execute("ZADD", old.keys.workers, 0, "worker")
+    assert get_findings(command)[left] == "celery worker -P strategies -Q jobs --partition a"
+    assert "--partition a" in command("explain z")
+
     assert command("jobs retry -f").strip() == "1 job retried"
-    jobs = list_jobs(app)
-    assert sorted(job.id for job in jobs) == names
-    assert {job.partition for job in jobs} == set(mapping.get("jobs", ["default"]))
-    for partition in {job.partition for job in jobs}:
-        own = [job.id for job in jobs if job.partition == partition and job.id > "001"]
-        assert own == sorted(own)
+    assert {job.partition for job in list_jobs(app)} == {"a"}
+    old.unregister("worker")
+    command("jobs delete -f")
     assert "a" not in json.loads(command("status --json"))["partitions"]
 
 
-def test_a_move_between_partitions_loses_and_doubles_nothing_wherever_it_is_interrupted(
-    cluster, app, map_queues, send, command, monkeypatch
+def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
+    app, map_queues, store, send, log, command, start_worker
 ):
-    map_queues(jobs="a", reports=["b", "c"])
-    run_script, names = Store.run_script, [f"{n:02}" for n in range(60)]
-    for step in count():
-        cluster.flush()
-        for name in names:
-            send(name, task_id=name)
-        calls = count()
-
-        def lose_reply(self, name, *arguments, **options):
-            reply = run_script(self, name, *arguments, **options)
-            if name in ("edit_jobs", "receive_jobs") and next(calls) == step:  # noqa: B023
-                raise ConnectionLost("the reply was lost")
-            return reply
-
-        with monkeypatch.context() as patch:
-            patch.setattr(Store, "run_script", lose_reply)
-            try:
-                with connect(app) as store:
-                    Jobs(app, store).move(JobSelector(queue="jobs"), "reports")
-                break
-            except StrategiesError:
-                assert any("of an interrupted move" in each for each in get_findings(command))
-        command("repair" if step % 2 else "jobs move -Q jobs --to reports -f")
-        assert sorted(job.id for job in list_jobs(app)) == names
-    assert step >= 5
-
-
-def test_a_moved_debounced_job_takes_its_latest_call_along(cluster, app, map_queues, command):
-    map_queues(jobs="a")
-    add_tasks(app)
+    map_queues(jobs="a", reports="a")
+    tasks = add_tasks(app).tasks
+    send("orphan")
+    result = chord([tasks["add"].s(1, 1), tasks["add"].s(2, 2)], tasks["total"].s())()
+    old = store("a")
+    register(old, "worker")
+    old.fetch("worker", 0, [QueueSpec("jobs")])
+    old.dead_letter(old.fetch("worker", 1, [QueueSpec("jobs")]).tag, "a reason")
+    old.connection.execute("ZADD", old.keys.workers, 0, "worker")
+    send("scheduled", countdown=3600)
+    tasks["limited"].delay("limited")
+    tasks["again"].delay("retried")
     for draft in ("first", "last"):
-        app.tasks["save"].delay(draft)
+        tasks["save"].delay(draft)
+
+    map_queues(jobs="b", reports="b")
+    start = partial(start_worker, "jobs,reports", pool="solo", project="tests.cluster.project")
+    worker = start("--partition", "a")
+    worker.wait_for_line("Draining queue jobs in partition a")
+    assert sorted(log.wait(3)) == ["last", "limited", "orphan"]
+    with pytest.raises(ChordError):
+        result.get(20)
+    assert "alive" in command(f"alive {worker.name}")
+    command("jobs run-now -f")
+    assert log.wait(4)[3] == "scheduled"
+
+    done = "jobs is drained in partition a, apart from 1 failed job that a retry would run there"
+    wait_until(lambda: done in get_findings(command), "the queue is drained")
+    assert f"{worker.name} can stop" in get_findings(command)[done]
+    # A retry is a new message, so it follows the new mapping. Its unique key must not stay behind.
+    assert [(job.task, job.partition) for job in list_jobs(app, states=[JobState.WAITING])] == [
+        ("again", "b")
+    ]
+    assert not old.connection.execute("KEYS", "{a}:*unique*")
+
+
+def test_a_partition_that_was_never_mapped_is_refused(cluster, app, map_queues, send):
+    map_queues(jobs="old")
+    send("x")
     map_queues(jobs="b")
-    command("jobs move --to jobs -f")
-    [job] = list_jobs(app)
-    assert (job.partition, job.arguments) == ("b", "('last',) {}")
-    assert not cluster.get_primary("a").client.keys("*unique*")
+    with pytest.raises(ImproperlyConfigured, match="the former partitions are old"):
+        place_worker(Settings(partition="odl"), app.connection_for_read())
 
 
+def test_a_move_skips_the_jobs_of_other_partitions(cluster, app, map_queues, command):
+    map_queues(jobs=["a", "b", "c"], urgent="a")
+    once = add_tasks(app).tasks["once"]
+    ids = [once.delay(f"{n}").id for n in range(12)]
+    in_a = sum(job.partition == "a" for job in list_jobs(app))
+    for dry_run in (True, False):
+        with connect(app) as store:
+            result = Jobs(app, store).move(JobSelector(queue="jobs"), "urgent", dry_run=dry_run)
+        assert (result.changed, result.skipped) == (
+            in_a,
+            {"in another partition than urgent": 12 - in_a},
+        )
+    assert [job.partition for job in list_jobs(app, queue="urgent")] == ["a"] * in_a
+    assert [once.delay(f"{n}").id for n in range(12)] == ids
+    assert "already in jobs" in command("jobs move -Q jobs --to jobs -f", 1)
+
+
+@pytest.mark.slow
 def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     start_cluster, app, map_queues, send, command, tmp_path
 ):
@@ -281,7 +304,7 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     map_queues(jobs=["a", "b"], reports="b")
     send("r", "reports")
     with connect(app) as store:
-        register(store.for_partition("b"), "worker@b", "reports")
+        register(store.partitions.get("b"), "worker@b", "reports")
     cluster.get_primary("a").stop(signal.SIGKILL)
 
     assert "unreachable, and missing from all figures" in command("status")
@@ -296,135 +319,3 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     assert get_metric(app, "slots_wanted", queue="jobs") is None
     assert get_metric(app, "jobs", queue="reports", state="paused") == 1
     assert "which are unreachable: a" in get_page(app, tmp_path, "/queues")
-
-
-def test_a_large_move_does_not_double_the_jobs_of_an_interrupted_one(
-    cluster, app, map_queues, send, command, monkeypatch
-):
-    map_queues(large="a", small="b", jobs="c")
-    send("x y z", "small")
-    send("x", "large")
-    source = cluster.get_primary("a").client
-    model = json.loads(source.rpop("{a}:large"))
-    copies = (model | {"headers": model["headers"] | {"id": str(n)}} for n in range(10_100))
-    source.lpush("{a}:large", *map(json.dumps, copies))
-    run_script = Store.run_script
-
-    def lose_reply(self, name, *arguments, **options):
-        reply = run_script(self, name, *arguments, **options)
-        if name == "receive_jobs":
-            raise ConnectionLost("the reply was lost")
-        return reply
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Store, "run_script", lose_reply)
-        with pytest.raises(StrategiesError), connect(app) as store:
-            Jobs(app, store).move(JobSelector(queue="small"), "jobs")
-    command("jobs move -Q large --to jobs -f")
-    command("repair")
-    assert cluster.get_primary("c").client.llen("{c}:jobs") == 10_103
-
-
-def test_a_destination_that_is_down_neither_takes_jobs_nor_blocks_their_source(
-    start_cluster, app, map_queues, send, command
-):
-    cluster = start_cluster(replicas=False)
-    map_queues(jobs="a", reports="b")
-    send("x y z")
-    source = cluster.get_primary("a").client
-    cluster.get_primary("b").stop(signal.SIGKILL)
-    assert "unreachable" in command("jobs move -Q jobs --to reports -f", 1)
-    assert source.llen("{a}:jobs") == 3
-
-    # As after a move during which the destination failed.
-    job = {"partition": "b", "token": "t", "queue": "reports", "priority": 0, "message": "{}"}
-    source.xadd("{a}:strategies:outbox", job)
-    assert command("jobs delete -Q jobs -f").strip() == "3 jobs deleted"
-    assert any("of an interrupted move" in each for each in get_findings(command))
-
-
-def test_a_move_skips_the_jobs_whose_revoke_limit_or_key_would_stay_behind(
-    cluster, app, map_queues, send, command
-):
-    map_queues(jobs="a", reports="b", other="c")
-    add_tasks(app)
-    send("plain")
-    send("revoked", task_id="revoked")
-    cluster.get_primary("a").client.zadd("{a}:strategies:revoked", {"revoked": 2**40})
-    app.tasks["save"].delay("draft")
-    send("limited", "reports", task="limited")
-    skipped = {"revoked": 1, "limit or unique key in another partition": 2}
-    for dry_run in (True, False):
-        with connect(app) as store:
-            result = Jobs(app, store).move(JobSelector(), "other", dry_run=dry_run)
-        assert (result.changed, result.skipped) == (1, skipped)
-
-
-def test_a_move_out_of_a_spread_queue_keeps_every_unique_key(cluster, app, map_queues):
-    map_queues(jobs=["a", "b", "c"], urgent="a")
-    once = add_tasks(app).tasks["once"]
-    ids = [once.delay(f"{n}").id for n in range(12)]
-    in_a = sum(job.partition == "a" for job in list_jobs(app))
-    with connect(app) as store:
-        result = Jobs(app, store).move(JobSelector(queue="jobs"), "urgent")
-    assert (result.changed, sum(result.skipped.values())) == (in_a, 12 - in_a)
-    assert [once.delay(f"{n}").id for n in range(12)] == ids
-
-
-def test_the_jobs_of_a_former_partitions_last_worker_are_found_after_its_death(
-    cluster, app, map_queues, store, send, command
-):
-    map_queues(jobs="a")
-    for name in ("late", "early"):
-        send(name, task_id=name)
-    old = store("a")
-    register(old, "worker")
-    _, early = (old.fetch("worker", slot, [QueueSpec("jobs")]) for slot in range(2))
-    old.ack_early(early.tag)
-    map_queues(jobs="b")
-    register(store("b"), "new")
-    assert command("repair") == "Nothing to repair.\n"
-    old.connection.execute("ZADD", old.keys.workers, 0, "worker")
-
-    assert list(get_findings(command).values()) == ["celery strategies repair"]
-    command("repair")
-    hints = list(get_findings(command).values())
-    assert hints == [
-        "celery strategies jobs move --queue jobs --to jobs",
-        "celery strategies jobs retry --queue jobs",
-    ]
-    command("jobs move --queue jobs --to jobs -f")
-    command("jobs retry --queue jobs -f")
-    assert [(job.id, job.partition) for job in list_jobs(app)] == [("late", "b"), ("early", "b")]
-    assert get_findings(command, 0) == {}
-
-
-def test_a_chord_completes_when_its_failed_member_is_retried_from_a_former_partition(
-    app, map_queues, store, command, start_worker
-):
-    map_queues(jobs="a")
-    add, total = add_tasks(app).tasks["add"], app.tasks["total"]
-    result = chord([add.s(1, 1), add.s(2, 2)], total.s())()
-    old = store("a")
-    register(old, "worker")
-    old.dead_letter(old.fetch("worker", 0, [QueueSpec("jobs")]).tag, "a reason")
-    old.unregister("worker")
-
-    map_queues(jobs="b")
-    command("jobs move --queue jobs --to jobs -f")
-    start_worker(pool="solo", project="tests.cluster.project")
-    wait_until(result.parent[1].ready, "the other member has run")
-    assert not result.ready()
-    command("jobs retry --queue jobs -f")
-    assert result.get(20) == 6
-
-
-def test_moved_jobs_are_found_after_the_mapping_is_reverted(
-    cluster, app, map_queues, send, command
-):
-    map_queues(jobs="a")
-    send("x y z")
-    map_queues(jobs="b")
-    command("jobs move -Q jobs --to jobs -f")
-    map_queues(jobs="a")
-    assert [job.partition for job in list_jobs(app)] == ["b"] * 3

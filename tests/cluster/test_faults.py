@@ -20,10 +20,10 @@ from redis import Redis
 from redis.client import Pipeline
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectFailed
+from celery_strategies.broker.errors import RefusedError
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
-from celery_strategies.cluster.errors import RefusedError
+from celery_strategies.cluster.stores import open_partitions
 from tests.broker.fleet import build_message, get_name
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
@@ -59,7 +59,7 @@ def test_a_migrating_slot_refuses_a_script_before_it_has_changed_anything(
     start_cluster, keys_moved
 ):
     cluster = start_cluster(replicas=False)
-    with closing(open_store(Connection(cluster.url))) as store:
+    with closing(open_partitions(Connection(cluster.url)).default) as store:
         store.connection.redirect_timeout = 0
         store.heartbeat("worker", WorkerInfo("worker"))
         store.connection.execute("LPUSH", store.keys.kombu_list("jobs"), build_message("job"))

@@ -11,20 +11,22 @@ from kombu.common import Broadcast
 from celery_strategies import ImproperlyConfigured, limit
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.cluster.partitions import PartitionMap, get_partition_map
-from celery_strategies.consumer.queues import select_partition, validate_partition_queues
-from celery_strategies.publishing.partitions import find_spanning_limits, get_task_queue
+from celery_strategies.cluster.placement import place_worker, validate_placement
+from celery_strategies.cluster.routes import find_spanning_limits, get_task_queue
 from celery_strategies.settings import load_settings
 
 MAPPING = {"reports": "a", "exports": "a", "jobs": ["b", "a"]}
 
 
 def select(queues, **settings):
-    connection = Connection("redis-cluster://", transport_options={"partitions": MAPPING})
+    connection = Connection(
+        "redis-cluster://127.0.0.1:1", transport_options={"partitions": MAPPING}
+    )
     queues = [Queue(each) if isinstance(each, str) else each for each in queues]
     conf = {f"strategies_{name}": value for name, value in settings.items()}
-    partition = select_partition(queues, load_settings(conf), connection)
-    validate_partition_queues(queues, load_settings(conf, partition=partition), connection)
-    return partition
+    placed = place_worker(load_settings(conf), connection, queues)
+    validate_placement(queues, placed, connection)
+    return placed.partition
 
 
 @pytest.mark.parametrize(
@@ -55,7 +57,7 @@ def test_partitions_need_a_cluster():
     with pytest.raises(ImproperlyConfigured, match="redis-cluster://"):
         get_partition_map(Connection("redis://", transport_options={"partitions": MAPPING}))
     with pytest.raises(ImproperlyConfigured, match="redis-cluster://"):
-        select_partition([], load_settings({"strategies_partition": "a"}), Connection("redis://"))
+        place_worker(load_settings({"strategies_partition": "a"}), Connection("redis://"))
 
 
 def test_a_worker_serves_the_partition_that_its_queues_have_in_common():
@@ -65,12 +67,21 @@ def test_a_worker_serves_the_partition_that_its_queues_have_in_common():
     assert select(["jobs"], partition="b") == "b"
 
 
+def test_only_a_worker_that_names_its_partition_drains_a_queue_there(caplog):
+    assert select(["reports"], partition="b") == "b"
+    assert "Draining queue reports in partition b. Its new jobs go to a" in caplog.text
+
+    connection = Connection("redis-cluster://", transport_options={"partitions": MAPPING})
+    derived = place_worker(load_settings({}), connection, [Queue("other")])
+    with pytest.raises(ImproperlyConfigured, match="only the queues of partition default"):
+        validate_placement([Queue("reports")], derived, connection)
+
+
 @pytest.mark.parametrize(
     ("queues", "settings", "message"),
     [
         (["jobs"], {}, "Add --partition with one of a, b"),
         (["reports", "other"], {}, "reports is in a; other is in default"),
-        (["reports"], {"partition": "b"}, "only the queues of partition b"),
         (["jobs"], {"partition": "typo"}, "must be one of default, a, b"),
         (["jobs"], {"partition": "a", "group_mode": "fifo"}, "the queue has groups"),
         (["jobs"], {"partition": "a", "single_active_consumer": ["jobs"]}, "single active"),
@@ -130,6 +141,7 @@ def test_a_single_server_shows_no_partitions(app, send, command):
         ("redis-cluster://{server}", {"failover_timeout": "long"}, "failover_timeout"),
     ],
 )
+@pytest.mark.slow
 def test_a_wrong_url_or_option_stops_a_worker(redis, start_worker, url, options, message):
     url = url.format(server=f"127.0.0.1:{redis.port}")
     worker = start_worker(broker_url=url, broker_transport_options=options, wait=False)

@@ -10,7 +10,8 @@ import pytest
 from celery.exceptions import WorkerLostError
 
 from celery_strategies.admin import Jobs, JobSelector
-from celery_strategies.broker.connect import open_store
+from celery_strategies.broker.operations.store import open_store
+from celery_strategies.cluster.stores import open_partitions
 from tests.faults.conftest import get_sidecar_pids, get_worker_keys, wait_until_done
 from tests.support.waiting import wait_until
 
@@ -90,7 +91,7 @@ def test_malformed_messages_become_dead_letters_without_killing_a_slot(
     assert log.wait(1) == ["a"]
     assert "Process Slot" not in worker.log()
     selector = JobSelector(reason="not a Kombu message")
-    assert len(Jobs(app, open_store(app.connection())).list(selector).jobs) == 5
+    assert len(Jobs(app, open_partitions(app.connection()).default).list(selector).jobs) == 5
     assert len(get_dead_letter_reasons(redis)) == 5
 
 

@@ -125,7 +125,7 @@ def test_a_failed_restore_is_repeated_only_after_a_heartbeat(monkeypatch):
     """Otherwise a frozen Redis would block the main process again and again."""
     monkeypatch.setattr(restore, "RETRY_DELAY", 0)
     consumer = MagicMock()
-    connect, worker = consumer.pool.context.broker.open_routing_channel, consumer.pool.table.worker
+    connect, worker = consumer.pool.context.broker.open_channel, consumer.pool.table.worker
     connect.side_effect, worker.heartbeat_at = TimeoutError, time.monotonic()
     restorer = restore.StateRestorer(consumer, lambda: None)
     for _ in range(3):

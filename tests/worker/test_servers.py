@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kombu import Connection
 
-from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.operations.store import open_store
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
 

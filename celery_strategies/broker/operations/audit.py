@@ -75,7 +75,7 @@ def add_entry(
     known = {name: value for name, value in details.items() if value is not None}
     entry = json.dumps({**actor._asdict(), "action": action, "details": known}, default=str)
     stream = "revokes" if action.startswith("revoke") else "changes"
-    entry_id = store.default_store.run_script("add_audit_entry", stream, entry, worker_id)
+    entry_id = store.run_script("add_audit_entry", stream, entry, worker_id)
     return entry_id and entry_id.decode()
 
 
@@ -88,7 +88,7 @@ def iter_audit_log(store: Store) -> Iterator[AuditEntry]:
     Yields:
         The entries, newest first.
     """
-    streams = [_iter_stream(store.default_store, stream) for stream in STREAMS]
+    streams = [_iter_stream(store, stream) for stream in STREAMS]
     yield from heapq.merge(*streams, key=lambda entry: entry.time_ms, reverse=True)
 
 

@@ -7,6 +7,7 @@ import uuid
 from typing import NamedTuple
 
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.store import Store
 
 PROBE_QUEUE = "strategies-doctor"
@@ -56,7 +57,7 @@ def probe_writes(store: Store) -> None:
     store.connection.execute("ZREM", store.keys.workers, "")
 
 
-def probe_worker_commands(store: Store) -> None:
+def probe_worker_commands(store: OperatorStore) -> None:
     """Run a worker's operations on a temporary queue, then delete its keys.
 
     Raises:

@@ -13,7 +13,6 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
 
-from celery_strategies.broker import transfers
 from celery_strategies.broker.connection import REDIS_ERRORS, Argument
 from celery_strategies.broker.constants import MAX_LREM_DEPTH
 from celery_strategies.broker.models import LimitId, QueueSpec
@@ -47,8 +46,6 @@ class Edit(NamedTuple):
     #: The queue at whose back the replacement goes. None treats it as a job of the same queue that has come due.
     queue: str | None = None
     priority: int = 0
-    #: On a cluster, the partition of that queue. None for the one in which the message is.
-    partition: str | None = None
 
     def encode(self) -> tuple[Argument | None, ...]:
         """Return the job's arguments for ``edit_jobs.lua``."""
@@ -60,7 +57,7 @@ class Edit(NamedTuple):
                 source = "scheduled", priority, "", member
             case FailedMessage(priority=priority, entry_id=entry_id):
                 source = "failed", priority, "", entry_id
-        return *source, self.replacement, self.queue, self.priority, self.partition
+        return *source, self.replacement, self.queue, self.priority
 
 
 #: Returns the edits for a batch of messages.
@@ -110,8 +107,6 @@ class QueueEditor:
             self._renew_hold()
             arguments = chain.from_iterable(edit.encode() for edit in batch)
             self._on_applied(self._store.run_script("edit_jobs", self._queue, *arguments))
-            if any(edit.partition for edit in batch):
-                transfers.deliver_outbox(self._store)
 
     def edit_lists(self, lists: Sequence[JobList], plan: Planner) -> None:
         """Plan and apply the edits for one of Kombu's lists, or for the lists of one subqueue in fetch order.

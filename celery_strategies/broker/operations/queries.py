@@ -142,24 +142,6 @@ def get_time_ms(store: Store) -> int:
     return int(seconds) * 1000 + int(microseconds) // 1000
 
 
-def get_partition_stores(store: Store) -> list[Store]:
-    """Return a store for each partition that is mapped or that ever was. On a single server, return *store* alone."""
-    if store.partition_map is None:
-        return [store]
-    default, mapped = store.default_store, store.partition_map.names
-    recorded = {
-        name.decode() for name in default.connection.execute("SMEMBERS", default.keys.partitions)
-    }
-    return [store.for_partition(name) for name in (*mapped, *sorted(recorded - {*mapped}))]
-
-
-def record_partitions(store: Store) -> None:
-    """Make :func:`get_partition_stores` return the mapped partitions even after the mapping has changed."""
-    if store.partition_map is not None:
-        default = store.default_store
-        default.connection.execute("SADD", default.keys.partitions, *store.partition_map.names)
-
-
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
     """Return those queues that have queued, scheduled or failed jobs, or have had subqueues."""
     keys = store.keys
@@ -209,11 +191,6 @@ def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[Work
     return workers
 
 
-def get_reservations(store: Store, worker_id: str) -> list[ReservationRecord]:
-    """Return the reservations of one worker."""
-    return _parse_reservations(store.scan_items("HSCAN", store.keys.worker(worker_id)))
-
-
 def _parse_reservations(fields: Iterable[tuple[bytes, bytes]]) -> list[ReservationRecord]:
     """Return the reservations among the fields of a worker's hash."""
     return [ReservationRecord.parse(value) for field, value in fields if field.isdigit()]
@@ -241,6 +218,11 @@ def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
 def count_scheduled(store: Store, queue: str) -> int:
     """Return the number of a queue's scheduled jobs."""
     return store.connection.execute("ZCARD", store.keys.scheduled(queue))
+
+
+def count_unreported(store: Store, queue: str) -> int:
+    """Return the number of a queue's dead letters that no worker has taken through Celery's failure path yet."""
+    return store.connection.execute("ZCARD", store.keys.unreported(queue))
 
 
 def is_rearranging(store: Store, queues: Sequence[str]) -> bool:
@@ -288,7 +270,6 @@ def get_bound_queues(store: Store) -> set[str]:
 
     The scan ends after ``BINDING_SCAN_TIMEOUT``, so the result may be incomplete.
     """
-    store = store.default_store
     tables = [
         key
         for key in scan_keys(store, store.keys.kombu_bindings("*"), BINDING_SCAN_TIMEOUT)

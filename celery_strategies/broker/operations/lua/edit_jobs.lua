@@ -1,12 +1,10 @@
 -- Remove jobs from a queue, and enqueue their replacements. A job that is no longer where the caller saw it is skipped.
 -- ARGV: prefix, queue, then for each job (see Edit in editing.py): source ('kombu', 'due', 'scanned', 'jobs',
 --   'scheduled' or 'failed'), priority, subqueue, the list's or set's member or the stream's entry id, replacement
---   (empty to delete), destination queue (empty to run the job now), destination priority, destination partition
---   (empty for this one)
+--   (empty to delete), destination queue (empty to run the job now), destination priority
 -- Returns: the number of jobs removed
 -- Safe to repeat: the second call finds none of the jobs.
 local classifier = require('classifier')
-local clock = require('clock')
 local commands = require('commands')
 local dead_letters = require('dead_letters')
 local ids = require('ids')
@@ -20,7 +18,7 @@ local unique = require('unique')
 local call = commands.call
 
 local queue = ARGV[2]
-local ARGUMENTS_PER_JOB = 8
+local ARGUMENTS_PER_JOB = 7
 
 -- Remove a message that is near the front of a list, and return whether there was one.
 local function remove_from_list(key, message)
@@ -66,21 +64,9 @@ local function run_now(priority, subqueue, message)
   end
 end
 
--- Leave a job in the outbox, from which transfers.py delivers it to another partition. Its unique key is freed.
-local function add_to_outbox(partition, destination, priority, message, number)
-  local key, hash = unique.find(unique.get_marker(message))
-  if key then
-    message = unique.take_pending(hash) or message
-    unique.delete(key)
-  end
-  local token = ARGV[1] .. clock.now_us .. ':' .. number
-  local job = { 'partition', partition, 'token', token, 'queue', destination, 'priority', priority, 'message', message }
-  call('XADD', keys.outbox, '*', unpack(job))
-end
-
 local removed = 0
 for i = 3, #ARGV, ARGUMENTS_PER_JOB do
-  local source, priority, subqueue, member, replacement, destination, destination_priority, partition =
+  local source, priority, subqueue, member, replacement, destination, destination_priority =
     unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
   if remove(source, priority, subqueue, member) then
     removed = removed + 1
@@ -88,8 +74,6 @@ for i = 3, #ARGV, ARGUMENTS_PER_JOB do
       unique.release(source ~= 'failed' and unique.get_marker(member) or nil)
     elseif destination == '' then
       run_now(priority, subqueue, replacement)
-    elseif partition ~= '' then
-      add_to_outbox(partition, destination, destination_priority, replacement, removed)
     else
       subqueues.push_to_kombu(destination, destination_priority, replacement)
       queues.enable_subqueues(destination) -- Commands list the queues that have options.

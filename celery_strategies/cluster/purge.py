@@ -8,12 +8,12 @@ from typing import Any
 
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.connect import open_store
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.operations import audit
-from celery_strategies.broker.publish import get_channel_partition_map, get_plain_client
+from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.broker.store import Store
+from celery_strategies.cluster.stores import open_partitions
 
 
 def purge_hidden_jobs(
@@ -33,19 +33,18 @@ def purge_hidden_jobs(
     Raises:
         OperationalError: The connection failed.
     """
-    connection = channel.connection.client
-    partition_map = get_channel_partition_map(channel)
-    with closing(open_store(connection)) as store:
-        priorities = store.keys.get_own_priorities(used_priorities)
-        partitions = partition_map.get_partitions(queue) if partition_map else [None]
-        stores = [store.for_partition(partition) for partition in partitions]
+    with closing(open_partitions(channel.connection.client)) as partitions:
+        priorities = partitions.own.keys.get_own_priorities(used_priorities)
+        stores = partitions.get_mapped(queue)
         if not any(_has_own_keys(channel, each, QueueSpec(queue, priorities)) for each in stores):
             return 0
         try:
             deleted = sum(each.purge(queue, priorities) for each in stores)
             if total := already_deleted + deleted:
                 details = {"queue": queue, "changed": total}
-                audit.add_entry(store, audit.Actor.for_current_user(), "purge", details)
+                audit.add_entry(
+                    partitions.default, audit.Actor.for_current_user(), "purge", details
+                )
         except ConnectionLost as error:
             raise OperationalError(str(error)) from error
     return deleted
@@ -56,7 +55,7 @@ def _has_own_keys(channel: Any, store: Store, queue: QueueSpec) -> bool:
     keys, name = store.keys, queue.name
     own_keys = [keys.state(name), keys.scheduled(name), keys.stats(name), keys.unique_keys(name)]
     try:
-        client = get_plain_client(channel, store.partition)
+        client = get_plain_client(channel, keys.prefix)
         return bool(client.exists(*own_keys, *keys.kombu_lists([queue])))
     except ResponseError:  # An ACL may forbid these keys to an app that does not use the package.
         return False

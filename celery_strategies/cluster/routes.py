@@ -10,7 +10,7 @@ from celery import Celery, Task
 
 from celery_strategies.broker.models import LimitId
 from celery_strategies.cluster.partitions import PartitionMap
-from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.errors import ImproperlyConfigured, UniqueKeyError
 from celery_strategies.publishing.limits import get_limit_names, get_rate_limit
 from celery_strategies.settings import LimitRule
 
@@ -53,6 +53,31 @@ def find_spanning_limits(
                 f"limit {name} would apply separately in each of the partitions {', '.join(sorted(partitions))}, "
                 f"because of the routes of {routes}. Route its tasks to queues of one partition"
             )
+
+
+def describe_foreign_limits(
+    app: Celery, configured: Mapping[str, LimitRule], partition_map: PartitionMap, partition: str
+) -> dict[str, str]:
+    """Return, for each task whose limits are in another partition, why this partition cannot run its jobs."""
+    return {
+        name: f"the limits of task {name} are in partition {', '.join(expected)}, but the job was published to "
+        f"partition {partition}. Give the task a route that names its queue, whatever its arguments are"
+        for name, task in app.tasks.items()
+        if get_limit_names(task, configured)
+        and (expected := get_task_partitions(task, partition_map)) != (partition,)
+    }
+
+
+def validate_unique_call(task: Task, queue: str, partition_map: PartitionMap) -> None:
+    """Raise UniqueKeyError for a call to other partitions than the task's, where it would miss its duplicates."""
+    if not partition_map.by_queue:
+        return
+    expected = get_task_partitions(task, partition_map)
+    if partition_map.get_partitions(queue) != expected:
+        raise UniqueKeyError(
+            f"cannot publish task {task.name} to queue {queue}, because its keys are in partition "
+            f"{', '.join(expected)}. Give the task a route that names that queue, whatever its arguments are"
+        )
 
 
 def validate_override(app: Celery, partition_map: PartitionMap | None, limit: LimitId) -> None:

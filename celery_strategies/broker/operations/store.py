@@ -1,0 +1,126 @@
+"""The changes to whole queues that only operators make: one typed method for each of their scripts in ``lua/``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from kombu import Connection
+
+from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, get_address, split_failover_list
+from celery_strategies.broker.connection import Argument
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    LimitId,
+    QueueOptions,
+    Retention,
+    SubqueueId,
+)
+from celery_strategies.broker.store import Store
+
+
+class OperatorStore(Store):
+    """A store that can also configure, pause, purge, roll back and repair queues."""
+
+    def set_queue_options(self, queue: str, options: QueueOptions) -> None:
+        """Replace the configured options of a queue, until the next heartbeat of one of its workers.
+
+        If the options have changed, also re-evaluates the queue's blocked subqueues.
+        """
+        if self.run_script("set_queue_options", queue, options.encode()):
+            self.unblock_tenants(queue)
+
+    def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
+        """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
+        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms, None)
+
+    def resume(self, queue: str, tenant: str | None = None) -> None:
+        """End the pause of a tenant, or with None of a queue."""
+        self.run_script("resume", _get_pause_target(queue, tenant).encode(), None)
+
+    def pause_task(self, task: str, until_ms: float) -> None:
+        """Stop starting a task's jobs, in all queues, until a Unix time in milliseconds."""
+        self.run_script("pause", LimitId.for_task_pause(task).encode(), until_ms, task)
+
+    def resume_task(self, task: str) -> None:
+        """End the pause of a task."""
+        self.run_script("resume", LimitId.for_task_pause(task).encode(), task)
+
+    def set_retention(self, retention: Retention, queues: Iterable[str]) -> None:
+        """Change how many failed jobs each queue keeps, and drop the surplus of these queues now."""
+        self.run_script("set_retention", *retention)
+        for queue in queues:
+            while not self.run_script("trim_failed", queue):
+                pass
+
+    def set_weight(self, queue: str, tenant: str | None, weight: float | None) -> None:
+        """Override a tenant's weight, also for waiting jobs. With None, the message headers decide again."""
+        self.run_script("set_weight", queue, SubqueueId(tenant).encode(), weight)
+
+    def rollback(self, queue: str, batch_size: int = 100) -> int | None:
+        """Move a batch of classified and scheduled messages back to Kombu's lists, where stock workers find them.
+
+        Returns:
+            The number of messages moved, or None if a strategies worker still consumes the queue.
+        """
+        while reply := self.run_script("rollback", queue, batch_size):
+            moved, freed = reply
+            if moved or not freed:
+                return moved
+        return None
+
+    def purge(
+        self, queue: str, priorities: Iterable[int] = ALL_PRIORITIES, batch_size: int = 25
+    ) -> int:
+        """Delete a queue's backlog, and return the number of jobs deleted.
+
+        Args:
+            queue: The queue name.
+            priorities: Those whose Kombu lists to delete: see ``Keys.get_own_priorities``.
+            batch_size: The number of subqueues that one call deletes.
+        """
+        total, digits = 0, "".join(map(str, priorities))
+        while True:
+            deleted, freed = self.run_script("purge", queue, digits, batch_size)
+            if not deleted and not freed:
+                return total
+            total += deleted
+
+    def reindex_subqueues(
+        self, queue: str, subqueues: Iterable[tuple[int, SubqueueId]], *, dry_run: bool = False
+    ) -> int:
+        """Restore the index entries of (priority, subqueue) pairs, and return how many entries were missing."""
+        pairs: list[Argument] = []
+        for priority, subqueue in subqueues:
+            pairs += (priority, subqueue.encode())
+        return self.run_script("reindex_subqueues", queue, int(dry_run), *pairs)
+
+    def reconcile_size(self, queue: str) -> int:
+        """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""
+        return self.run_script("reconcile_size", queue)
+
+
+def open_store(
+    connection: Connection,
+    timeout: float = REPLY_TIMEOUT,
+    overrides: Mapping[str, object] | None = None,
+) -> OperatorStore:
+    """Return a store outside a worker, which connects on first use.
+
+    Args:
+        connection: Provides the servers' addresses, the credentials and the key names.
+        timeout: The socket timeout, in seconds.
+        overrides: Transport options that replace those of the connection.
+    """
+    # A connection that has failed over stays with its server.
+    servers = sorted(
+        split_failover_list(connection, overrides),
+        key=lambda each: get_address(each) != get_address(connection),
+    )
+    store = Broker(servers).open_store(timeout=timeout)
+    store.connection.redirect_timeout = timeout
+    return OperatorStore(store.connection, store.keys.names)
+
+
+def _get_pause_target(queue: str, tenant: str | None) -> LimitId:
+    """Return the limit that stores the pause of a tenant, or with None of a queue."""
+    return LimitId.for_queue(queue) if tenant is None else LimitId.for_tenant(queue, tenant)

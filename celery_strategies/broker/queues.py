@@ -1,0 +1,44 @@
+"""What the definition of a Kombu queue and the settings mean for the broker."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kombu import Queue
+
+from celery_strategies.broker.models import QueueOptions
+from celery_strategies.settings import LimitRule, Settings
+
+
+def is_broadcast(queue: Queue) -> bool:
+    """Return whether a queue is bound to a fanout exchange, whose messages Kombu sends with Pub/Sub."""
+    exchanges = [queue.exchange, *(binding.exchange for binding in queue.bindings)]
+    return any(exchange and exchange.type == "fanout" for exchange in exchanges)
+
+
+def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
+    """Return the fair share, limit and ordering options that the settings give a queue."""
+    limits, share_by_time = settings.limits, settings.fair_share_by == "time"
+    options = QueueOptions(
+        single_active=queue.name in settings.single_active_consumer
+        or bool((queue.queue_arguments or {}).get("x-single-active-consumer")),
+        queue_limit=limits.queues.get(queue.name),
+    )
+    if settings.group_mode:
+        return replace(
+            options,
+            tenant_header=settings.group_key_header,
+            share_by_time=share_by_time,
+            ordered=True,
+            tenant_default_limit=LimitRule(concurrency=1),
+        )
+    if settings.fair_share or limits.tenants or limits.tenant_default:
+        return replace(
+            options,
+            tenant_header=settings.fair_key_header,
+            weight_header=settings.fair_weight_header,
+            share_by_time=share_by_time,
+            tenant_limits=dict(limits.tenants),
+            tenant_default_limit=limits.tenant_default,
+        )
+    return options

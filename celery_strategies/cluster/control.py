@@ -1,0 +1,148 @@
+"""Store the revokes and limits of remote control in all partitions, some of which may have no worker to do it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from celery import Celery
+from celery.utils.log import get_logger
+from celery.worker import state
+from celery.worker.control import nok, ok
+
+from celery_strategies.broker.connect import Broker
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
+from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.operations import audit
+from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.store import Store
+from celery_strategies.cluster.routes import validate_override
+from celery_strategies.cluster.stores import Partitions, PartitionStore
+from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.settings import LimitRule
+
+logger = get_logger(__name__)
+
+#: For how many seconds, and up to what number, Redis keeps revoked task ids: the same as a worker does.
+REVOKE_RETENTION = int(state.REVOKE_EXPIRES), state.REVOKES_MAX
+#: In seconds.
+RETRY_DELAY = 1
+#: The key under which an error reply lists the partitions in which the command has nevertheless succeeded.
+PARTIAL_RESULT = "changed_partitions"
+
+
+class ControlStore:
+    """What a worker's remote control keeps in Redis. On a single server, that is all in the worker's own store.
+
+    Args:
+        broker: The worker's broker.
+        store: The store of its main process.
+        worker_id: Its id.
+    """
+
+    def __init__(self, broker: Broker, store: Store, worker_id: str) -> None:
+        self._partitions = Partitions(broker.servers[0], store)
+        self._worker_id = worker_id
+        #: The default partition keeps the revokes for partitions that have no worker yet.
+        self._revoke_stores = list(dict.fromkeys([self._partitions.own, self._partitions.default]))
+        self._copiers: dict[Store, RevokeCopier] = {}
+
+    def load_revoked(self) -> None:
+        """Add the stored revokes to those that the worker knows."""
+        for store in self._revoke_stores:
+            state.revoked.update(store.prune_and_get_revoked(*REVOKE_RETENTION))
+
+    def add_revoked(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
+        """Store revokes where workers that start later read them, with the arguments of ``Store.add_revoked``."""
+        for store in self._revoke_stores:
+            store.add_revoked(task_ids, *REVOKE_RETENTION, queues)
+
+    def copy_revoked(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
+        """Store revokes in the other partitions, where producers of unique jobs and commands read them."""
+        for store in self._partitions.get_all():
+            if store not in self._revoke_stores:
+                self._copiers.setdefault(store, RevokeCopier(store)).copy(task_ids, queues)
+
+    def audit(self, command: str, details: Mapping[str, object]) -> None:
+        """Record a command in the audit log, unless another worker that has received it was first."""
+        actor = Actor(None, "remote control")
+        audit.add_entry(self._partitions.default, actor, command, details, self._worker_id)
+
+    def override_limit(
+        self, app: Celery, limit: LimitId, rule: LimitRule | None
+    ) -> Mapping[str, object]:
+        """Store an override in the partitions of the limit's queue, or else in all, and return the command's reply."""
+        partitions = self._partitions
+        if rule is not None:
+            try:
+                validate_override(app, partitions.map, limit)
+            except ImproperlyConfigured as error:
+                return nok(str(error))
+        stores = partitions.get_mapped(limit.queue) if limit.queue else partitions.get_all()
+        changed, errors = [], []
+        # The worker's own partition goes first, since each one that is down takes a timeout.
+        for store in sorted(stores, key=lambda each: each is not partitions.own):
+            try:
+                store.override_limit(limit, rule, self._worker_id)
+            except REDIS_ERRORS as error:
+                if store.partition is None:
+                    raise
+                # A stalled server runs the command when it resumes.
+                verb = (
+                    "has not"
+                    if isinstance(error, ConnectFailed | ResponseError)
+                    else "may not have"
+                )
+                errors.append(f"the limit {verb} changed in partition {store.partition}: {error}")
+            else:
+                changed.append(store.partition)
+        if errors:
+            return {**nok("; ".join(errors)), PARTIAL_RESULT: sorted(filter(None, changed))}
+        return ok("the limit has changed")
+
+
+class RevokeCopier:
+    """Store revokes in one partition. After an error, a thread takes over, so that remote control need not wait."""
+
+    def __init__(self, store: PartitionStore) -> None:
+        self._store = store
+        #: The arguments of the calls to :meth:`copy` that have not succeeded. A thread runs while there are any.
+        self._pending: deque[tuple[Sequence[str], Sequence[str]]] = deque()
+        self._lock = threading.Lock()
+
+    def copy(self, task_ids: Sequence[str], queues: Sequence[str]) -> None:
+        """Store revokes, now or as soon as the partition accepts them, with the arguments of ``Store.add_revoked``."""
+        with self._lock:
+            self._pending.append((task_ids, queues))
+            if len(self._pending) > 1:
+                return
+        try:
+            self._flush()
+        except REDIS_ERRORS as error:
+            logger.warning(
+                "Cannot store revoked task ids in partition %s: %s. Retrying",
+                self._store.partition,
+                error,
+            )
+            threading.Thread(target=self._retry, name="Revokes", daemon=True).start()
+
+    def _flush(self) -> None:
+        """Store all pending revokes."""
+        while True:
+            task_ids, queues = self._pending[0]
+            self._store.add_revoked(task_ids, *REVOKE_RETENTION, queues)
+            with self._lock:
+                self._pending.popleft()
+                if not self._pending:
+                    return
+
+    def _retry(self) -> None:
+        """Call :meth:`_flush` until it succeeds."""
+        while True:
+            time.sleep(RETRY_DELAY)
+            with suppress(*REDIS_ERRORS):
+                self._flush()
+                return
