@@ -24,9 +24,9 @@ def add_tasks(app: Celery) -> Celery:
     def once(name: str) -> None:
         project.write(name)
 
-    @app.task(name="again", shared=False, bind=True)
+    @app.task(name="flaky_unique", shared=False, bind=True)
     @unique(until="end")
-    def again(self: Any, name: str) -> None:
+    def flaky_unique(self: Any, name: str) -> None:
         """Retry once, and then log the job."""
         if not self.request.retries:
             raise self.retry(countdown=0)

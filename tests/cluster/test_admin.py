@@ -246,7 +246,7 @@ def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
     old.connection.execute("ZADD", old.keys.workers, 0, "worker")
     send("scheduled", countdown=3600)
     tasks["limited"].delay("limited")
-    tasks["again"].delay("retried")
+    tasks["flaky_unique"].delay("retried")
     for draft in ("first", "last"):
         tasks["save"].delay(draft)
 
@@ -266,7 +266,7 @@ def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
     assert f"{worker.name} can stop" in get_findings(command)[done]
     # A retry is a new message, so it follows the new mapping. Its unique key must not stay behind.
     assert [(job.task, job.partition) for job in list_jobs(app, states=[JobState.WAITING])] == [
-        ("again", "b")
+        ("flaky_unique", "b")
     ]
     assert not old.connection.execute("KEYS", "{a}:*unique*")
 

@@ -272,4 +272,4 @@ def test_priority_steps_include_those_of_stock_producers() -> None:
 
 
 def test_each_setting_has_a_validator() -> None:
-    assert set(vars(Settings())) == set(VALIDATORS)
+    assert set(vars(Settings())) == {*VALIDATORS, "placement"}  # A worker derives that one.

@@ -126,14 +126,16 @@ class RedisCluster:
 
     def wait_until_replicas_are_listed(self) -> None:
         """Wait until every node's ``CLUSTER SLOTS`` has the replicas. It omits those not yet known to have data."""
-        wait_until(
-            lambda: all(
+
+        def are_listed() -> bool:
+            for node in self.nodes:
+                # The message tells all nodes the sender's replication offset. Its next ping may be seconds away.
+                call(node, "PUBLISH", "gossip", "")
+            return all(
                 len(entry) > 3 for node in self.nodes for entry in call(node, "CLUSTER", "SLOTS")
-            ),
-            "all nodes list the replicas",
-            60,
-            0.05,
-        )
+            )
+
+        wait_until(are_listed, "all nodes list the replicas", 60, 0.05)
 
     def get_primary(self, hash_tag: str) -> RedisServer:
         """Return the live node that has the hash slot of a tag, such as the name of a partition."""
