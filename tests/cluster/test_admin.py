@@ -9,7 +9,6 @@ from functools import partial
 
 import pytest
 from celery import chord
-from celery.exceptions import ChordError
 from prometheus_client import CollectorRegistry
 
 from celery_strategies.admin import Jobs, JobSelector, JobState, collect_snapshot, connect
@@ -255,8 +254,7 @@ def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
     worker = start("--partition", "a")
     worker.wait_for_line("Draining queue jobs in partition a")
     assert sorted(log.wait(3)) == ["last", "limited", "orphan"]
-    with pytest.raises(ChordError):
-        result.get(20)
+    wait_until(result.failed, "the chord has failed with its member")
     assert "alive" in command(f"alive {worker.name}")
     command("jobs run-now -f")
     assert log.wait(4)[3] == "scheduled"

@@ -57,7 +57,11 @@ class RedisCluster:
         try:
             for _ in range(6 if replicas else 3):
                 self._start_node(folder, options, node_timeout, certificate)
+            # Nodes exchange their views once in half a node timeout, so a short one lets them agree sooner.
+            self._configure(node_timeout=min(node_timeout, 1), may_fail_over=False)
             self._join()
+            self._configure(node_timeout=node_timeout, may_fail_over=True)
+            self.wait_until_stable()
         except BaseException:
             self.close()
             raise
@@ -86,6 +90,11 @@ class RedisCluster:
         node = RedisServer(Path(tempfile.mkdtemp(prefix="node-", dir=folder)), *settings, *options)
         self.nodes.append(node)
         self.ports.append(tls_port or node.port)
+
+    def _configure(self, *, node_timeout: float, may_fail_over: bool) -> None:
+        for node in self.nodes:
+            node.client.config_set("cluster-node-timeout", round(1000 * node_timeout))
+            node.client.config_set("cluster-replica-no-failover", "no" if may_fail_over else "yes")
 
     def _join(self) -> None:
         """Assign the slots, introduce the nodes to each other, and wait until the replicas are synchronized."""
