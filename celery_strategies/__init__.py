@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.execution.backoff import Backoff
     from celery_strategies.execution.coroutines import lifespan
-    from celery_strategies.execution.running import fencing_token
+    from celery_strategies.execution.current import fencing_token
 
 __all__ = (
     "NO_TENANT",
@@ -54,7 +54,7 @@ _LAZY_IMPORTS = {
     "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "lifespan": "celery_strategies.execution.coroutines",
-    "fencing_token": "celery_strategies.execution.running",
+    "fencing_token": "celery_strategies.execution.current",
 }
 
 

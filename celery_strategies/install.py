@@ -28,7 +28,8 @@ from kombu.transport import TRANSPORT_ALIASES, virtual
 from celery_strategies.cluster.partitions import CLUSTER_SCHEMES
 from celery_strategies.errors import unsupported_broker
 from celery_strategies.publishing.sender import get_used_priorities, wrap_task_sender
-from celery_strategies.settings import POOLS, STRATEGIES
+from celery_strategies.settings import POOLS
+from celery_strategies.strategies import STRATEGIES
 from celery_strategies.upstream import patch_task_sender
 
 if TYPE_CHECKING:
@@ -72,8 +73,8 @@ def add_worker_options() -> None:
         option(
             ["--strategy"],
             metavar="NAME",
-            help=f"How the worker chooses the next queue: {', '.join(STRATEGIES)}. "
-            "Overrides strategies_strategy.",
+            help=f"How the worker chooses the next queue: {', '.join(STRATEGIES)}, "
+            "or the import path of a function. Overrides strategies_strategy.",
         ),
         option(
             ["--rank"],

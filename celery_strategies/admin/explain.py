@@ -30,6 +30,7 @@ from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.strategies import STRATEGIES, order_queues
 
 #: The maximum number of jobs, queues, tenants or workers that a reason lists.
 MAX_LISTED_NAMES = 3
@@ -341,13 +342,15 @@ _CHECKS = {
 
 
 def _is_preferred(worker: Worker, queue: Queue, other: Queue) -> bool:
-    """Return whether a worker's strategy tries *queue* before *other*. Round robin has no preference."""
-    if worker.strategy == "round_robin":
+    """Return whether a worker's strategy tries *queue* before *other*, whichever queue its previous job came from.
+
+    A custom strategy runs only in the worker, so nothing is known about its order.
+    """
+    if worker.strategy not in STRATEGIES or queue.name == other.name:
         return False
-    difference = queue.counts.backlog - other.counts.backlog
-    if worker.strategy == "priority" or difference == 0:
-        return worker.queues.index(queue.name) < worker.queues.index(other.name)
-    return difference > 0 if worker.strategy == "max_len" else difference < 0
+    pair = sorted((queue, other), key=lambda each: worker.queues.index(each.name))
+    lengths = {each.name: each.counts.backlog for each in pair}
+    return all(order_queues(worker.strategy, lengths, name)[0] == queue.name for name in lengths)
 
 
 def _format_names(names: Sequence[str], total: int | None = None) -> str:

@@ -1,11 +1,11 @@
-"""Simulate the queue selection strategies of ``fetch.lua`` without Redis."""
+"""Simulate a strategy without Redis."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from celery_strategies.settings import Strategy
+from celery_strategies.strategies import CustomStrategy, order_queues
 
 
 @dataclass(frozen=True)
@@ -18,39 +18,33 @@ class SimulatedFetch:
     reason: str
 
 
-def simulate_strategy(strategy: Strategy, backlog: Mapping[str, int]) -> Iterator[SimulatedFetch]:
+def simulate_strategy(
+    strategy: str | CustomStrategy, backlog: Mapping[str, int]
+) -> Iterator[SimulatedFetch]:
     """Simulate a worker that drains its queues.
 
     Args:
-        strategy: The queue selection strategy.
+        strategy: The name of a strategy, or a callable as in ``strategies_strategy``.
         backlog: The number of jobs in each queue, in rank order.
 
     Yields:
         One fetch for each job.
+
+    Raises:
+        ImproperlyConfigured: The name is unknown, or the callable fails.
     """
-    names, lengths = list(backlog), dict(backlog)
-    turn = 0
+    lengths, queue = dict(backlog), None
     for number in range(1, sum(lengths.values()) + 1):
-        order = names[turn:] + names[:turn] if strategy == "round_robin" else names
+        order = order_queues(strategy, lengths, previous=queue)
         candidates = [name for name in order if lengths[name]]
-        if strategy == "max_len":
-            queue = max(candidates, key=lambda name: lengths[name])
-        elif strategy == "min_len":
-            queue = min(candidates, key=lambda name: lengths[name])
-        else:
-            queue = candidates[0]
-        yield SimulatedFetch(
-            number,
-            dict(lengths),
-            queue,
-            _describe_choice(strategy, order, candidates, queue, lengths),
-        )
+        queue = candidates[0]
+        reason = _describe_choice(strategy, order, candidates, queue, lengths)
+        yield SimulatedFetch(number, dict(lengths), queue, reason)
         lengths[queue] -= 1
-        turn = (names.index(queue) + 1) % len(names)
 
 
 def _describe_choice(
-    strategy: Strategy,
+    strategy: str | CustomStrategy,
     order: list[str],
     candidates: list[str],
     queue: str,
@@ -66,4 +60,6 @@ def _describe_choice(
     skipped = order[: order.index(queue)]
     if skipped:
         return f"{', '.join(skipped)} {'is' if len(skipped) == 1 else 'are'} empty"
+    if callable(strategy):
+        return "first in the strategy's order"
     return "next in turn" if strategy == "round_robin" else "first in the list"

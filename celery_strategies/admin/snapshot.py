@@ -23,7 +23,6 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.stats import Stats as Stats
 from celery_strategies.errors import StrategiesError, suggest_name
-from celery_strategies.settings import Strategy
 
 #: The end time of a pause that lasts until it is resumed.
 INDEFINITELY = 9_999_999_999_999
@@ -155,7 +154,7 @@ class Worker:
     #: False until the first slot has started.
     is_ready: bool
     pool: str | None
-    strategy: Strategy
+    strategy: str
     slots: int
     consumer_priority: int
     #: In rank order.

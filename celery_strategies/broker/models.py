@@ -30,7 +30,6 @@ from celery_strategies.settings import (
     DEFAULT_PRIORITY_STEPS,
     MIN_HEARTBEAT_INTERVAL,
     LimitRule,
-    Strategy,
 )
 
 #: Every priority that Kombu supports, highest first.
@@ -218,7 +217,8 @@ class UniqueMarker(NamedTuple):
     @classmethod
     def from_envelope(cls, envelope: Envelope) -> UniqueMarker | None:
         """Return the marker of a message, if it has a valid one."""
-        text = envelope.get(MARKER_FIELD)
+        if (text := envelope.get(MARKER_FIELD)) is None:
+            return None
         match = isinstance(text, str) and re.fullmatch(r"(\w+) (\w+) (start|end|debounce)", text)
         return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None
 
@@ -381,7 +381,8 @@ class WorkerInfo:
     started_at: float = 0
     #: None for a Kombu consumer.
     pool: str | None = None
-    strategy: Strategy = "priority"
+    #: See ``get_strategy_name``.
+    strategy: str = "priority"
     consumer_priority: int = 0
     #: The duration of the worker's lease, in seconds.
     stale_after: float = 10

@@ -29,11 +29,9 @@ RUNTIME_BOUNDS = (
 )
 
 OutcomeKind: TypeAlias = Literal["succeeded", "failed", "retried", "backoff"]
-#: How one attempt has ended, as :func:`encode_outcome` returns it. Empty if the attempt is not counted.
-Outcome: TypeAlias = bytes
 
 
-def encode_outcome(kind: OutcomeKind, task: str, runtime: float) -> Outcome:
+def encode_outcome(kind: OutcomeKind, task: str, runtime: float) -> bytes:
     """Return the outcome of an attempt that ran for *runtime* seconds. *task* is empty for a plain message."""
     prefix = f"{max(0, int(runtime * 1e6))} {kind}:{bisect_left(RUNTIME_BOUNDS, runtime)}:"
     return prefix.encode() + task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]

@@ -40,7 +40,7 @@ from celery_strategies.broker.models import (
     serialize_rule,
 )
 from celery_strategies.broker.queue_operations import QueueOperations
-from celery_strategies.settings import Strategy
+from celery_strategies.strategies import Strategy
 
 logger = logging.getLogger(__name__)
 

@@ -1,1 +1,1 @@
-"""The slot loop and the Kombu consumer mixin. This package uses Kombu, but not Celery."""
+"""The fetch loop, and the delivery of a message to a slot. This package uses Kombu, but not Celery."""

@@ -25,6 +25,7 @@ from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL, Settings
 from celery_strategies.sidecar.context import SidecarConfig
 from celery_strategies.sidecar.heartbeat import send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
+from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import create_anonymous_file, start_native_thread
 
 logger = logging.getLogger(__name__)
@@ -84,7 +85,7 @@ class WorkerContext(SlotContext):
             pid=os.getpid(),
             started_at=time.time(),
             pool=pool,
-            strategy=settings.strategy,
+            strategy=get_strategy_name(settings.strategy),
             consumer_priority=settings.consumer_priority,
             stale_after=settings.stale_after,
             heartbeat_interval=settings.heartbeat_interval,

@@ -1,36 +1,55 @@
-"""A Kombu consumer mixin with strategies and fair share, for programs that do not use Celery.
+"""The fetch loop: fetch a job, which acks the previous one, process it, and settle it.
 
-Kombu connects, declares the queues and reconnects. A slot fetches the messages. Kombu's private names that this needs
-are pinned by ``tests/worker/test_upstream.py``.
+The loop is part of a Kombu consumer mixin, where it replaces Kombu's polling. It has two users. A plain Kombu program
+subclasses the mixin, and so does ``execution.runner.TaskConsumer``, which runs each slot of a Celery worker.
+
+Kombu's private names here are pinned by ``tests/worker/test_upstream.py``.
 """
 
 from __future__ import annotations
 
+import logging
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
 from kombu import Connection, Consumer
 from kombu.exceptions import OperationalError
 from kombu.mixins import ConsumerMixin
-from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connect import validate_broker
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause, RequeueReason
+from celery_strategies.broker.models import (
+    Failure,
+    FailureCause,
+    QueueSpec,
+    RequeueReason,
+    Reservation,
+    is_broadcast_queue,
+)
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.broker.stats import OutcomeKind, encode_outcome
 from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.consumer.messages import MessageSlot, get_owner
-from celery_strategies.consumer.queues import resolve_queues, validate_queue_names
-from celery_strategies.errors import invalid_setting, truncate_line
+from celery_strategies.consumer.delivery import Delivery, get_delivery
+from celery_strategies.consumer.outcomes import DeadLettered, Finished, Lost, Outcome, Requeued
+from celery_strategies.consumer.queues import (
+    resolve_queues,
+    validate_queue_names,
+    validate_strategy,
+)
+from celery_strategies.consumer.slot import Slot
+from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
+from celery_strategies.ipc.control_log import ControlCommand
+from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
+from celery_strategies.strategies import Strategy, call_custom_strategy
 from celery_strategies.system import validate_platform
+
+logger = logging.getLogger(__name__)
 
 #: The settings that a consumer may define as attributes, without their ``strategies_`` prefix.
 SETTING_ATTRIBUTES = (
@@ -42,55 +61,40 @@ SETTING_ATTRIBUTES = (
 )
 
 
-class ConsumerSlot(MessageSlot):
-    """A slot that passes each message to the Kombu consumer of its queue."""
+class KombuDelivery(Delivery):
+    """A delivery to the callbacks of a Kombu consumer."""
 
-    context: WorkerContext
+    _was_rejected = False
 
-    def __init__(self, context: WorkerContext, stores: StorePool) -> None:
-        super().__init__(context, 0, stores)
-        #: By queue name.
-        self.consumers: dict[str, Consumer] = {}
-        self._was_rejected = False
-
-    def receive(self, message: Message) -> None:
-        """Run the consumer's callbacks. An exception requeues the message, and propagates.
-
-        A message that is already acked or rejected is not requeued. With ``no_ack``, it is acked before the callbacks.
-        """
-        self.table.set_label(self.index, f"a message of queue {self.reservation.queue}")
-        consumer: Any = self.consumers[self.reservation.queue]
+    def run(self, consumer: Any) -> None:
+        """Run the callbacks. An exception requeues the message unless it was acked or rejected, and propagates."""
+        self.slot.table.set_label(self.slot.index, f"a message of queue {self.reservation.queue}")
         if consumer.no_ack:
             if not self.ack_early():
+                self.settle(Lost())
                 return
-            super().ack()
-        self.table.phases[self.index] = Phase.RUNNING
-        started_at, self._was_rejected = time.monotonic(), False
+            self.is_acked = True
+        self.mark_started()
         try:
-            consumer._receive_callback(message)
-            kind: OutcomeKind = "failed" if self._was_rejected else "succeeded"
-            self.state.outcome = encode_outcome(kind, "", time.monotonic() - started_at)
+            consumer._receive_callback(self.message)
         except ConnectionLost:
             raise
         except Exception:
-            if not (self.pending_ack or self.released):
-                self.requeue(RequeueReason.FAILED)
-            self.table.phases[self.index] = Phase.FINISHED
+            self.settle(Finished() if self.is_acked else Requeued(RequeueReason.FAILED))
+            self.slot.set_phase(Phase.FINISHED)
             raise
+        self.count_as("failed" if self._was_rejected else "succeeded")
+
+    def ack(self) -> None:
+        """Ack the message in Redis at once, since the callback may keep running."""
+        super().ack()
+        self.slot.set_phase(Phase.FINISHED)
+        self.ack_early()
 
     def reject(self, requeue: bool) -> None:
         """Requeue or drop the message. A dropped one counts as failed, but is not kept."""
         self._was_rejected = True
         super().reject(requeue)
-
-    def ack(self) -> None:
-        """Ack the message in Redis at once, since the callback may keep running.
-
-        Also marks the slot as finished. The reservation lasts until the next fetch.
-        """
-        super().ack()
-        self.table.phases[self.index] = Phase.FINISHED
-        self.ack_early()
 
 
 class StrategyConsumerMixin(ConsumerMixin):
@@ -119,7 +123,11 @@ class StrategyConsumerMixin(ConsumerMixin):
     """
 
     connection: Connection
-    _slot: ConsumerSlot | None = None
+    # These names, and those of the hooks below, are private so that they stay out of the way of a program's own.
+    _slot: Slot
+    _create_delivery: Callable[[Slot, Reservation], Delivery] = KombuDelivery
+    #: The job that is being processed, if any.
+    _delivery: Delivery | None = None
     _should_stop = False
 
     @property
@@ -131,9 +139,141 @@ class StrategyConsumerMixin(ConsumerMixin):
     def should_stop(self, value: bool) -> None:
         """Set the flag. While `run()` is active, also set the worker's `stopping` flag and wake the slot."""
         self._should_stop = value
-        if self._slot is not None:
-            self._slot.table.worker.stopping = value
-            self._slot.context.slot_wakeup.notify()
+        if slot := vars(self).get("_slot"):
+            slot.table.worker.stopping = value
+            slot.context.slot_wakeup.notify()
+
+    # The fetch loop
+
+    def consume(  # type: ignore[override]  # Kombu's method is a generator too, despite its stub.
+        self, limit: None = None, safety_interval: float = 1, **options: object
+    ) -> Iterator[None]:
+        """Process jobs until `should_stop` is set, or until the connection fails. Called by `run()`.
+
+        Args:
+            limit: Not supported.
+            safety_interval: The longest time between two calls of `on_iteration()` while idle, in seconds.
+            **options: Passed to `on_consume_ready()`.
+
+        Yields:
+            After each fetch.
+        """
+        assert hasattr(self, "_slot"), "call run(), not consume()"
+        with self.consumer_context(**options):
+            while not self.should_stop:
+                self.on_iteration()
+                if not self.consume_one() and not self.should_stop:
+                    self._slot.wait_for_work(safety_interval)
+                yield
+
+    def consume_one(self) -> bool:
+        """Fetch, process and settle one job. Return False if there was nothing to do, or if the slot must stop."""
+        slot = self._slot
+        slot.context.control_log.replay(self._apply_command)
+        if slot.should_stop:
+            self._on_slot_idle()
+            self._should_stop = True
+            return False
+        if slot.table.worker.starting:
+            slot.set_phase(Phase.IDLE)
+            has_worked = False
+        else:
+            has_worked = slot.table.worker.has_unreported_failures and self._report_next_failure()
+            has_worked |= self._deliver_next()
+        if not has_worked:
+            self._on_slot_idle()
+        return has_worked
+
+    def _deliver_next(self) -> bool:
+        """Fetch a job, which acks the previous one, and settle it. Return whether there was one."""
+        slot = self._slot
+        previous_ack = slot.last_ack
+        reservation = slot.fetch(*self._order_queues())
+        if reservation is None:
+            return False
+        self._delivery = delivery = self._create_delivery(slot, reservation)
+        try:
+            if reservation.message is None or reservation.tag == previous_ack:
+                # The job has run. Redis has lost its ack in a failover, or a stock worker has restored the message.
+                delivery.settle(Finished())
+            elif refusal := self._open_delivery(delivery):
+                delivery.settle(refusal)
+            else:
+                self._process_delivery(delivery)
+                if delivery.outcome is None:
+                    delivery.settle(delivery.get_default_outcome())
+        finally:
+            delivery.close()
+            self._delivery = None
+        slot.set_phase(Phase.FINISHED)
+        return True
+
+    def _order_queues(self) -> tuple[Sequence[QueueSpec], Strategy]:
+        """Return the queues and the strategy for a fetch. A custom strategy runs here, and the others in Redis."""
+        context = self._slot.context
+        queues, strategy = context.control_log.queues, context.settings.strategy
+        if isinstance(strategy, str):
+            return queues, strategy
+        named = {queue.name: queue for queue in queues if not is_broadcast_queue(queue.name)}
+        try:
+            order = call_custom_strategy(strategy, list(named))
+        except ImproperlyConfigured as error:
+            if time.monotonic() > context.table.worker.next_strategy_log_at:
+                context.table.worker.next_strategy_log_at = time.monotonic() + ERROR_LOG_INTERVAL
+                logger.error("Fetching by rank, because the strategy has failed: %s", error)
+            return queues, "priority"
+        broadcasts = [queue for queue in queues if queue.name not in named]
+        return [*broadcasts, *(named[name] for name in order)], "priority"
+
+    def _open_delivery(self, delivery: Delivery) -> Outcome | None:
+        """Prepare a job for processing. Return an outcome if it must not be processed now."""
+        control_log = self._slot.context.control_log
+        # A command that preceded the message, such as a revoke, must apply to it.
+        control_log.replay(self._apply_command)
+        if delivery.reservation.queue not in control_log.options:
+            return Requeued(RequeueReason.NOT_STARTED)  # The worker no longer consumes the queue.
+        return delivery.open()
+
+    def _report_next_failure(self) -> bool:
+        """Claim and report one dead letter of the worker's queues, and return whether there was one."""
+        slot, context = self._slot, self._slot.context
+        slot.table.worker.has_unreported_failures = False
+        claim_ms = int(context.settings.stale_after * 1000)
+        with slot.stores.acquire() as store:
+            failure = store.claim_failure(context.control_log.options, claim_ms)
+        if failure is None:
+            return False
+        slot.table.worker.has_unreported_failures = True
+        try:
+            delete = self._report_dead_letter(failure)
+        except Exception:  # The claim expires, and a slot tries again.
+            logger.exception(
+                "Cannot report the failure of dead letter %s of queue %s",
+                failure.entry_id,
+                failure.queue,
+            )
+        else:
+            slot.call_with_retry(lambda store: store.confirm_failure(failure, delete=delete))
+        return True
+
+    # The hooks of the loop, which a Celery worker overrides
+
+    def _process_delivery(self, delivery: Any) -> None:
+        """Pass a job to the code that runs it, and that acks or rejects its message."""
+        delivery.run(self._consumers_by_queue[delivery.reservation.queue])
+
+    def _apply_command(self, command: ControlCommand) -> None:
+        """Apply a command from the main process, on behalf of all slots of this process."""
+
+    def _report_dead_letter(self, failure: Failure) -> bool:
+        """Tell a dead letter's callers, if this kind of job has any. Return True to delete the letter."""
+        return False
+
+    def _on_slot_idle(self) -> None:
+        """Prepare for the slot's sleep, or its end."""
+        self._slot.request_tracking()
+
+    # A Kombu program, which is a worker with one slot
 
     def run(self, _tokens: int = 1, **options: object) -> None:
         """Handle messages until `should_stop` is set, reconnecting as needed.
@@ -143,8 +283,8 @@ class StrategyConsumerMixin(ConsumerMixin):
             **options: Passed to `consume()`.
 
         Raises:
-            ImproperlyConfigured: An attribute is invalid, the broker is not Redis, an exchange is a fanout, or the
-                platform is Windows.
+            ImproperlyConfigured: An attribute or a queue is invalid, the broker is not Redis, an exchange is a fanout,
+                or the platform is Windows.
         """
         validate_platform()
         validate_broker(self.connection)
@@ -155,53 +295,37 @@ class StrategyConsumerMixin(ConsumerMixin):
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
-        self._slot = ConsumerSlot(context, StorePool(context.broker, 1))
+        self._slot = Slot(context, 0, StorePool(context.broker, 1))
         try:
             super().run(_tokens, **options)
         except OperationalError:
             if not self.should_stop:
                 raise
         finally:
-            self._slot = None
+            del self._slot
             context.close()
 
-    def consume(  # type: ignore[override]  # Kombu's method is a generator too, despite its stub.
-        self, limit: None = None, safety_interval: float = 1, **options: object
-    ) -> Iterator[None]:
-        """Handle messages over one connection. Called by `run()`.
-
-        Args:
-            limit: Not supported.
-            safety_interval: The longest time between two calls of `on_iteration()` while idle, in seconds.
-            **options: Passed to `on_consume_ready()`.
-
-        Yields:
-            After each fetch.
-
-        Raises:
-            ImproperlyConfigured: A queue is bound to a fanout exchange, or is not in the consumer's partition.
-        """
-        slot = self._slot
-        assert slot is not None, "call run(), not consume()"
-        consumer_context: Any = self.consumer_context(**options)
-        with consumer_context as (connection, channel, consumers):
+    @contextmanager
+    def consumer_context(self, **options: Any) -> Iterator[Any]:  # type: ignore[override]  # The stub omits the decorator.
+        """Let Kombu connect and declare the queues of `get_consumers()`, and make the slot fetch from them."""
+        context = cast("WorkerContext", self._slot.context)
+        declare: Any = super().consumer_context(**options)
+        with declare as (connection, channel, consumers):
             queues = [queue for consumer in consumers for queue in consumer.queues]
             for queue in queues:
                 if is_broadcast(queue):
                     rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
-            validate_queue_names(queues, slot.context.settings, connection)
-            validate_placement(queues, slot.context.settings, connection)
-            for consumer in consumers:
-                slot.consumers.update({queue.name: consumer for queue in consumer.queues})
-            context = slot.context
+            validate_queue_names(queues, context.settings, connection)
+            validate_placement(queues, context.settings, connection)
+            if not context.queues:  # After a reconnect, an error of the strategy is only logged.
+                validate_strategy(queues, context.settings)
+            self._consumers_by_queue = {
+                queue.name: consumer for consumer in consumers for queue in consumer.queues
+            }
             context.broker.select_server(connection)
             context.set_queues(resolve_queues(queues, context.settings, channel.priority_steps))
-            while not self.should_stop:
-                self.on_iteration()
-                if not slot.run_once():
-                    slot.wait_for_work(safety_interval)
-                yield
+            yield connection, channel, consumers
 
     def on_connection_error(self, exc: Exception, interval: int) -> None:
         """Log a failed connection attempt, and stop retrying if `should_stop` is set."""
@@ -211,8 +335,8 @@ class StrategyConsumerMixin(ConsumerMixin):
 
     def on_decode_error(self, message: Any, exc: Exception) -> None:
         """Keep a message whose body cannot be decoded as a dead letter. Kombu would drop it."""
-        slot = cast("ConsumerSlot", get_owner(message))
-        slot.reject_as = f"cannot be decoded: {truncate_line(repr(exc))}", FailureCause.INVALID
+        reason = f"cannot be decoded: {truncate_line(repr(exc))}"
+        get_delivery(message).reject_as = DeadLettered(reason, FailureCause.INVALID)
         message.reject()
 
     def _consume_from(self, *consumers: Consumer) -> Any:

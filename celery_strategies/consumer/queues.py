@@ -10,9 +10,10 @@ from kombu import Connection, Queue
 from celery_strategies.broker.connect import get_kombu_names
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.broker.queues import build_queue_options
+from celery_strategies.broker.queues import build_queue_options, is_broadcast
 from celery_strategies.errors import invalid_setting
 from celery_strategies.settings import Settings
+from celery_strategies.strategies import call_custom_strategy
 
 
 def resolve_queues(
@@ -30,6 +31,14 @@ def resolve_queues(
         spec = QueueSpec(queue.name, settings.get_priority_steps(queue, priority_steps))
         resolved[spec] = build_queue_options(queue, settings)
     return resolved
+
+
+def validate_strategy(queues: Iterable[Queue], settings: Settings) -> None:
+    """Call a custom strategy once. Raise ImproperlyConfigured if it cannot order these queues."""
+    if callable(settings.strategy):
+        names = [queue.name for queue in queues if not is_broadcast(queue)]
+        names.sort(key=lambda name: settings.ranks.get(name, math.inf))
+        call_custom_strategy(settings.strategy, names)
 
 
 def validate_queue_names(

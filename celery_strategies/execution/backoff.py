@@ -14,7 +14,8 @@ from celery import Task
 from celery.exceptions import Retry
 
 from celery_strategies.errors import invalid_setting
-from celery_strategies.execution.running import get_current_slot, is_in_eager_call
+from celery_strategies.execution.current import current_delivery
+from celery_strategies.upstream import task_stack
 
 #: In seconds. A job that asks for a longer delay fails.
 MAX_DELAY = 86_400
@@ -55,8 +56,10 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
         #: In seconds.
         self.delay = _parse_delay(delay)
         self.limit = limit
-        slot = None if is_in_eager_call() else get_current_slot()
-        if slot is not None and slot.may_back_off() and self.delay <= MAX_DELAY:
+        # Task.apply() handles the exceptions that a worker would, so no slot sees one that is raised inside it.
+        is_eager = any(task.request.is_eager for task in task_stack.stack)
+        delivery = None if is_eager else current_delivery.get()
+        if delivery is not None and delivery.may_back_off() and self.delay <= MAX_DELAY:
             # Celery acks a job that raises Retry, and autoretry_for lets it pass. That would lose the job unless a
             # slot puts it back.
             base: type = type(self)

@@ -19,15 +19,15 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from inspect import iscoroutine, iscoroutinefunction, unwrap
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from celery import Task
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
-from celery.utils.threads import get_ident
 
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution import django, upstream
+from celery_strategies.execution.current import current_delivery
 from celery_strategies.upstream import task_stack
 
 logger = get_logger(__name__)
@@ -40,8 +40,6 @@ LIFESPAN_EXIT_TIMEOUT = 5
 #: Seconds for which a task may block the event loop before a warning is logged.
 BLOCKING_THRESHOLD = 0.5
 
-#: Inside a coroutine, the id of the slot's thread or greenlet, under which Celery stores the current task and request.
-_slot_ident: ContextVar[object] = ContextVar("slot_ident", default=None)
 _current_job: ContextVar[CoroutineJob | None] = ContextVar("current_job", default=None)
 
 
@@ -56,8 +54,10 @@ class CoroutineJob:
         self._cancel_reason: BaseException | None = None
         #: Whether the coroutine has returned or raised without having been cancelled.
         self.has_finished = False
-        #: Functions that publish the coroutine's retries. None once the slot has stopped waiting for the coroutine.
-        self.deferred_retries: list[Callable[[], object]] | None = []
+        #: Whether the slot has stopped waiting. The cleanup after a hard time limit, for example, runs after that.
+        self.is_over = False
+        #: Functions that publish the coroutine's retries.
+        self.deferred_retries: list[Callable[[], object]] = []
 
     def start(self) -> asyncio.Task[object]:
         """Schedule the coroutine. Must be called in the event loop's thread."""
@@ -97,33 +97,34 @@ class CoroutineJob:
             raise self._cancel_reason or default
         return self._task.result()
 
-    def publish_retries(self) -> None:
-        """Publish the deferred retries. If that fails, raise Reject, as ``Task.retry()`` does.
-
-        From then on, :func:`defer_retry` defers nothing for this job.
-        """
-        retries, self.deferred_retries = self.deferred_retries or [], None
+    def finish(self) -> None:
+        """Mark the job as over, and publish its retries. If that fails, raise Reject, as ``Task.retry()`` does."""
+        self.is_over = True
         try:
-            for publish in retries:
-                publish()
+            while self.deferred_retries:
+                self.deferred_retries.pop(0)()
         except Exception as error:
             raise Reject(error, requeue=False) from error
+
+    def log_ignored(self, call: str) -> None:
+        """Log a call that would have given the job a second outcome."""
+        logger.warning("Ignoring %s of task %s, because the job has ended", call, self._name)
 
 
 def defer_retry(publish: Callable[[], object]) -> bool:
     """Inside a job's coroutine, leave *publish* to the slot and return True. Publishing would block the event loop."""
     job = _current_job.get()
-    if job is None or job.deferred_retries is None:
-        return False
-    job.deferred_retries.append(publish)
-    return True
+    if job is not None and job.is_over:
+        job.log_ignored("retry()")
+    elif job is not None:
+        job.deferred_retries.append(publish)
+    return job is not None
 
 
-def bind_to_slot(function: Callable[[], T]) -> Callable[[], T]:
-    """Wrap a function so that it sees the calling slot's current task and request in any thread."""
-    context = copy_context()
-    context.run(_slot_ident.set, get_ident())
-    return partial(context.run, function)
+def bind_to_job(function: Callable[[], T]) -> Callable[[], T]:
+    """Wrap a function so that it sees the caller's current job, task and request in any thread."""
+    with upstream.copy_stacks_to_context():
+        return partial(copy_context().run, function)
 
 
 def run_blocking(job: CoroutineJob) -> object:
@@ -158,8 +159,8 @@ def wrap_async_task(task: Task) -> None:
     if not is_awaited_by_worker(task):
         _refuse_coroutine_results(type(task))
         return
-    # The coroutine runs in another thread, and must find its slot's current task and request.
-    upstream.set_context_key(task, lambda: _slot_ident.get() or get_ident())
+    upstream.install_context_storage(task)
+    update_state = task.update_state
 
     @wraps(function)
     def run(*args: object, **kwargs: object) -> object:
@@ -168,18 +169,30 @@ def wrap_async_task(task: Task) -> None:
         if (
             not iscoroutine(coroutine)
             or task.request.called_directly
-            or _slot_ident.get() is not None
+            or upstream.has_context_stacks()
         ):
             return coroutine
         job = CoroutineJob(coroutine, f"{task.name}[{task.request.id}]")
-        token = _slot_ident.set(get_ident())
         try:
-            return job_runner.get()(job)
+            with upstream.copy_stacks_to_context():
+                return job_runner.get()(job)
         finally:
-            _slot_ident.reset(token)
-            job.publish_retries()
+            job.finish()
 
-    vars(task).update({attribute: run, "strategies_async": iscoroutinefunction(function)})
+    @wraps(update_state)
+    def update_state_unless_over(task_id: str | None = None, *args: Any, **kwargs: Any) -> None:
+        """Update a state, but do not overwrite the final state of the caller's own job."""
+        job = _current_job.get()
+        if job is not None and job.is_over and task_id in (None, task.request.id):
+            job.log_ignored("update_state()")
+        else:
+            update_state(task_id, *args, **kwargs)
+
+    vars(task).update(
+        {attribute: run},
+        update_state=update_state_unless_over,
+        strategies_async=iscoroutinefunction(function),
+    )
 
 
 def has_async_function(task: Task) -> bool:
@@ -291,6 +304,7 @@ class EventLoopThread:
 
     async def _run_lifespans(self, entered: concurrent.futures.Future[None]) -> None:
         """Enter all lifespans, resolve *entered*, and exit them on stop. Libraries require one task for both."""
+        current_delivery.set(None)  # The first job may have started the loop.
         async with AsyncExitStack() as stack:
             for create_context in self.lifespans:
                 await stack.enter_async_context(create_context())

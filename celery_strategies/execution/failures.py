@@ -24,9 +24,9 @@ from celery_strategies.broker.models import (
     RaisedError,
     decode_envelope,
 )
-from celery_strategies.consumer.messages import build_message
+from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.requests import verify_body
+from celery_strategies.execution.requests import is_hybrid, verify_body
 from celery_strategies.upstream import stores_results
 
 #: In characters.
@@ -170,7 +170,7 @@ def _build_request(app: Celery, raw_message: bytes) -> Context | None:
         body, headers = verify_body(message), message.headers
         if "task" not in headers:
             body, headers, _, _ = proto1_to_proto2(message, body)
-        elif "args" in body:
+        elif is_hybrid(message):
             body, headers, _, _ = hybrid_to_proto2(message, body)
         args, kwargs, embed = body
         fields = {

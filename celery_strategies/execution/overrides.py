@@ -16,8 +16,8 @@ from kombu.exceptions import OperationalError
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
+from celery_strategies.execution.delivery import find_delivery, note_raised_exception
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
-from celery_strategies.execution.running import find_slot, note_raised_exception
 from celery_strategies.utils import override_item
 
 logger = get_logger(__name__)
@@ -74,7 +74,7 @@ def _get_first_key(app: Celery, setting: str) -> str:
 
 
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
-    """Return an ``app.send_task`` that outlasts an outage, and that tells the slot about a retry.
+    """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry.
 
     Kombu gives up at the second connection error of one publish, before its retry policy is exhausted. It also raises
     AttributeError if it has reconnected while declaring the queue, because it then publishes on the old channel. Celery
@@ -101,18 +101,17 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
 
     @wraps(send_task)
     def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
-        """Publish a task. A running job's retry goes through its slot, and in a coroutine is deferred."""
+        """Publish a task. A running job's retry goes through its delivery, and in a coroutine is deferred."""
         # Before the publish, after which another slot may run the retry under the same id.
-        slot = find_slot(options.get("task_id")) if options.get("retries") else None
-        if slot is not None:
-            # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
-            sequence_id = None if name == "celery.chord_unlock" else slot.reservation.sequence_id
-            options["headers"] = with_sequence_header(options.get("headers"), sequence_id)
+        delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
+        if delivery is None:
+            return send_task_persistently(name, *args, **options)
+        # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
+        sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
+        options["headers"] = with_sequence_header(options.get("headers"), sequence_id)
         publish = partial(send_task_persistently, name, *args, **options)
-        if slot is None:
-            return publish()
-        if defer_retry(partial(slot.publish_retry, publish)):
+        if defer_retry(partial(delivery.publish_retry, publish)):
             return None  # Task.retry() ignores the result.
-        return slot.publish_retry(publish)
+        return delivery.publish_retry(publish)
 
     return send_task_and_record_retry

@@ -1,10 +1,11 @@
-"""The main process's copies of the requests that child processes run.
+"""Read Celery's task messages, and build requests outside any slot.
 
-A copy is built on demand: for remote control, a time limit, or the death of a child.
+The main process builds such a request on demand: for remote control, a time limit, or the death of a child.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from celery import Celery
@@ -18,7 +19,7 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import Envelope, RaisedError
-from celery_strategies.consumer.messages import build_message
+from celery_strategies.consumer.delivery import build_message
 
 
 def verify_body(message: Message) -> Any:
@@ -41,8 +42,14 @@ def verify_body(message: Message) -> Any:
 
 def is_hybrid(message: Message) -> bool:
     """Return whether a message that names its task in a header, as in protocol 2, has the body of protocol 1."""
-    # Protocol 2 always has this header, so its bodies need not be decoded.
-    return "eta" not in message.headers and isinstance(message.payload, dict)
+    return isinstance(message.payload, dict) and "args" in message.payload
+
+
+def get_task_fields(message: Message) -> Mapping[str, Any]:
+    """Return the fields of a task message, such as its id and its ETA, in any task protocol."""
+    if "task" not in message.headers:
+        return message.payload
+    return {**message.payload, **message.headers} if is_hybrid(message) else message.headers
 
 
 class DetachedJob:

@@ -1,7 +1,15 @@
-"""Pass fetched messages through Celery's own task handler, strategies, requests and tracer.
+"""Pass fetched jobs through Celery's own task handler, strategies and requests.
 
-That code expects a consumer and a pool. :class:`TaskRunner` is both, for all slots of one process. The runner consumes
-nothing itself, and runs each task synchronously in the slot that fetched it.
+:class:`TaskConsumer` runs the fetch loop for one slot. Celery's code expects a consumer and a pool, and
+:class:`TaskRunner` is both, for all slots of one process. Control goes back and forth like this::
+
+    TaskConsumer._process_delivery
+      Celery's task handler          finds the task
+        TaskRunner._admit            verifies the body, and applies the gates of admission.py
+          Celery's strategy          builds the request, and sends task_received
+            TaskRunner.apply_async
+              TaskDelivery.run       acks early
+                Celery's tracer      runs the task, and stores its result
 """
 
 from __future__ import annotations
@@ -9,7 +17,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from types import MethodType
 from typing import Any, TypeAlias, cast
@@ -26,22 +34,27 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause
+from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
+from celery_strategies.broker.models import Failure, FailureCause, Placement, Reservation, TaskLimit
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
-from celery_strategies.consumer.messages import get_owner
+from celery_strategies.consumer.delivery import get_delivery
+from celery_strategies.consumer.mixin import StrategyConsumerMixin
+from celery_strategies.consumer.outcomes import DeadLettered, Discarded, Scheduled
+from celery_strategies.consumer.slot import RETRY_DELAY, Slot
 from celery_strategies.errors import LimitError
 from celery_strategies.execution import coroutines, upstream
-from celery_strategies.execution.events import SlotEventDispatcher
-from celery_strategies.execution.requests import is_hybrid, verify_body
-from celery_strategies.execution.tasks import (
-    TaskFields,
-    TaskSlot,
-    TimeLimits,
-    TraceResult,
-    parse_time,
+from celery_strategies.execution.admission import (
+    GATES,
+    UNKNOWN_TASK_GATES,
+    Call,
+    LimitFunction,
+    admit,
 )
+from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, TraceResult
+from celery_strategies.execution.events import SlotEventDispatcher
+from celery_strategies.execution.failures import report_failure
+from celery_strategies.execution.requests import get_task_fields, verify_body
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -55,8 +68,82 @@ from celery_strategies.settings import Settings
 
 logger = get_logger(__name__)
 
+#: Seconds after which an idle slot fetches without being woken, in case a wakeup was lost.
+MAX_IDLE_WAIT = 10
+#: Seconds after which a job for stock workers returns to its queue, and between two such returns of one process.
+STOCK_OFFER_DELAY, STOCK_OFFER_INTERVAL = 1, 0.01
+
 #: What Celery calls a task's strategy: the function that turns a message into a request and submits it.
 MessageHandler: TypeAlias = Callable[..., object]
+
+
+class TaskConsumer(StrategyConsumerMixin):
+    """The fetch loop of one slot of a Celery worker.
+
+    Args:
+        runner: The task runner of this process.
+        slot: The slot to run.
+        create_delivery: A subclass of ``TaskDelivery`` that runs a job in the way of the slot's pool.
+    """
+
+    def __init__(
+        self,
+        runner: TaskRunner,
+        slot: Slot,
+        create_delivery: Callable[[Slot, Reservation], TaskDelivery] = TaskDelivery,
+    ) -> None:
+        self.runner = runner
+        self.slot = self._slot = slot
+        self._create_delivery = create_delivery
+
+    @property
+    def delivery(self) -> Any:
+        """The job that the slot is processing, or None."""
+        return self._delivery
+
+    def is_alive(self) -> bool:
+        """Return whether the slot may still fetch."""
+        return not self.should_stop
+
+    def run(self, _tokens: int = 1, **options: object) -> None:
+        """Process jobs until the slot must stop. The pool acks the last one."""
+        try:
+            while not self.should_stop:
+                try:
+                    for _ in self.consume(safety_interval=MAX_IDLE_WAIT):
+                        pass
+                except REDIS_ERRORS as error:
+                    self.slot.on_redis_error(error)
+                    self.slot.sleep(RETRY_DELAY)
+        finally:
+            self._should_stop = True
+            # Wake the next idle slot so that it also sees the shutdown flag.
+            self.slot.context.slot_wakeup.notify()
+
+    def consumer_context(self, **options: Any) -> Any:
+        """Do nothing. Celery's main process declares the queues, and passes them on through the control log."""
+        return nullcontext()
+
+    def _process_delivery(self, delivery: TaskDelivery) -> None:
+        """Pass a job to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
+        delivery.message.accept = self.runner.accept_content
+        try:
+            self.runner.handle_message(delivery.message)
+        except ConnectionLost:
+            raise
+        except Exception as error:
+            logger.exception("Cannot handle a message of queue %s", delivery.reservation.queue)
+            delivery.settle(delivery.get_error_outcome(error))
+
+    def _apply_command(self, command: ControlCommand) -> None:
+        self.runner.apply(command)
+
+    def _report_dead_letter(self, failure: Failure) -> bool:
+        return report_failure(self.runner.app, failure, self.runner.event_dispatcher)
+
+    def _on_slot_idle(self) -> None:
+        self.runner.flush_events()
+        super()._on_slot_idle()
 
 
 class ImmediateTimer:
@@ -118,6 +205,8 @@ class TaskRunner(Consumer):
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
         self._required_header = get_required_header(context.settings)
+        #: Unix time in seconds.
+        self._last_offer_at = 0.0
         self._rebuild_lock = threading.Lock()
         self.rebuild_handlers()
 
@@ -140,42 +229,66 @@ class TaskRunner(Consumer):
         Any other task is also changed: it gets its tracer and, if it is ``async def``, a wrapper.
         """
         if has_custom_strategy(task):
-            return lambda message, *_: get_slot(message).offer_to_stock_workers(task.name)
+            return partial(self._offer_to_stock_workers, task.name)
         coroutines.wrap_async_task(task)
         upstream.install_tracer(task, self.app, self.hostname)
-        return self._add_admission_checks(task, task.start_strategy(self.app, self))
+        celery_strategy = task.start_strategy(self.app, self)
+        return partial(self._admit, task.name, self._build_limit_function(task), celery_strategy)
 
-    def _add_admission_checks(self, task: Task, handler: MessageHandler) -> MessageHandler:
-        """Wrap a task's handler so that Celery sees only jobs that are due, not paused, and within their limits."""
+    def _admit(
+        self,
+        task_name: str,
+        get_limits: LimitFunction | None,
+        celery_strategy: MessageHandler,
+        message: Message,
+        *rest: object,
+    ) -> None:
+        """Pass a job to Celery's strategy if its body is verified and it passes all gates. Otherwise settle it."""
+        verify_body(message)
+        delivery, fields = get_task_delivery(message), get_task_fields(message)
+        if self._required_header:
+            self._check_producer(message.headers, fields)
+        outcome = admit(delivery, Call(task_name, fields, get_limits), GATES)
+        # Celery's strategy discards an expired or revoked job itself, and records why.
+        if outcome and not isinstance(outcome, Discarded):
+            delivery.settle(outcome)
+            return
+        celery_strategy(message, *rest)
+        if fields.get("eta") and not outcome:
+            # Celery registers the request as scheduled after the timer call, by which time the job has run.
+            state.requests.pop(fields["id"], None)
+
+    def _offer_to_stock_workers(self, task_name: str, message: Message, *_: object) -> None:
+        """Return a job to Kombu's list, later. The delay keeps many such jobs from occupying the slots."""
+        verify_body(message)
+        delivery = get_task_delivery(message)
+        if delivery.is_broadcast_copy:  # Stock workers have received their own copies.
+            logger.error(
+                "Dropping a broadcast job of task %s, which needs a stock worker", task_name
+            )
+            delivery.settle(Discarded())
+            return
+        self._last_offer_at = due_at = max(
+            time.time() + STOCK_OFFER_DELAY, self._last_offer_at + STOCK_OFFER_INTERVAL
+        )
+        delivery.settle(Scheduled(due_at, Placement.KOMBU_LIST))
+
+    def _build_limit_function(self, task: Task) -> LimitFunction | None:
+        """Return the function that gives the limits of a task's jobs, or None if the task has no limits."""
         configured = self.context.settings.limits.tasks
-        is_limited = has_limits(task, configured)
+        if not has_limits(task, configured):
+            return None
         limit_error = self.context.config.placement.limit_errors.get(task.name)
 
-        def admit(message: Message, protocol1_body: dict[str, Any] | None, *rest: object) -> None:
-            """Schedule or throttle the job in Redis if it may not start now, else pass it to Celery."""
-            verify_body(message)
-            slot, fields = get_slot(message), protocol1_body or get_task_fields(message)
-            if self._required_header:
-                self._check_producer(message.headers, fields)
-            if is_discarded(fields):
-                handler(message, protocol1_body, *rest)
-                return
-            if slot.schedule_if_not_due(fields):
-                return
-            if is_limited:
-                slot.limits = get_job_limits(task, configured, *get_arguments(message))
-                if limit_error and not all(limit.per_worker for limit in slot.limits):
-                    raise LimitError(limit_error)
-            if not slot.admit(task.name):
-                return
-            handler(message, protocol1_body, *rest)
-            if fields.get("eta"):
-                # Celery registers the request as scheduled after the timer call, by which time the job has run.
-                state.requests.pop(fields["id"], None)
+        def get_limits(args: Sequence[object], kwargs: Mapping[str, object]) -> list[TaskLimit]:
+            limits = get_job_limits(task, configured, args, kwargs)
+            if limit_error and not all(limit.per_worker for limit in limits):
+                raise LimitError(limit_error)
+            return limits
 
-        return admit
+        return get_limits
 
-    def _check_producer(self, headers: TaskFields, fields: TaskFields) -> None:
+    def _check_producer(self, headers: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
         """Warn, once for each worker, about a job whose producer has not set the tenant or the group."""
         worker = self.context.table.worker
         if (
@@ -229,12 +342,12 @@ class TaskRunner(Consumer):
 
     def on_decode_error(self, message: Message, exc: Exception) -> None:
         """Keep an undecodable message as a dead letter. Celery would ack it."""
-        get_slot(message).reject_as = f"cannot be decoded: {exc!r}", FailureCause.INVALID
+        keep_if_rejected(message, f"cannot be decoded: {exc!r}")
         message.reject()
 
     def on_unknown_message(self, body: object, message: Message) -> None:
         """Let Celery reject a message that names no task, and keep it as a dead letter."""
-        get_slot(message).reject_as = "not a task message", FailureCause.INVALID
+        keep_if_rejected(message, "not a task message")
         super().on_unknown_message(body, message)
 
     def on_unknown_task(self, body: object, message: Message, exc: Exception) -> None:
@@ -244,16 +357,16 @@ class TaskRunner(Consumer):
         except (ContentDisallowed, DecodeError) as error:
             self.on_decode_error(message, error)
             return
-        slot = get_slot(message)
-        if not slot.postpone_unknown_task(
-            message.headers if "task" in message.headers else message.payload
-        ):
-            slot.reject_as = f"unknown task {exc}", FailureCause.NOT_REGISTERED
+        delivery, fields = get_task_delivery(message), get_task_fields(message)
+        if outcome := admit(delivery, Call(str(fields["task"]), fields), UNKNOWN_TASK_GATES):
+            delivery.settle(outcome)
+        else:
+            keep_if_rejected(message, f"unknown task {exc}", FailureCause.NOT_REGISTERED)
             super().on_unknown_task(body, message, exc)
 
     def on_invalid_task(self, body: object, message: Message, exc: Exception) -> None:
         """Let Celery reject a malformed task message, and keep it as a dead letter."""
-        get_slot(message).reject_as = f"invalid task message: {exc!r}", FailureCause.INVALID
+        keep_if_rejected(message, f"invalid task message: {exc!r}")
         super().on_invalid_task(body, message, exc)
 
     def on_task_request(self, request: Request) -> None:
@@ -278,20 +391,28 @@ class TaskRunner(Consumer):
         if content_type:
             # The strategy has already decoded the body, so the tracer need not.
             body, content_type = request.message.payload, None
-        slot = get_slot(request.message)
-        if slot.superseded_by is not None:  # It would undo the work of the later job.
-            logger.info("Task %s[%s] is discarded, because a later call has started", name, task_id)
-            if slot.superseded_by == str(task_id):  # The result is the later job's.
-                state.task_ready(request)
-                request.acknowledge()
-            else:
-                upstream.discard(request, "superseded")
-            return
-        slot.run_task(
-            request,
-            partial(target, name, task_id, fields, body, content_type, encoding),
-            TimeLimits(soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard),
+        delivery = get_task_delivery(request.message)
+        delivery.request = request
+        delivery.time_limits = TimeLimits(
+            soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard
         )
+        if delivery.superseded_by is None:
+            trace = partial(target, name, task_id, fields, body, content_type, encoding)
+            delivery.run(trace, self.flush_events)
+        else:
+            discard_superseded(request, delivery.superseded_by)
+
+
+def discard_superseded(request: Request, later_id: str) -> None:
+    """Discard a debounced job that would undo the work of a later one."""
+    logger.info(
+        "Task %s[%s] is discarded, because a later call has started", request.type, request.id
+    )
+    if later_id == str(request.id):  # The result is the later job's.
+        state.task_ready(request)
+        request.acknowledge()
+    else:
+        upstream.discard(request, "superseded")
 
 
 def get_required_header(settings: Settings) -> str | None:
@@ -306,30 +427,13 @@ def has_custom_strategy(task: Task) -> bool:
     return symbol_by_name(task.Strategy) is not strategy.default
 
 
-def get_task_fields(message: Message) -> TaskFields:
-    """Return the fields of a message that names its task in a header."""
-    return {**message.headers, **message.payload} if is_hybrid(message) else message.headers
+def keep_if_rejected(
+    message: Message, reason: str, cause: FailureCause = FailureCause.INVALID
+) -> None:
+    """Make the reject of a message, which Celery is about to send, keep it as a dead letter."""
+    get_delivery(message).reject_as = DeadLettered(reason, cause)
 
 
-def get_arguments(message: Message) -> tuple[Sequence[object], Mapping[str, object]]:
-    """Return a job's positional and keyword arguments, in any task protocol."""
-    body = message.payload
-    if isinstance(body, dict):
-        return body.get("args", ()), body.get("kwargs", {})
-    return body[0], body[1]
-
-
-def is_discarded(fields: TaskFields) -> bool:
-    """Return whether Celery will discard a job as revoked or expired, so that it need not wait for anything.
-
-    Revokes by stamped headers are not checked.
-    """
-    expires_at = parse_time(fields, "expires")
-    return fields.get("id") in state.revoked or (
-        expires_at is not None and expires_at < time.time()
-    )
-
-
-def get_slot(message: Message) -> TaskSlot:
-    """Return the slot that holds a message."""
-    return cast("TaskSlot", get_owner(message))
+def get_task_delivery(message: Message) -> TaskDelivery:
+    """Return the delivery of a message that a :class:`TaskConsumer` is processing."""
+    return cast("TaskDelivery", get_delivery(message))

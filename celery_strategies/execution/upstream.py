@@ -1,10 +1,12 @@
-"""The private names of Celery and billiard that the pools use. ``tests/worker/test_upstream.py`` pins each one."""
+"""The private names of Celery and billiard that jobs need. ``tests/worker/test_upstream.py`` pins each one."""
 
 from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cached_property
 from itertools import chain
 from typing import Any
@@ -40,11 +42,71 @@ def get_backend_factory(app: Celery) -> Callable[[], Any]:
     return getattr(app, "_get_backend")  # noqa: B009  # The stubs lack it.
 
 
-def set_context_key(task: Task, get_key: Callable[[], object]) -> None:
-    """Make Celery look up the current task and its request by *get_key* rather than by the thread's id."""
-    stacks: tuple[Any, ...] = (task_stack, task.request_stack)
-    for stack in stacks:
-        stack.__ident_func__ = get_key
+#: In a coroutine, or in a thread that works for one: the contents of Celery's stacks, by their storage.
+_context_stacks: ContextVar[dict[ContextStorage, list[object]] | None] = ContextVar(
+    "context_stacks", default=None
+)
+
+
+class ContextStorage:
+    """The storage of Celery's stack of tasks, or of a task's stack of requests, which may follow the context.
+
+    Celery stores both by thread. A coroutine runs in another thread than its tracer, and may outlive its job.
+    """
+
+    def __init__(self, thread_local: Any) -> None:
+        self._thread_local = thread_local
+
+    @property
+    def stack(self) -> list[object]:
+        """The caller's stack. Raise AttributeError if it has none, as Celery's storage does."""
+        stacks = _context_stacks.get()
+        if stacks is None:
+            return self._thread_local.stack
+        if self not in stacks:
+            raise AttributeError("stack")
+        return stacks[self]
+
+    @stack.setter
+    def stack(self, stack: list[object]) -> None:
+        if (stacks := _context_stacks.get()) is None:
+            self._thread_local.stack = stack
+        else:
+            stacks[self] = stack
+
+    def __release_local__(self) -> None:
+        if (stacks := _context_stacks.get()) is None:
+            self._thread_local.__release_local__()
+        else:
+            stacks.pop(self, None)
+
+
+def install_context_storage(task: Task) -> None:
+    """Let :func:`copy_stacks_to_context` carry the current task, and the requests of this one."""
+    for stack in (task_stack, task.request_stack):
+        storage = vars(stack).get("_local")  # None with USE_FAST_LOCALS.
+        if storage is not None and not isinstance(storage, ContextStorage):
+            vars(stack)["_local"] = ContextStorage(storage)
+
+
+@contextmanager
+def copy_stacks_to_context() -> Iterator[None]:
+    """Make every context that is copied inside the block keep the current task and request, in any thread."""
+    stacks = {
+        storage: list(stack.stack)
+        for stack in (task_stack, *(task.request_stack for task in task_stack.stack))
+        if isinstance(storage := vars(stack).get("_local"), ContextStorage) and stack.stack
+    }
+    token = _context_stacks.set(stacks)
+    try:
+        yield
+    finally:
+        _context_stacks.reset(token)
+
+
+def has_context_stacks() -> bool:
+    """Return whether the caller's context comes from a :func:`copy_stacks_to_context` block."""
+    return _context_stacks.get() is not None
 
 
 def is_terminating() -> bool:

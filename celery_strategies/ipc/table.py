@@ -89,6 +89,8 @@ class WorkerState(SharedStruct):
     #: For refused calls, and for failed attempts to connect.
     next_error_log_at: float
     next_connect_log_at: float
+    #: For errors of a custom strategy.
+    next_strategy_log_at: float
 
 
 class SlotState(SharedStruct):

@@ -15,15 +15,18 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
-from typing import TypeAlias, cast
+from typing import TypeAlias
 
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from greenlet import GreenletExit, getcurrent, greenlet
 
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
+from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines, django
-from celery_strategies.execution.tasks import TaskSlot, Trace, TraceResult
+from celery_strategies.execution.current import current_delivery
+from celery_strategies.execution.delivery import Trace, TraceResult
+from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.pools.greenlet_bridge import (
     AsyncConnection,
     AsyncQueue,
@@ -33,7 +36,7 @@ from celery_strategies.pools.greenlet_bridge import (
     resolve,
     suspend_until_done,
 )
-from celery_strategies.pools.threads import CancellablePool, CancellableSlot
+from celery_strategies.pools.threads import CancellableDelivery, CancellablePool
 
 #: The number of connections that the slots share, and of threads that store results.
 CONNECTION_COUNT = 4
@@ -108,24 +111,23 @@ def wait_for_task(task: asyncio.Task[object], deadline: float) -> bool:
     return bool(await_with_timeout(done, deadline - time.monotonic()))
 
 
-class AsyncSlot(CancellableSlot):
-    """A slot that is a greenlet on the event loop."""
+def run_coroutine(job: coroutines.CoroutineJob) -> object:
+    """Run a coroutine for the calling slot, without blocking the event loop's thread."""
+    if isinstance(delivery := current_delivery.get(), AsyncDelivery):
+        return delivery.run_coroutine(job)
+    suspend_until_done(job.start())  # A signal receiver has called Task.apply().
+    return job.result()
 
-    #: The running job, if its task is an ``async def`` function.
+
+class AsyncDelivery(CancellableDelivery):
+    """A job of a slot that is a greenlet on the event loop."""
+
+    #: Set while the job runs, if its task is an ``async def`` function.
     coroutine_job: coroutines.CoroutineJob | None = None
-    #: The running job, if its task is synchronous.
+    #: Set while the job runs, if its task is synchronous.
     thread_job: TraceFuture | None = None
-    #: Whether a cold shutdown has given up waiting for that job.
+    #: Whether a cold shutdown has given up waiting for that thread.
     is_abandoned = False
-
-    def run(self) -> None:
-        """Run the slot loop, waiting for coroutines without blocking the thread."""
-        coroutines.job_runner.set(self.run_coroutine)
-        super().run()
-
-    def sleep(self, seconds: float) -> None:
-        """Suspend this slot while the event loop runs the others."""
-        await_result(asyncio.sleep(seconds))
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Trace an ``async def`` task in this greenlet, and any other in a thread. Return None if cancelled."""
@@ -144,16 +146,16 @@ class AsyncSlot(CancellableSlot):
         publish = partial(super().publish_retry, publish)
         if not is_in_slot():
             return publish()
-        return await_result(asyncio.to_thread(coroutines.bind_to_slot(publish)))
+        return await_result(asyncio.to_thread(coroutines.bind_to_job(publish)))
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""
         self.coroutine_job, task = job, job.start()
         # The job may have been cancelled while the tracer was storing STARTED.
-        if self.interrupted or self.terminated_request:
+        if self.cancelled_by:
             job.cancel(GreenletExit())
             task.cancel()  # So that the coroutine never starts.
-        soft, hard = self.state.soft_deadline, self.state.hard_deadline
+        soft, hard = self.slot.state.soft_deadline, self.slot.state.hard_deadline
         if soft < hard and not wait_for_task(task, soft):
             job.cancel(SoftTimeLimitExceeded())
         if not wait_for_task(task, hard):
@@ -161,19 +163,16 @@ class AsyncSlot(CancellableSlot):
             raise TimeLimitExceeded(self.time_limits.hard)
         return job.result()
 
-    def cancel_job(self) -> None:
-        """Cancel the running coroutine. A thread cannot be cancelled, but a stopping worker abandons it.
-
-        That sets ``is_abandoned`` and clears ``interrupted``. In a running worker, a job in a thread is unaffected.
-        """
+    def cancel(self) -> None:
+        """Cancel the running coroutine. A thread cannot be cancelled, but a stopping worker abandons it."""
         coroutine_job = self.coroutine_job
-        if coroutine_job is not None and coroutine_job.has_finished:
-            # The slot is storing the result, so the job must not be requeued.
-            self.interrupted = False
-        elif coroutine_job is not None:
+        if coroutine_job is not None and not coroutine_job.has_finished:
             coroutine_job.cancel(GreenletExit())
-        elif self.thread_job is not None and self.table.worker.stopping:
-            self.is_abandoned, self.interrupted = True, False
+            return
+        self.is_abandoned = self.thread_job is not None and self.slot.table.worker.stopping
+        if self.cancelled_by == "shutdown" and (coroutine_job or self.is_abandoned):
+            # The job is storing its result or is still running, so it must not be requeued.
+            self.cancelled_by = None
 
 
 class AsyncPool(CancellablePool):
@@ -211,7 +210,7 @@ class AsyncPool(CancellablePool):
             """Call a method of the backend: in a thread if the caller is a slot, else directly."""
             if not is_in_slot():
                 return method(*args, **kwargs)
-            call = coroutines.bind_to_slot(partial(call_in_thread, name, *args, **kwargs))
+            call = coroutines.bind_to_job(partial(call_in_thread, name, *args, **kwargs))
             # A failure calls the user's errbacks, which must not occupy the few threads that store results.
             threads = None if name == "mark_as_failure" else executor
             return await_result(self.loop.run_in_executor(threads, call))
@@ -219,15 +218,27 @@ class AsyncPool(CancellablePool):
         for name in BACKEND_METHODS:
             vars(backend)[name] = partial(offload, getattr(backend, name), name)
 
-    def start_slot(self, index: int) -> TaskSlot:
+    def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new greenlet on the event loop."""
-        slot = AsyncSlot(self.runner, index)
-        self.loop.call_soon_threadsafe(lambda: greenlet(slot.run).switch())
-        return slot
+        slot = Slot(
+            self.context,
+            index,
+            self.runner.stores,
+            sleep=lambda seconds: await_result(asyncio.sleep(seconds)),
+        )
+        consumer = TaskConsumer(self.runner, slot, AsyncDelivery)
 
-    def should_wait_for(self, slot: TaskSlot) -> bool:
+        def run() -> None:
+            coroutines.job_runner.set(run_coroutine)
+            consumer.run()
+
+        self.loop.call_soon_threadsafe(lambda: greenlet(run).switch())
+        return consumer
+
+    def should_wait_for(self, slot: TaskConsumer) -> bool:
         """Return False for a slot whose thread a cold shutdown has abandoned."""
-        return not cast("AsyncSlot", slot).is_abandoned
+        delivery: AsyncDelivery | None = slot.delivery
+        return not (delivery and delivery.is_abandoned)
 
     def supervise(self) -> None:
         """Supervise the slots, and warn if a task blocks the event loop."""

@@ -24,10 +24,10 @@ from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
 from celery_strategies.execution import coroutines
+from celery_strategies.execution.delivery import TimeLimits
 from celery_strategies.execution.events import SharedClock
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskRunner
-from celery_strategies.execution.tasks import TimeLimits
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import Settings
 

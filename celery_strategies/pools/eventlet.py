@@ -7,34 +7,41 @@ from celery import signals
 from celery.concurrency.eventlet import Timer
 from greenlet import GreenletExit
 
-from celery_strategies.execution.tasks import Trace, TraceResult
-from celery_strategies.pools.threads import CancellableSlot, GreenPool, trace_in_greenlet
+from celery_strategies.execution.delivery import Trace, TraceResult
+from celery_strategies.pools.threads import CancellableDelivery, GreenPool, trace_in_greenlet
 
 
-class EventletSlot(CancellableSlot):
-    """A slot that runs each job in an eventlet greenlet."""
+class EventletDelivery(CancellableDelivery):
+    """A job in an eventlet greenlet of its own."""
+
+    greenlet: eventlet.greenthread.GreenThread | None = None
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Run the tracer in a new greenlet. Return None if the job was cancelled.
 
         Sends ``eventlet_pool_apply`` first. Enforces no time limit.
         """
-        signals.eventlet_pool_apply.send(sender=self.runner, target=trace, args=(), kwargs={})
+        signals.eventlet_pool_apply.send(sender=self, target=trace, args=(), kwargs={})
+        if self.cancelled_by:
+            return None
         self.greenlet = eventlet.spawn(trace_in_greenlet, trace)
         try:
             return self.greenlet.wait()
         except GreenletExit:
             return None
+        finally:
+            self.greenlet = None
 
-    def cancel_job(self) -> None:
+    def cancel(self) -> None:
         """Kill the job's greenlet without waiting for it."""
-        eventlet.spawn_n(self.greenlet.kill)
+        if self.greenlet is not None:
+            eventlet.spawn_n(self.greenlet.kill)
 
 
 class EventletPool(GreenPool):
     """The pool for ``strategies_pool = "eventlet"``."""
 
-    slot_class = EventletSlot
+    delivery_class = EventletDelivery
     Timer = Timer
     spawn_n = staticmethod(eventlet.spawn_n)
 

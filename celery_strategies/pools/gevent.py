@@ -8,18 +8,25 @@ import gevent
 from celery.concurrency.gevent import Timer
 from celery.exceptions import TimeLimitExceeded
 
+from celery_strategies.execution.delivery import Trace, TraceResult
 from celery_strategies.execution.failures import capture_exception
-from celery_strategies.execution.tasks import Trace, TraceResult
-from celery_strategies.pools.threads import CancellableSlot, GreenPool, trace_in_greenlet
+from celery_strategies.pools.threads import CancellableDelivery, GreenPool, trace_in_greenlet
 
 
-class GeventSlot(CancellableSlot):
-    """A slot that runs each job in a gevent greenlet."""
+class GeventDelivery(CancellableDelivery):
+    """A job in a gevent greenlet of its own."""
+
+    greenlet: gevent.Greenlet | None = None
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Run the tracer in a new greenlet. Return None if the job was cancelled or reached its hard time limit."""
+        if self.cancelled_by:
+            return None
         self.greenlet = gevent.spawn(trace_in_greenlet, partial(self._trace_within_limit, trace))
-        result = self.greenlet.get()
+        try:
+            result = self.greenlet.get()
+        finally:
+            self.greenlet = None
         if result is None:
             self.request.on_timeout(False, self.time_limits.hard)
             self.record_failure(capture_exception(TimeLimitExceeded(self.time_limits.hard)))
@@ -31,14 +38,15 @@ class GeventSlot(CancellableSlot):
             return trace()
         return None
 
-    def cancel_job(self) -> None:
+    def cancel(self) -> None:
         """Kill the job's greenlet without waiting for it."""
-        self.greenlet.kill(block=False)
+        if self.greenlet is not None:
+            self.greenlet.kill(block=False)
 
 
 class GeventPool(GreenPool):
     """The pool for ``strategies_pool = "gevent"``."""
 
-    slot_class = GeventSlot
+    delivery_class = GeventDelivery
     Timer = Timer
     spawn_n = staticmethod(gevent.spawn_raw)

@@ -90,6 +90,7 @@ class ProcessPool(SlotPool[Child]):
             slot_index=index,
             message_fd=create_anonymous_file(),
             consumer_class=self.consumer_class,
+            strategy=self.settings.strategy,
             time_limits=self.time_limits,
             max_tasks=self.options["maxtasksperchild"],
             max_memory_kib=self.options["max_memory_per_child"],

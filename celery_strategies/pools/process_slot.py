@@ -7,7 +7,10 @@ import pickle
 import signal
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
@@ -20,17 +23,19 @@ from celery import Celery
 from celery.concurrency.prefork import process_destructor, process_initializer
 from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer
-from celery.worker.request import Request
 from kombu.asynchronous import set_event_loop
 
+from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
+from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines, upstream
+from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace, TraceResult
 from celery_strategies.execution.overrides import override_app
-from celery_strategies.execution.runner import TaskRunner
-from celery_strategies.execution.tasks import TaskSlot, TimeLimits, Trace, TraceResult
+from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import load_settings
+from celery_strategies.strategies import CustomStrategy, Strategy
 
 logger = get_logger(__name__)
 
@@ -44,6 +49,8 @@ class ChildConfig(NamedTuple):
     #: The file to which the child writes the pickled message and sequence id of each job that it starts.
     message_fd: int
     consumer_class: type[Consumer]
+    #: The worker's, which ``--strategy`` may have set.
+    strategy: Strategy | CustomStrategy
     time_limits: TimeLimits
     max_tasks: int | None
     max_memory_kib: int | None
@@ -51,26 +58,51 @@ class ChildConfig(NamedTuple):
     protect_signals: bool
 
 
-class ProcessSlot(TaskSlot):
-    """A slot in a child process."""
+class ProcessDelivery(TaskDelivery):
+    """A job in a child process.
+
+    Args:
+        message_fd: See ``ChildConfig``.
+    """
+
+    #: Whether Celery's tracer is running, which ``revoke(terminate=True, signal="SIGUSR1")`` may interrupt.
+    is_tracing = False
+
+    def __init__(self, slot: Slot, reservation: Reservation, message_fd: int) -> None:
+        super().__init__(slot, reservation)
+        self._message_fd = message_fd
+
+    def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
+        """Run the job. The main process supervises it from a copy of its message, and so needs no Redis for that."""
+        record = pickle.dumps((self.reservation.message, self.reservation.sequence_id))
+        self.slot.state.message_size = os.pwrite(self._message_fd, record, 0)
+        super().run(trace, flush_events)
+
+    def execute(self, trace: Trace) -> TraceResult:
+        """Call the tracer."""
+        try:
+            self.is_tracing = True
+            return trace()
+        finally:
+            self.is_tracing = False
+
+
+class ProcessConsumer(TaskConsumer):
+    """The fetch loop of a child process, which ends when the child has reached its task or memory limit."""
 
     def __init__(self, runner: TaskRunner, config: ChildConfig) -> None:
-        super().__init__(runner, config.slot_index)
+        slot = Slot(runner.context, config.slot_index, runner.stores)
+        super().__init__(runner, slot, partial(ProcessDelivery, message_fd=config.message_fd))
         self._config = config
         self._completed = 0
-        self._is_tracing = False
         self.exit_code = EX_OK
 
-    def run_task(self, request: Request, trace: Trace, time_limits: TimeLimits) -> None:
-        """Run a job, then stop the slot if the child has reached its task or memory limit."""
-        config = self._config
-        # The main process reads this record to supervise the job, so that it does not depend on Redis.
-        record = pickle.dumps((self.reservation.message, self.reservation.sequence_id))
-        self.state.message_size = os.pwrite(config.message_fd, record, 0)
-        super().run_task(request, trace, time_limits)
-        self._completed += 1
-        if self._completed == config.max_tasks or self._exceeds_memory_limit():
-            self.state.should_stop, self.exit_code = True, EX_RECYCLE
+    def _process_delivery(self, delivery: TaskDelivery) -> None:
+        super()._process_delivery(delivery)
+        if delivery.started_at is not None:
+            self._completed += 1
+            if self._completed == self._config.max_tasks or self._exceeds_memory_limit():
+                self.slot.state.should_stop, self.exit_code = True, EX_RECYCLE
 
     def _exceeds_memory_limit(self) -> bool:
         """Return whether the child has used more memory than ``worker_max_memory_per_child``, and log it."""
@@ -84,23 +116,16 @@ class ProcessSlot(TaskSlot):
         )
         return True
 
-    def execute(self, trace: Trace) -> TraceResult:
-        """Call the tracer, which ``revoke(terminate=True, signal="SIGUSR1")`` may interrupt."""
-        try:
-            self._is_tracing = True
-            return trace()
-        finally:
-            self._is_tracing = False
-
     def on_soft_timeout(self, signum: int, frame: FrameType | None) -> None:
-        """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job.
-
-        If the soft deadline has passed, the request's ``on_timeout`` is called first.
-        """
-        is_overdue = self.state.soft_deadline <= time.monotonic()
-        if (is_overdue or self._is_tracing) and self.state.soft_timeout_job == self.state.job:
-            if is_overdue:
-                self.request.on_timeout(True, self.time_limits.soft)
+        """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job."""
+        state = self.slot.state
+        delivery: ProcessDelivery | None = self.delivery
+        if delivery is None or state.soft_timeout_job != state.job:
+            return
+        if state.soft_deadline <= time.monotonic():
+            delivery.request.on_timeout(True, delivery.time_limits.soft)
+            raise SoftTimeLimitExceeded
+        if delivery.is_tracing:
             raise SoftTimeLimitExceeded
 
 
@@ -166,15 +191,15 @@ class SlotWorker(Worker):
             if self._is_spawned:
                 stack.enter_context(override_app(app))
             stack.callback(coroutines.event_loop.stop)
-            settings = load_settings(app.conf, config.worker.info.strategy)
+            settings = replace(load_settings(app.conf), strategy=config.strategy)
             context = SlotContext(config.worker, app.connection_for_read(), settings)
             runner_class = TaskRunner.extending(config.consumer_class)
             runner = runner_class(app, context, StorePool(context.broker, 1), config.time_limits)
-            slot = ProcessSlot(runner, config)
-            signal.signal(signal.SIGUSR1, slot.on_soft_timeout)
-            slot.state.pid = os.getpid()
-            slot.run()
-        sys.exit(slot.exit_code)
+            consumer = ProcessConsumer(runner, config)
+            signal.signal(signal.SIGUSR1, consumer.on_soft_timeout)
+            consumer.slot.state.pid = os.getpid()
+            consumer.run()
+        sys.exit(consumer.exit_code)
 
 
 def _load_spawned_worker(config: bytes) -> SlotWorker:

@@ -10,29 +10,30 @@ from celery.worker import state
 from kombu.asynchronous import Hub
 
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.consumer.slot import RETRY_DELAY
-from celery_strategies.execution.tasks import TaskSlot, Trace, TraceResult
+from celery_strategies.consumer.slot import RETRY_DELAY, Slot
+from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
+from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.pools.base import SlotPool
 
 #: Seconds after which the slot yields to the event loop, for remote control and heartbeat events.
 TIME_SLICE = 0.05
 
 
-class SoloSlot(TaskSlot):
-    """A slot in the main thread, where a job can end the worker, as in Celery's solo pool."""
+class SoloDelivery(TaskDelivery):
+    """A job in the main thread, where it can end the worker, as in Celery's solo pool."""
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Call the tracer. If the job asks for a shutdown, begin that once the job is settled."""
         try:
             return trace()
         except (WorkerShutdown, WorkerTerminate) as error:
-            self.table.worker.stopping = True
+            self.slot.table.worker.stopping = True
             if state.should_stop is None and state.should_terminate is None:
                 state.should_stop = error.code or 0
             raise
 
 
-class SoloPool(SlotPool[TaskSlot]):
+class SoloPool(SlotPool[TaskConsumer]):
     """The pool for ``strategies_pool = "solo"``."""
 
     def on_start(self) -> None:
@@ -42,11 +43,12 @@ class SoloPool(SlotPool[TaskSlot]):
         signals.worker_process_init.send(sender=self.options["initargs"][1])
         super().on_start()
 
-    def start_slot(self, index: int) -> TaskSlot:
+    def start_slot(self, index: int) -> TaskConsumer:
         """Create the slot, and make the event loop run it."""
-        self.slot = SoloSlot(self.runner, index)
+        self.slot = Slot(self.context, index, self.runner.stores)
+        self.consumer = TaskConsumer(self.runner, self.slot, SoloDelivery)
         self.context.slot_wakeup.notify()
-        return self.slot
+        return self.consumer
 
     def register_with_event_loop(self, hub: Hub) -> None:
         """Run the slot whenever it is woken. Celery calls this after each reconnect, which resets the hub."""
@@ -62,12 +64,11 @@ class SoloPool(SlotPool[TaskSlot]):
         self.slot.consume_wakeup()
         deadline = time.monotonic() + TIME_SLICE
         try:
-            while self.slot.run_once():
+            while self.consumer.consume_one():
                 stopping = state.should_stop is not None or state.should_terminate is not None
                 if time.monotonic() > deadline or stopping:
                     self.context.slot_wakeup.notify()
                     return
-            self.slot.on_idle()
         except REDIS_ERRORS as error:
             self.slot.on_redis_error(error)
             self.hub.call_later(RETRY_DELAY, self.context.slot_wakeup.notify)
@@ -85,7 +86,7 @@ class SoloPool(SlotPool[TaskSlot]):
     def _stop_slot(self) -> None:
         """Let the slot see its stop flag, since the event loop no longer runs it."""
         self.on_close()
-        self.slot.run_once()
+        self.consumer.consume_one()
 
     def grow(self, n: int = 1) -> None:
         """Refuse to add slots."""

@@ -8,18 +8,18 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar, cast
+from typing import Literal, TypeVar
 
 from billiard.exceptions import WorkerLostError
 from celery.worker import state
-from celery.worker.request import Request
-from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.consumer.outcomes import DeadLettered, Outcome, Requeued
+from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
-from celery_strategies.execution.tasks import TaskSlot
-from celery_strategies.ipc.table import Phase
+from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.pools.base import SlotPool
 
 T = TypeVar("T")
@@ -28,83 +28,70 @@ T = TypeVar("T")
 TERMINATION_TIMEOUT = 30
 
 
-class ThreadPool(SlotPool[TaskSlot]):
+class ThreadPool(SlotPool[TaskConsumer]):
     """The pool for ``strategies_pool = "threads"``."""
 
     signal_safe = False
-    slot_class = TaskSlot
+    delivery_class = TaskDelivery
 
     def create_store_pool(self) -> StorePool:
         """Return a connection pool with one connection for each slot, up to the pool's cap."""
         return StorePool(self.context.broker, self.limit)
 
-    def start_slot(self, index: int) -> TaskSlot:
+    def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new daemon thread."""
-        slot = self.slot_class(self.runner, index)
-        threading.Thread(target=slot.run, name=f"Slot-{index + 1}", daemon=True).start()
-        return slot
+        slot = Slot(self.context, index, self.runner.stores)
+        consumer = TaskConsumer(self.runner, slot, self.delivery_class)
+        threading.Thread(target=consumer.run, name=f"Slot-{index + 1}", daemon=True).start()
+        return consumer
 
 
-class CancellableSlot(TaskSlot):
-    """A slot whose job can be cancelled while the slot keeps running."""
+class CancellableDelivery(TaskDelivery):
+    """A job that can be cancelled while its slot keeps running."""
 
-    #: Whether a cold shutdown has cancelled the job.
-    interrupted = False
-    #: The current job, if a revoke has terminated it.
-    terminated_request: Request | None = None
-
-    def receive(self, message: Message) -> None:
-        """Run a job. If a shutdown interrupts it, requeue it, which makes an acked job a dead letter."""
-        self.terminated_request = None
-        super().receive(message)
-        if self.interrupted and not self.released:
-            self.requeue(RequeueReason.INTERRUPTED)
-        self._ack_if_terminated()
-
-    def _ack_if_terminated(self) -> None:
-        """Ack a terminated job once Celery's consumer has stored the outcome, which a crash would otherwise lose.
-
-        Waits for up to ``TERMINATION_TIMEOUT``, and then makes the job a dead letter instead.
-        """
-        if (request := self.terminated_request) is None:
-            return
-        deadline = time.monotonic() + TERMINATION_TIMEOUT
-        while not (self.released or upstream.is_termination_recorded(request)):
-            if time.monotonic() > deadline:
-                self.dead_letter("cannot record the outcome: terminated", FailureCause.ERROR)
-                return
-            self.sleep(0.01)
-        request.acknowledge()
+    #: Why the job has been cancelled, if it has.
+    cancelled_by: Literal["shutdown", "revoke"] | None = None
 
     @property
     def pid(self) -> int:
-        """A number that identifies the current job, so that terminating an earlier job cannot hit this one."""
+        """A number that identifies this job, so that terminating it cannot hit the slot's next one."""
         return id(self.request)
 
     @abstractmethod
-    def cancel_job(self) -> None:
-        """Interrupt the running job."""
+    def cancel(self) -> None:
+        """Interrupt the job, whose ``cancelled_by`` is set."""
+
+    def get_default_outcome(self) -> Outcome:
+        """Requeue a job that a shutdown has cancelled. Ack a revoked one once Celery's consumer has stored its state.
+
+        A crash before then would otherwise leave the job without any state.
+        """
+        if self.cancelled_by == "shutdown":
+            return Requeued(RequeueReason.INTERRUPTED)
+        if self.cancelled_by == "revoke":
+            deadline = time.monotonic() + TERMINATION_TIMEOUT
+            while not (self.outcome or upstream.is_termination_recorded(self.request)):
+                if time.monotonic() > deadline:
+                    return DeadLettered("cannot record the outcome: terminated", FailureCause.ERROR)
+                self.slot.sleep(0.01)
+            self.request.acknowledge()
+        return super().get_default_outcome()
 
 
 class CancellablePool(ThreadPool):
-    """A pool of :class:`CancellableSlot`, which supports ``revoke(terminate=True)``."""
+    """A pool of :class:`CancellableDelivery`, which supports ``revoke(terminate=True)``."""
 
     task_join_will_block = False
 
     def terminate_job(self, pid: int, signum: int | None = None) -> None:
-        """Cancel the job with this ``pid``, if it is still running.
-
-        *signum* is ignored. Sets the slot's ``interrupted`` if the worker is stopping and the job is not revoked, else
-        its ``terminated_request``.
-        """
-        for index, slot in cast("dict[int, CancellableSlot]", self.slots.copy()).items():
-            if self.table.phases[index] == Phase.RUNNING and slot.pid == pid:
-                slot.interrupted = (
-                    self.table.worker.stopping and slot.request.id not in state.revoked
-                )
-                if not slot.interrupted:
-                    slot.terminated_request = slot.request
-                slot.cancel_job()
+        """Cancel the job with this ``pid``, if it is still running. *signum* is ignored."""
+        for consumer in list(self.slots.values()):
+            delivery: CancellableDelivery | None = consumer.delivery
+            if delivery and delivery.started_at is not None and delivery.pid == pid:
+                is_revoked = delivery.request.id in state.revoked
+                is_shutdown = self.table.worker.stopping and not is_revoked
+                delivery.cancelled_by = "shutdown" if is_shutdown else "revoke"
+                delivery.cancel()
 
 
 def trace_in_greenlet(trace: Callable[[], T]) -> T:

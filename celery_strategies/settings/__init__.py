@@ -10,11 +10,9 @@ from celery_strategies.settings.models import (
     DEFAULT_PRIORITY_STEPS,
     MIN_HEARTBEAT_INTERVAL,
     POOLS,
-    STRATEGIES,
     LimitRule,
     LimitSettings,
     Settings,
-    Strategy,
     WorkerPlacement,
 )
 from celery_strategies.settings.validators import (
@@ -28,11 +26,9 @@ __all__ = (
     "DEFAULT_PRIORITY_STEPS",
     "MIN_HEARTBEAT_INTERVAL",
     "POOLS",
-    "STRATEGIES",
     "LimitRule",
     "LimitSettings",
     "Settings",
-    "Strategy",
     "WorkerPlacement",
     "load_settings",
     "parse_limit_rule",

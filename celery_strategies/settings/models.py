@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple
 
 from kombu import Queue
 
 from celery_strategies.errors import invalid_setting
-
-Strategy = Literal["priority", "round_robin", "max_len", "min_len"]
-STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
+from celery_strategies.strategies import CustomStrategy, Strategy
 
 PoolName = Literal["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"]
 
@@ -87,7 +85,7 @@ class Settings:
     See ``docs/reference/settings.md`` for the full descriptions.
 
     Attributes:
-        strategy: How a worker chooses the queue to fetch from.
+        strategy: How a worker chooses the queue to fetch from: a name, or a callable that orders the queues.
         ranks: Rank by queue name, lowest first.
         priority_levels: Number of priority levels, for all queues or by queue name.
         default_priority: Priority of jobs that are published without one.
@@ -113,7 +111,7 @@ class Settings:
         placement: Not a setting. A starting worker derives it from its queues and the broker.
     """
 
-    strategy: Strategy = "priority"
+    strategy: Strategy | CustomStrategy = "priority"
     ranks: Mapping[str, int] = field(default_factory=dict)
     priority_levels: int | Mapping[str, int] | None = None
     default_priority: int | None = None

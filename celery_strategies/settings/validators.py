@@ -23,10 +23,10 @@ from celery_strategies.settings.models import (
     MAX_PRIORITY_LEVELS,
     MIN_HEARTBEAT_INTERVAL,
     POOLS,
-    STRATEGIES,
     LimitRule,
     LimitSettings,
 )
+from celery_strategies.strategies import STRATEGIES
 
 Validator: TypeAlias = Callable[[str, object], object]
 
@@ -207,6 +207,13 @@ def _resolve_callable(setting: str, value: object) -> Callable[..., object]:
     return resolved
 
 
+def _validate_strategy(setting: str, value: object) -> object:
+    """Return the name of a built-in strategy, or a callable, which may be given by its import path."""
+    if callable(value) or (isinstance(value, str) and re.fullmatch(r"\w+([.:]\w+)+", value)):
+        return _resolve_callable(setting, value)
+    return _validate_choice(setting, value, STRATEGIES)
+
+
 def _parse_limits(setting: str, value: object) -> LimitSettings:
     """Parse the value of ``strategies_limits``."""
     if not isinstance(value, Mapping):
@@ -246,7 +253,7 @@ def _reject_unknown_keys(setting: str, keys: Iterable[object], allowed: Sequence
 
 #: The validator for each field of ``Settings``.
 VALIDATORS: dict[str, Validator] = {
-    "strategy": partial(_validate_choice, choices=STRATEGIES),
+    "strategy": _validate_strategy,
     "ranks": partial(_validate_integer_per_queue, minimum=-(10**15), maximum=10**15),
     "priority_levels": _validate_priority_levels,
     "default_priority": partial(_validate_integer, minimum=0, maximum=MAX_PRIORITY_LEVELS - 1),

@@ -26,7 +26,7 @@ from celery_strategies.cluster.placement import (
     validate_stock_worker,
 )
 from celery_strategies.cluster.stores import open_partitions
-from celery_strategies.consumer.queues import validate_queue_names
+from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.upstream import look_up_tracer_late
@@ -70,6 +70,7 @@ def configure_worker(worker: WorkController) -> None:
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
         for task in worker.app.tasks.values():
             get_max_backoff(task)
+        validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
         _validate_redis(worker.app, settings)
         with worker.app.connection_for_read() as connection:
             queues = worker.app.amqp.queues.consume_from.values()

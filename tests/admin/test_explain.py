@@ -12,7 +12,8 @@ from celery_strategies.admin import Jobs, collect_snapshot, explain_job
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.errors import StrategiesError
-from celery_strategies.settings import STRATEGIES, LimitRule
+from celery_strategies.settings import LimitRule
+from celery_strategies.strategies import STRATEGIES
 from tests.support.waiting import wait_until
 
 

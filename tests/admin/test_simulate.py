@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.broker.models import QueueSpec
-from celery_strategies.settings import STRATEGIES
+from celery_strategies.strategies import STRATEGIES
 
 ORDERS = {
     "priority": "alerts alerts reports emails emails emails",

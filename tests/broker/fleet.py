@@ -29,7 +29,7 @@ from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.editing import Edit, QueueEditor
 from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.store import Store
-from celery_strategies.settings import Strategy
+from celery_strategies.strategies import Strategy
 from tests.support.redis_server import RedisServer
 
 KEYS = Keys()

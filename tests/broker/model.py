@@ -14,7 +14,8 @@ from enum import Enum, auto
 from typing import Literal, NamedTuple
 
 from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit, UniqueMarker
-from celery_strategies.settings import LimitRule, Strategy
+from celery_strategies.settings import LimitRule
+from celery_strategies.strategies import Strategy
 
 RATE_TOLERANCE_MS = 100
 LOCK_TTL_MS = 2000

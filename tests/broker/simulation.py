@@ -26,7 +26,7 @@ from celery_strategies.broker.models import (
     WorkerInfo,
 )
 from celery_strategies.broker.publish import UniqueCall
-from celery_strategies.settings import Strategy
+from celery_strategies.strategies import Strategy
 from tests.broker.fleet import build_message, get_name
 from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.simulated_store import SimulatedStore, Snapshot

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from celery_strategies.broker.models import RequeueReason, TaskLimit, WorkerInfo
-from celery_strategies.settings import STRATEGIES, LimitRule
+from celery_strategies.settings import LimitRule
+from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet
 
 QUEUE_KEYS = (

@@ -33,7 +33,8 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations import browse, queries
 from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
 from celery_strategies.broker.operations.editing import Edit, Planner, QueueEditor
-from celery_strategies.settings import ALL_TENANTS, STRATEGIES, LimitRule
+from celery_strategies.settings import ALL_TENANTS, LimitRule
+from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet, get_name
 from tests.broker.model import Job, State
 from tests.broker.simulated_store import SimulatedStore, load_script_with_clock

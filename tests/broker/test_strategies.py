@@ -9,7 +9,8 @@ import pytest
 from celery_strategies.broker.models import (
     QueueSpec,
 )
-from celery_strategies.settings import STRATEGIES, LimitRule
+from celery_strategies.settings import LimitRule
+from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from celery_strategies.broker.models import JobProgress, QueueSpec, TaskLimit, WorkerInfo
 from celery_strategies.broker.operations.queries import get_time_ms, get_workers
-from celery_strategies.settings import STRATEGIES, LimitRule
+from celery_strategies.settings import LimitRule
+from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.broker.test_order import SINGLE
 from tests.support.waiting import wait_until

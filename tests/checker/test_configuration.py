@@ -6,7 +6,8 @@ import itertools
 
 import pytest
 
-from celery_strategies.settings import POOLS, STRATEGIES, load_settings
+from celery_strategies.settings import POOLS, load_settings
+from celery_strategies.strategies import STRATEGIES
 from tests.checker.configuration import (
     DIMENSIONS,
     FAULT_KINDS,

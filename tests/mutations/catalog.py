@@ -89,22 +89,21 @@ MUTATIONS = {
         "broker/lua/lib/subqueues.lua", "wait_lists.forget_position(queue, priority, subqueue)"
     ),
     "slot-skips-early-ack": Mutation(
-        "execution/tasks.py",
+        "execution/delivery.py",
         "if not request.task.acks_late and not self.ack_early():",
         "if False:",
         lambda config: config.acks == "early" and "kill_container" in config.faults,
     ),
     "slot-lets-retry-be-overtaken": Mutation(
-        "consumer/messages.py",
-        "due_at, placement)",
-        "due_at, Placement.FRONT)",
+        "execution/admission.py",
+        "Scheduled(due_at, Placement.KEEP_POSITION)",
+        "Scheduled(due_at, Placement.FRONT)",
         lambda config: config.sharing == "groups" and config.retry,
     ),
     "slot-forgets-ack-on-error": Mutation(
-        "consumer/slot.py",
-        "self.wait_for_work()\n                except REDIS_ERRORS as error:",
-        "self.wait_for_work()\n                except REDIS_ERRORS as error:\n"
-        "                    self.pending_ack = None",
+        "execution/runner.py",
+        "self.slot.on_redis_error(error)",
+        "self.slot.on_redis_error(error)\n                    self.slot.pending_ack = None",
         # A job with a late ack must end during the cut, which outlasts most jobs only with the longer lease.
         lambda config: "cut:short" in config.faults and "late" in config.acks and config.lease == 5,
     ),

@@ -6,6 +6,7 @@ import os
 import random
 import threading
 import time
+from contextlib import nullcontext
 from queue import Empty, SimpleQueue
 
 import pytest
@@ -14,6 +15,8 @@ from kombu import Connection
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext, WorkerContext
+from celery_strategies.consumer.mixin import StrategyConsumerMixin
+from celery_strategies.consumer.outcomes import Finished
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.ipc.control_log import AddQueue
 from celery_strategies.ipc.shared import WorkerConfig
@@ -21,16 +24,22 @@ from celery_strategies.settings import Settings
 from tests.support.waiting import wait_until
 
 
-class PlainSlot(Slot):
-    """A slot that records and acknowledges each message."""
+class PlainConsumer(StrategyConsumerMixin):
+    """The fetch loop of a slot that records and acks each message."""
 
     def __init__(self, context, index, stores, fetched):
-        super().__init__(context, index, stores)
-        self.fetched = fetched
+        self._slot, self.fetched = Slot(context, index, stores), fetched
 
-    def handle(self, reservation):
-        self.fetched.put(reservation.message)
-        self.ack()
+    def consumer_context(self):
+        return nullcontext()
+
+    def run(self):
+        for _ in self.consume(safety_interval=10):
+            pass
+
+    def _open_delivery(self, delivery):
+        self.fetched.put(delivery.reservation.message)
+        return Finished()
 
 
 class Workers:
@@ -47,7 +56,7 @@ class Workers:
             context.set_queues({QueueSpec("jobs"): QueueOptions()})
             stores = StorePool(context.broker, slots)
             for index in range(slots):
-                slot = PlainSlot(context, index, stores, self.fetched)
+                slot = PlainConsumer(context, index, stores, self.fetched)
                 self.threads.append(threading.Thread(target=slot.run))
                 self.threads[-1].start()
         wait_until(
@@ -100,14 +109,14 @@ def test_a_slot_that_runs_out_of_jobs_ends_the_cooldown_although_it_was_not_woke
     config = WorkerConfig("worker", WorkerInfo("worker", pid=os.getpid()), (), 1)
     context = SlotContext(config, Connection(redis.url), Settings())
     context.control_log.broadcast(AddQueue(QueueSpec("jobs"), QueueOptions(), 0))
-    slot = PlainSlot(context, 0, StorePool(context.broker, 1), SimpleQueue())
-    with slot.stores.acquire() as store:
+    slot = PlainConsumer(context, 0, StorePool(context.broker, 1), SimpleQueue())
+    with slot._slot.stores.acquire() as store:
         store.heartbeat("worker", config.info)
-    assert not slot.run_once()
+    assert not slot.consume_one()
     redis.client.lpush("jobs", "job")
-    assert slot.run_once()
+    assert slot.consume_one()
     assert not context.table.worker.has_run_job
-    assert not slot.run_once()
+    assert not slot.consume_one()
     assert context.table.worker.has_run_job
     store.close()
     for fd in config.inherited_fds:

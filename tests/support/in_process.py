@@ -26,9 +26,10 @@ from greenlet import getcurrent, greenlet
 
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.consumer.slot import Slot
+from celery_strategies.execution.delivery import TimeLimits
 from celery_strategies.execution.overrides import override_app
-from celery_strategies.execution.runner import TaskRunner
-from celery_strategies.execution.tasks import TaskSlot, TimeLimits
+from celery_strategies.execution.runner import TaskConsumer, TaskRunner
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
@@ -102,7 +103,7 @@ class InProcessWorker:
         with stores.acquire() as store:
             cleanup.enter_context(closing(store))
         runner = TaskRunner(app, context, stores, TimeLimits(None, None))
-        self._slots = [TaskSlot(runner, index) for index in range(slots)]
+        self._slots = [TaskConsumer(runner, Slot(context, index, stores)) for index in range(slots)]
         context.table.worker.peak_slots = slots
         for index in range(slots):
             context.table.phases[index] = Phase.IDLE
@@ -125,7 +126,7 @@ class InProcessWorker:
 
         def consume_one() -> bool:
             suspend_job.set(lambda: getcurrent().parent.switch(True))
-            return self._slots[slot].run_once()
+            return self._slots[slot].consume_one()
 
         self.context.slot_wakeup.drain(4096)  # Otherwise the sidecar takes the slots for stuck.
         self._jobs[slot] = greenlet(consume_one)

@@ -13,7 +13,8 @@ from celery_strategies.admin import Control, collect_snapshot, simulate_strategy
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import LimitId, TaskLimit
 from celery_strategies.broker.stats import encode_outcome
-from celery_strategies.settings import STRATEGIES, LimitRule
+from celery_strategies.settings import LimitRule
+from celery_strategies.strategies import STRATEGIES
 from celery_strategies.web import columns
 from celery_strategies.web.attention import find_problems
 from celery_strategies.web.views import jobs

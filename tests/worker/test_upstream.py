@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import signal
+from contextvars import copy_context
 from unittest.mock import Mock
 
 import pytest
@@ -28,14 +29,20 @@ def test_the_users_function_is_found_with_and_without_autoretry(app):
         assert getattr(task, upstream.get_function_attribute(task)) is function
 
 
-def test_the_current_request_is_looked_up_by_the_context_key(app, monkeypatch):
-    monkeypatch.setattr(task_stack, "__ident_func__", task_stack.__ident_func__)
-    task, key = app.tasks["work"], "first"
-    upstream.set_context_key(task, lambda: key)
+def test_a_copied_context_keeps_the_current_task_and_request(app):
+    task = app.tasks["work"]
+    upstream.install_context_storage(task)
+    task_stack.push(task)
     task.push_request(id="a")
-    assert task.request.id == "a"
-    key = "second"
-    assert task.request.id is None
+    with upstream.copy_stacks_to_context():
+        context = copy_context()
+    task.pop_request()
+    task_stack.pop()
+    assert (task_stack.top, task.request.id) == (None, None)
+    assert context.run(lambda: (task_stack.top, task.request.id)) == (task, "a")
+    context.run(task.pop_request)
+    context.run(task.push_request, id="b")
+    assert (context.run(lambda: task.request.id), task.request.id) == ("b", None)
 
 
 def test_the_consumer_uses_a_tracer_that_was_replaced_after_its_import(monkeypatch):

@@ -1,9 +1,10 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, the outcome of the acked
---   job (optional; Outcome in stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
+--   job (optional; encode_outcome in stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
 -- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks}, or nil if no job may run
--- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number
+-- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number;
+--   INVALID if lib/strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
 -- `dequeue`, `limits`, `locks`, `settlement` and `unique` are required only where needed, because loading them takes
@@ -19,6 +20,11 @@ local worker_id, slot, acked_tag, strategy, sequence, outcome = unpack(ARGV, 2, 
 local FIRST_QUEUE_ARGUMENT = 8
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
+
+local order_queues = require('strategies')[strategy]
+if not order_queues then
+  return redis.error_reply('INVALID strategy: ' .. strategy)
+end
 
 local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
 local held, last_sequence, registered, last_position, standby, visibility_seconds =
@@ -128,44 +134,23 @@ local function pop_queue(position)
   end
 end
 
--- Return the number of jobs in Kombu's lists and the subqueues of the queue at a position.
+-- Return the number of jobs in Kombu's lists and the subqueues of the queue at a position, or nil if it has none.
 local function get_length(position)
+  if is_known_empty(position) then
+    return nil
+  end
   local classified = encoded_options[position] and call('HGET', keys.state(queue_names[position]), 'size')
   local length = math.max(0, tonumber(classified) or 0)
   for i = first_key[position], first_key[position + 1] - 1 do
     length = length + (commands.call_list('LLEN', KEYS[i]) or 0)
   end
-  return length
-end
-
--- Return the positions of the queues in the order in which the strategy tries them. Rank breaks ties. max_len and
--- min_len leave out empty plain queues.
-local function order_queues()
-  local order = {}
-  if strategy == 'priority' or strategy == 'round_robin' then
-    local offset = strategy == 'round_robin' and tonumber(last_position or 0) or 0
-    for i = 1, #queue_names do
-      order[i] = (offset + i - 1) % #queue_names + 1
-    end
-    return order
-  end
-  local sort_keys, sign = {}, strategy == 'max_len' and -1 or 1
-  for position = 1, #queue_names do
-    local length = is_known_empty(position) and 0 or get_length(position)
-    if length > 0 or encoded_options[position] then -- A damaged counter must not hide a queue's jobs.
-      order[#order + 1], sort_keys[position] = position, sign * length
-    end
-  end
-  table.sort(order, function(a, b)
-    return sort_keys[a] < sort_keys[b] or sort_keys[a] == sort_keys[b] and a < b
-  end)
-  return order
+  return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
 end
 
 -- Reserve a job from the first queue, in strategy order, that has one which may run. Returns the reply, or nil. Also
 -- stores the sequence number and the round robin position, and acquires the lock of a single-active queue.
 local function reserve_next()
-  for _, position in ipairs(order_queues()) do
+  for _, position in ipairs(order_queues(#queue_names, tonumber(last_position) or 0, get_length)) do
     local message, reservation = pop_queue(position)
     if message then
       reservation.queue, reservation.tag = queue_names[position], tag

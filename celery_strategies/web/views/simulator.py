@@ -5,18 +5,13 @@ from __future__ import annotations
 from flask import Blueprint, Response, request
 
 from celery_strategies.admin import simulate_strategy
-from celery_strategies.settings import STRATEGIES
+from celery_strategies.strategies import FUNCTIONS, STRATEGIES
 from celery_strategies.web.parameters import get_integer
 from celery_strategies.web.rendering import render
 
 DEFAULT_BACKLOG = {"alerts": 2, "reports": 6, "exports": 4}
 MAX_JOBS_PER_QUEUE = 12
-DESCRIPTIONS = {
-    "priority": "The first non-empty queue in the list.",
-    "round_robin": "Each queue in turn.",
-    "max_len": "The longest queue.",
-    "min_len": "The shortest non-empty queue.",
-}
+DESCRIPTIONS = {name: function.__doc__ for name, function in FUNCTIONS.items()}
 
 blueprint = Blueprint("simulator", __name__)
 

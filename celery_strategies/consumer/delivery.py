@@ -1,0 +1,212 @@
+"""A delivery: one attempt at one job, from the fetch that reserves it until it is settled."""
+
+from __future__ import annotations
+
+import time
+from base64 import b64decode
+from typing import Any, Protocol, cast
+
+from kombu.transport.virtual.base import Message
+
+from celery_strategies.broker.models import (
+    Envelope,
+    FailureCause,
+    RequeueReason,
+    Reservation,
+    decode_envelope,
+)
+from celery_strategies.broker.stats import OutcomeKind, encode_outcome
+from celery_strategies.broker.store import Store
+from celery_strategies.consumer.outcomes import (
+    BackedOff,
+    DeadLettered,
+    Discarded,
+    Failed,
+    Finished,
+    Outcome,
+    Requeued,
+    Scheduled,
+    Throttled,
+)
+from celery_strategies.consumer.slot import Slot
+from celery_strategies.ipc.table import Phase
+
+#: Seconds by which a suspect job is postponed while its worker runs another suspect.
+SUSPECT_DELAY = 1
+
+
+class Delivery:
+    """One attempt at one job. A retry, or a redelivery after a crash, is another delivery.
+
+    Everything that is known about the attempt is here, and not in its slot. Code that outlives the attempt, such as a
+    thread that acks late, therefore cannot affect the slot's next job.
+
+    Args:
+        slot: The slot that has fetched the job.
+        reservation: The result of that fetch.
+    """
+
+    #: The decoded message, and Kombu's view of it. Both are set by :meth:`open`.
+    envelope: Envelope
+    message: Message
+    #: None until the delivery is settled.
+    outcome: Outcome | None = None
+    #: Whether ``message.ack()`` has been called. That alone sends nothing to Redis.
+    is_acked = False
+    #: What ``message.reject()`` results in. By default, the message is dropped.
+    reject_as: DeadLettered | None = None
+    #: When the job has started, in ``time.monotonic()`` seconds.
+    started_at: float | None = None
+
+    def __init__(self, slot: Slot, reservation: Reservation) -> None:
+        self.slot = slot
+        self.context = slot.context
+        self.reservation = reservation
+        self._channel = OwnerChannel(self)
+
+    def open(self) -> Outcome | None:
+        """Decode the envelope. Return an outcome if the job must not be processed now."""
+        reservation = self.reservation
+        assert reservation.message is not None
+        try:
+            self.envelope = envelope = decode_envelope(reservation.message)
+            envelope["properties"]["delivery_tag"] = reservation.tag.encode()
+            if "body" not in envelope:
+                raise KeyError("body")
+            has_headers = envelope.get("headers") not in (None, [])
+            if not has_headers:
+                envelope["headers"] = {}
+            self.message = Message(envelope, channel=cast("Any", self._channel))
+        except Exception as error:  # Whatever the error, every other slot would raise it too.
+            return DeadLettered(f"not a Kombu message: {error!r}", FailureCause.INVALID)
+        if not has_headers:  # Kombu's own recovery would delete such a message.
+            with self.slot.stores.acquire() as store:
+                store.replace_reserved_message(reservation.tag, reservation.queue, envelope)
+        return Scheduled.postpone(SUSPECT_DELAY) if self._must_run_alone() else None
+
+    def _must_run_alone(self) -> bool:
+        """Return whether the job is suspected of crashing workers, and this worker already runs such a job."""
+        max_deliveries = self.context.settings.max_deliveries
+        info: object = self.message.delivery_info
+        is_first_delivery = isinstance(info, dict) and info and not info.get("redelivered")
+        if is_first_delivery or not max_deliveries:
+            return False
+        return not self.slot.call_with_retry(
+            lambda store: store.admit_suspect(self.reservation.tag, max_deliveries)
+        )
+
+    def ack_early(self) -> bool:
+        """Make Redis never redeliver the job, and keep the reservation. Return False if the lease was lost."""
+        return self.slot.call_with_retry(lambda store: store.ack_early(self.reservation.tag))
+
+    def mark_started(self) -> None:
+        """Record that the job starts. If the slot's process dies from now on, the job counts as started."""
+        self.started_at = time.monotonic()
+        self.slot.set_phase(Phase.RUNNING)
+
+    def count_as(self, kind: OutcomeKind, task_name: str = "") -> None:
+        """Note under which figure of the statistics Redis counts this attempt when it is settled."""
+        assert self.started_at is not None
+        runtime = time.monotonic() - self.started_at
+        self.slot.state.outcome = encode_outcome(kind, task_name, runtime)
+
+    def ack(self) -> None:
+        """Handle ``message.ack()``."""
+        self.is_acked = True
+
+    def reject(self, requeue: bool) -> None:
+        """Handle ``message.reject()`` and ``message.requeue()``."""
+        if requeue:
+            self.settle(Requeued(RequeueReason.REJECTED))
+        elif self.reject_as:
+            self.settle(self.reject_as)
+        else:
+            self.ack()
+
+    def get_default_outcome(self) -> Outcome:
+        """Return the outcome of a delivery that has been processed, and that nothing has settled meanwhile."""
+        if not self.is_acked:
+            # Celery deliberately leaves some messages unacked, and expects their redelivery.
+            return Requeued(RequeueReason.REJECTED)
+        return Discarded() if self.started_at is None else Finished()
+
+    def settle(self, outcome: Outcome) -> None:
+        """End the delivery, unless it has ended already. Waits until Redis has confirmed the outcome.
+
+        Raises:
+            ConnectionLost: The worker is stopping, and Redis is unreachable.
+        """
+        if self.outcome is not None:
+            return
+        if isinstance(outcome, Finished):
+            self.slot.pending_ack = self.reservation.tag
+        else:
+            self.slot.call_with_retry(lambda store: self._write(store, outcome))
+            if isinstance(outcome, (Scheduled, Throttled, BackedOff)):
+                self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
+        self.outcome = outcome
+
+    def _write(self, store: Store, outcome: Outcome) -> None:
+        """Run the script that ends the reservation. For ``Throttled`` and ``Lost``, another script has done that."""
+        tag, counted_as = self.reservation.tag, self.slot.state.outcome
+        match outcome:
+            case Discarded():
+                store.ack(tag, started=False)
+            case Requeued(reason):
+                store.requeue(tag, reason, self.context.settings.max_deliveries)
+            case Scheduled(due_at, placement):
+                store.schedule(tag, due_at, placement)
+            case BackedOff(message, delay, target):
+                store.back_off(tag, message, delay, target, counted_as)
+            case Failed(error):
+                store.keep_failed(tag, error, counted_as)
+            case DeadLettered(reason, cause, traceback):
+                started = self.started_at is not None
+                store.dead_letter(tag, reason, cause, started=started, traceback=traceback)
+
+    def close(self) -> None:
+        """Ignore further acks and rejects. This also breaks a reference cycle, so a large message is freed at once."""
+        self._channel.owner = None
+
+
+class MessageOwner(Protocol):
+    """The object that receives a message's ack or reject."""
+
+    def ack(self) -> None:
+        """Handle ``message.ack()``."""
+
+    def reject(self, requeue: bool) -> None:
+        """Handle ``message.reject()`` and ``message.requeue()``."""
+
+
+class OwnerChannel:
+    """The part of a Kombu channel that a message uses. Acks and rejects go to the message's owner, if any."""
+
+    no_ack_consumers = None
+
+    def __init__(self, owner: MessageOwner | None) -> None:
+        self.owner = owner
+
+    def decode_body(self, body: str, encoding: str | None = None) -> str | bytes:
+        """Undo the transport encoding of a message body."""
+        return b64decode(body) if encoding == "base64" else body
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        """Forward an ack to the owner."""
+        if owner := self.owner:
+            owner.ack()
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        """Forward a reject to the owner."""
+        if owner := self.owner:
+            owner.reject(requeue)
+
+
+def build_message(envelope: Envelope, owner: MessageOwner | None) -> Message:
+    """Return a Kombu message outside any slot, whose ack or reject goes to *owner*."""
+    return Message(envelope, channel=cast("Any", OwnerChannel(owner)))
+
+
+def get_delivery(message: Message) -> Delivery:
+    """Return the delivery of a message that a slot is processing."""
+    return cast("Delivery", cast("OwnerChannel", message.channel).owner)

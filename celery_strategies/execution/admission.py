@@ -1,0 +1,200 @@
+"""Admission: the gates that a fetched job must pass before Celery runs it.
+
+A gate returns None to let the job pass, or the outcome with which its delivery ends instead. ``GATES``, at the end of
+this module, gives their order.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from celery.exceptions import InvalidTaskError
+from celery.utils.log import get_logger
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from celery.worker import state
+
+from celery_strategies.broker.constants import SEQUENCE_HEADER
+from celery_strategies.broker.models import (
+    GENERATION_HEADER,
+    FailureCause,
+    LimitId,
+    Placement,
+    TaskLimit,
+    UniqueMarker,
+)
+from celery_strategies.consumer.outcomes import (
+    DeadLettered,
+    Discarded,
+    Outcome,
+    Scheduled,
+    Throttled,
+)
+from celery_strategies.errors import LimitError
+from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.settings import LimitRule
+
+logger = get_logger(__name__)
+
+#: Seconds by which a job of an unknown task is postponed. The delay grows by a tenth of the time already waited.
+MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
+
+#: Returns the limits that a task declares for a job with these arguments. Raises LimitError.
+LimitFunction: TypeAlias = Callable[[Sequence[object], Mapping[str, object]], list[TaskLimit]]
+
+
+class Call(NamedTuple):
+    """What a verified message asks for."""
+
+    task_name: str
+    #: The headers of the message, or with task protocol 1 its body.
+    fields: Mapping[str, Any]
+    #: None if the task has no limits.
+    get_limits: LimitFunction | None = None
+
+
+Gate: TypeAlias = Callable[[TaskDelivery, Call], Outcome | None]
+
+
+def admit(delivery: TaskDelivery, call: Call, gates: Iterable[Gate]) -> Outcome | None:
+    """Return the outcome of the first gate that stops a job, or None if the job passes all of them.
+
+    Raises:
+        InvalidTaskError: The job's ETA or expiry cannot be parsed.
+    """
+    for gate in gates:
+        if outcome := gate(delivery, call):
+            return outcome
+    return None
+
+
+def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome | None:
+    """Stop a job that Celery will discard, so that it waits for nothing. Celery itself checks revoked stamps."""
+    expires_at = _parse_time(call.fields, "expires")
+    has_expired = expires_at is not None and expires_at < time.time()
+    return Discarded() if has_expired or call.fields.get("id") in state.revoked else None
+
+
+def wait_for_eta(delivery: TaskDelivery, call: Call) -> Outcome | None:
+    """Schedule a job whose ETA is in the future. The retry of an ordered job keeps its position meanwhile."""
+    fields = call.fields
+    due_at = _parse_time(fields, "eta")
+    if due_at is None or due_at <= time.time():
+        return None
+    if fields.get("retries") and fields.get(SEQUENCE_HEADER) == delivery.reservation.sequence_id:
+        return Scheduled(due_at, Placement.KEEP_POSITION)
+    return Scheduled(due_at, Placement.FRONT)
+
+
+def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | None:
+    """Acquire all of a job's task limits, or throttle it. The pause of a task is a limit without capacity."""
+    if call.get_limits:
+        body = delivery.message.payload
+        is_dict = isinstance(body, dict)
+        args, kwargs = (body.get("args", ()), body.get("kwargs", {})) if is_dict else body[:2]
+        try:
+            delivery.limits = call.get_limits(args, kwargs)
+        except LimitError as error:
+            return DeadLettered(str(error), FailureCause.ERROR)
+    limits = [*_get_pause(delivery, call), *delivery.limits]
+    marker = UniqueMarker.from_envelope(delivery.envelope)
+    if marker and marker.mode == "debounce":
+        # A call during a run must not start before that run has ended.
+        limits.append(TaskLimit(f"debounce of {call.task_name}[{marker.key}]", LimitRule(1)))
+    # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
+    return _acquire(delivery, limits) if limits or delivery.reservation.throttled_by else None
+
+
+def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
+    """Free the key of a job that is unique until it starts, or debounced. A later call may make the latter wait."""
+    marker, slot = UniqueMarker.from_envelope(delivery.envelope), delivery.slot
+    if not marker or marker.mode == "end":
+        return None
+    if not slot.call_with_retry(lambda store: store.start_unique(delivery.reservation.tag)):
+        return Throttled()
+    if marker.mode == "debounce":
+        headers = delivery.envelope["headers"]
+        if isinstance(generation := headers.get(GENERATION_HEADER), int):
+            delivery.superseded_by = slot.call_with_retry(
+                lambda store: store.start_generation(marker.key, generation, str(headers.get("id")))
+            )
+        # The message is that of the last call. Retries must go to where the job was published or moved to.
+        delivery_info = delivery.envelope["properties"]["delivery_info"]
+        delivery_info.update(exchange="", routing_key=delivery.reservation.queue)
+    return None
+
+
+def wait_for_pause(delivery: TaskDelivery, call: Call) -> Outcome | None:
+    """Throttle a job whose task is paused, without touching its other limits."""
+    pause = _get_pause(delivery, call)
+    return _acquire(delivery, pause) if pause else None
+
+
+def wait_for_other_worker(delivery: TaskDelivery, call: Call) -> Outcome | None:
+    """Postpone a job whose task is unknown here, until ``strategies_unknown_task_grace`` has passed."""
+    context, slot, queue = delivery.context, delivery.slot, delivery.reservation.queue
+    if call.task_name in context.config.task_names:
+        # Only this process lacks the task, as a spawned child may. The job would wait for this very worker.
+        return None
+    task_id, grace_ms = str(call.fields.get("id")), int(context.settings.unknown_task_grace * 1000)
+    waited_ms = slot.call_with_retry(
+        lambda store: store.track_unknown_task(queue, task_id, call.task_name, grace_ms)
+    )
+    if waited_ms is None:
+        return None
+    if not waited_ms:
+        logger.warning(
+            "Task %s[%s] is not registered on this worker. Postponing the job",
+            call.task_name,
+            task_id,
+        )
+    if delivery.reservation.fencing_token:  # No other worker could fetch the job.
+        slot.call_with_retry(lambda store: store.release_locks(context.worker_id, [queue]))
+    delay = min(MIN_UNKNOWN_TASK_DELAY + waited_ms / 10_000, MAX_UNKNOWN_TASK_DELAY)
+    return Scheduled.postpone(delay)
+
+
+def _get_pause(delivery: TaskDelivery, call: Call) -> list[TaskLimit]:
+    """Return the limit that holds back a task's jobs if the task may be paused, else no limit."""
+    paused = delivery.reservation.paused_tasks
+    if paused and call.task_name.encode(errors="replace") in paused:
+        return [TaskLimit(str(LimitId.for_task_pause(call.task_name).name), LimitRule())]
+    return []
+
+
+def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | None:
+    """Acquire all of these limits, or else let the job wait for them in Redis."""
+    if delivery.is_broadcast_copy:
+        # Every worker runs its own copy, so none may use another's share of Celery's rate_limit.
+        worker_id = delivery.context.worker_id
+        limits = [
+            limit._replace(name=f"{limit.name}[{worker_id}]") if limit.per_worker else limit
+            for limit in limits
+        ]
+    envelope = delivery.envelope
+    task_id = envelope["headers"].get("id") or envelope["properties"].get("correlation_id")
+    is_acquired = delivery.slot.call_with_retry(
+        lambda store: store.acquire_limits(delivery.reservation.tag, limits, task_id)
+    )
+    return None if is_acquired else Throttled()
+
+
+def _parse_time(fields: Mapping[str, Any], name: Literal["eta", "expires"]) -> float | None:
+    """Return an ISO 8601 field of a task message as a Unix time in seconds, or None if it is not set."""
+    value = fields.get(name)
+    if not value:
+        return None
+    try:
+        moment: Any = maybe_iso8601(value)
+        return maybe_make_aware(moment).timestamp()
+    except (AttributeError, TypeError, ValueError) as error:
+        raise InvalidTaskError(
+            f"invalid {'ETA' if name == 'eta' else name} value {value!r}: {error}"
+        ) from error
+
+
+#: The gates of a job, in order. Those that use something up come last, so that a job which is stopped has used nothing.
+GATES = (discard_if_expired_or_revoked, wait_for_eta, wait_for_pause_and_limits, free_unique_key)
+#: The gates of a job whose task this worker does not know. Celery rejects a job that passes them.
+UNKNOWN_TASK_GATES = (wait_for_eta, wait_for_pause, wait_for_other_worker)

@@ -1,0 +1,284 @@
+"""The delivery of a Celery job: its start, its run through Celery's tracer, and its outcome."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+from billiard.einfo import ExceptionInfo
+from billiard.exceptions import WorkerLostError
+from celery import VERSION as CELERY_VERSION
+from celery.exceptions import Ignore, Reject, Retry
+from celery.utils.log import get_logger
+from celery.worker.request import Request
+from celery.worker.state import task_ready
+
+from celery_strategies.broker.models import (
+    BACKOFF_SINCE_PROPERTY,
+    FailureCause,
+    LimitId,
+    RequeueReason,
+    TaskLimit,
+    is_broadcast_queue,
+)
+from celery_strategies.consumer.delivery import Delivery
+from celery_strategies.consumer.outcomes import (
+    BackedOff,
+    DeadLettered,
+    Failed,
+    Finished,
+    Lost,
+    Outcome,
+    Requeued,
+)
+from celery_strategies.errors import truncate_line
+from celery_strategies.execution import upstream
+from celery_strategies.execution.backoff import Backoff, get_max_backoff
+from celery_strategies.execution.current import current_delivery
+from celery_strategies.execution.failures import (
+    capture_exception,
+    describe_failure,
+    record_events,
+    should_keep_failed,
+    unwrap_exception,
+)
+from celery_strategies.ipc.table import Phase
+
+logger = get_logger(__name__)
+
+#: From version 5.7 on, Celery takes the failure path for a rejected job itself.
+REJECT_CAUSE = FailureCause.REPORTED if CELERY_VERSION >= (5, 7) else FailureCause.ERROR
+#: From version 5.7 on, a request turns a task's SystemExit into WorkerLostError itself.
+HANDLES_EXIT = CELERY_VERSION >= (5, 7)
+
+#: What Celery's tracer returns: whether the task failed, its result or ``ExceptionInfo``, and the run time.
+TraceResult: TypeAlias = tuple[int, Any, float]
+#: Celery's tracer, bound to the arguments of one job.
+Trace: TypeAlias = Callable[[], TraceResult]
+
+
+class TimeLimits(NamedTuple):
+    """Soft and hard time limit in seconds; None for unlimited."""
+
+    soft: float | None
+    hard: float | None
+
+
+class TaskDelivery(Delivery):
+    """One attempt at a Celery job. Each pool has a subclass, or uses this class to run the job in the slot itself."""
+
+    #: Set when Celery submits the job to its pool.
+    request: Request
+    time_limits: TimeLimits
+    #: The limits that the task declares for this job. Set by admission.
+    limits: Sequence[TaskLimit] = ()
+    #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
+    superseded_by: str | None = None
+    #: Whether the job has published a retry.
+    has_retried = False
+    #: The exception that the task has raised. Celery reports another if this one cannot be pickled.
+    raised: BaseException | None = None
+
+    @property
+    def pid(self) -> int:
+        """The id that Celery passes to the pool's ``terminate_job`` for this job."""
+        return os.getpid()
+
+    @property
+    def is_broadcast_copy(self) -> bool:
+        """Whether the job is this worker's copy of a broadcast job."""
+        return is_broadcast_queue(self.reservation.queue)
+
+    # Running the job
+
+    def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
+        """Start the job, call Celery's tracer, and report what it returns to the request."""
+        if refusal := self._start():
+            task_ready(self.request)
+            self.settle(refusal)
+            return
+        flush_events()
+        _running[self] = None
+        try:
+            try:
+                result = self.execute(partial(self._trace_as_current, trace))
+            finally:
+                self.slot.state.soft_deadline = self.slot.state.hard_deadline = math.inf
+                del _running[self]
+        except BaseException as error:
+            self._report_escaped(error)
+        else:
+            self._report_result(result)
+
+    def _start(self) -> Outcome | None:
+        """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
+        request, slot, state = self.request, self.slot, self.slot.state
+        slot.table.set_label(slot.index, f"{request.type}[{request.id}]")
+        if not request.task.acks_late and not self.ack_early():
+            return Lost()
+        now = time.monotonic()
+        state.started_at = time.time()
+        state.time_limit = self.time_limits.hard or math.inf
+        state.soft_deadline = now + (self.time_limits.soft or math.inf)
+        state.hard_deadline = now + state.time_limit
+        slot.table.record_start(slot.index, request.type)
+        self.mark_started()
+        # Only now, because a cold shutdown first sets this flag and then cancels the jobs that are running.
+        if slot.table.worker.stopping:
+            self.started_at = None
+            slot.set_phase(Phase.FETCHED)
+            return Requeued(RequeueReason.NOT_STARTED)
+        request.on_accepted(self.pid, time.monotonic())
+        if self.is_acked and request.task.acks_late and not self.ack_early():
+            self.settle(
+                Lost()
+            )  # A custom request class has acked. The job has been announced, and runs.
+        return None
+
+    def execute(self, trace: Trace) -> TraceResult | None:
+        """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
+        return trace()
+
+    def _trace_as_current(self, trace: Trace) -> TraceResult:
+        """Call the tracer with this job as the current one, in whichever thread or greenlet the pool has chosen."""
+        token = current_delivery.set(self)
+        try:
+            return trace()
+        finally:
+            current_delivery.reset(token)
+
+    def publish_retry(self, publish: Callable[[], object]) -> object:
+        """Call a blocking function that publishes the job's retry, and return its result."""
+        result = publish()
+        self.has_retried = True  # With retry(throw=False), the tracer's result does not show it.
+        return result
+
+    def may_back_off(self) -> bool:
+        """Return whether the job has been backing off for less than its task's ``max_backoff``."""
+        since = self.envelope["properties"].get(BACKOFF_SINCE_PROPERTY)
+        max_backoff = get_max_backoff(self.request.task)
+        return not isinstance(since, float) or time.time() - since < max_backoff
+
+    # Finding the outcome. The request acks or rejects the message, and these methods add what Celery does not do.
+
+    def _report_result(self, result: TraceResult | None) -> None:
+        """Pass the tracer's result to the request, which calls ``on_failure`` or ``on_retry`` if necessary."""
+        if result is None:
+            if self.has_retried:
+                self._preserve_retry_order()
+            return
+        request, (failed, value, _) = self.request, result
+        error = unwrap_exception(value) if failed else None
+        if isinstance(error, Backoff) and isinstance(error, Retry) and not self.has_retried:
+            # First, because the request acks a retried job, which would lose it if reporting raised.
+            self.count_as("backoff", request.type)
+            self.settle(self._build_backoff(error))
+            request.on_success(result)
+            return
+        if is_retry := self.has_retried or isinstance(error, Retry):
+            self._preserve_retry_order()
+        request.on_success(result)
+        # Task.retry() raises such a Reject if it cannot publish, on which Celery drops the message.
+        reason = vars(error).get("reason") if isinstance(error, Reject) else None
+        should_keep = REJECT_CAUSE is not FailureCause.REPORTED or should_keep_failed(request.task)
+        if isinstance(reason, Exception) and should_keep:
+            text, traceback = truncate_line(repr(reason)), describe_failure(value).traceback
+            self.settle(DeadLettered(f"rejected: {text}", REJECT_CAUSE, traceback))
+        elif is_retry or error is None or isinstance(error, Ignore):
+            self.count_as("retried" if is_retry else "succeeded", request.type)
+        else:
+            self.record_failure(value)
+
+    def _report_escaped(self, error: BaseException) -> None:
+        """Tell the request about an exception that has escaped the tracer. Call this while handling the exception."""
+        is_exit, is_child = not isinstance(error, Exception), self.slot.is_child_process
+        is_lost = is_exit and not HANDLES_EXIT
+        if is_child and (is_lost or upstream.is_terminating()):
+            raise error  # This child ends. The main process settles the message.
+        if is_child and is_exit:
+            self.slot.state.should_stop = True  # As in Celery, sys.exit() ends the task's process.
+        self._preserve_retry_order()
+        info = capture_exception(WorkerLostError(repr(error))) if is_lost else ExceptionInfo()
+        events = record_events(self.request)
+        self.request.on_failure(info)
+        if "task-retried" in events:
+            self.count_as("retried", self.request.type)
+        elif "task-failed" in events:
+            self.record_failure(info)
+
+    def record_failure(self, info: ExceptionInfo) -> None:
+        """Count and keep a job whose request has handled a failure, unless the job was retried or requeued."""
+        if self.has_retried:
+            self.count_as("retried", self.request.type)
+        elif self.is_acked:
+            self.count_as("failed", self.request.type)
+            if should_keep_failed(self.request.task):
+                self.settle(Failed(describe_failure(info, self.raised)))
+
+    def get_error_outcome(self, error: Exception) -> Outcome:
+        """Return the outcome after Celery's own code, or the result backend, has raised."""
+        has_started = self.started_at is not None
+        if self.has_retried:
+            return (
+                Finished()
+            )  # The retry continues the job. A dead letter would also report it as failed.
+        if isinstance(error, MemoryError) and has_started and not self.is_acked:
+            return Requeued(RequeueReason.CRASHED)  # Celery leaves the message to be redelivered.
+        prefix = "cannot record the outcome: " if has_started else ""
+        return DeadLettered(prefix + truncate_line(repr(error)), FailureCause.ERROR)
+
+    def _build_backoff(self, backoff: Backoff) -> BackedOff:
+        """Return the outcome that suspends the limits which an exception names, and puts the job back."""
+        task = self.request.task
+        # A worker's copy of a broadcast job has a rate_limit of its own.
+        own = [each for each in self.limits if not (each.per_worker and self.is_broadcast_copy)]
+        if backoff.limit is None:
+            own = [each for each in own if each.is_keyed] or own
+        else:
+            own = [
+                each for each in own if backoff.limit in (each.name, each.name.partition("[")[0])
+            ]
+            if not own:
+                logger.error(
+                    "Task %s has no limit %s to back off. Suspending the whole task",
+                    task.name,
+                    backoff.limit,
+                )
+        envelope = json.loads(self.reservation.message or b"")  # Typed values stay as they are.
+        envelope["properties"].setdefault(BACKOFF_SINCE_PROPERTY, time.time())
+        target = [LimitId.for_task(each.name) for each in own] or task.name
+        return BackedOff(json.dumps(envelope).encode(), backoff.delay, target)
+
+    def _preserve_retry_order(self) -> None:
+        """If the job is ordered, put any retry that it has published first, while the job still blocks the rest."""
+        if self.reservation.sequence_id:
+            self.slot.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
+
+    def close(self) -> None:
+        """Also forget the task's exception, whose traceback refers to this object."""
+        super().close()
+        self.raised = None
+
+
+#: The jobs that are running in this process, oldest first.
+_running: dict[TaskDelivery, None] = {}
+
+
+def find_delivery(task_id: object) -> TaskDelivery | None:
+    """Return the current job if it has this id. In a thread without the job's context, search the running jobs."""
+    for delivery in (current_delivery.get(), *reversed(_running.copy())):
+        if isinstance(delivery, TaskDelivery) and str(delivery.request.id) == str(task_id):
+            return delivery
+    return None
+
+
+def note_raised_exception(task_id: object, **_: object) -> None:
+    """Tell a job's delivery which exception is being handled. This is a receiver of ``task_failure``."""
+    if delivery := find_delivery(task_id):
+        delivery.raised = sys.exc_info()[1]

@@ -1,0 +1,87 @@
+"""The strategies, which decide in what order a fetch tries a worker's queues.
+
+A fetch takes a job from the first queue in that order which has one that may run. Workers use the twins of these
+functions in ``broker/lua/lib/strategies.lua``, so that choosing a queue and taking its job are one atomic step. The
+functions here serve ``simulate`` and ``explain``, and ``tests/admin/test_simulate.py`` compares the two.
+
+Each takes the length of every queue, in rank order, and the queue of the worker's previous job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
+from typing import Literal, TypeAlias, get_args
+
+from celery_strategies.errors import invalid_setting
+
+Strategy: TypeAlias = Literal["priority", "round_robin", "max_len", "min_len"]
+STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
+#: A user's own strategy. It receives the names of a worker's queues in rank order, and returns them in any order.
+CustomStrategy: TypeAlias = Callable[[list[str]], Iterable[str]]
+
+
+def priority(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+    """Try the queue with the lowest rank first."""
+    return list(lengths)
+
+
+def round_robin(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+    """Give each queue a turn."""
+    queues = list(lengths)
+    start = queues.index(previous) + 1 if previous in queues else 0
+    return queues[start:] + queues[:start]
+
+
+def max_len(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+    """Try the longest queue first."""
+    return sorted(lengths, key=lambda queue: -lengths[queue])
+
+
+def min_len(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+    """Try the shortest queue first."""
+    return sorted(lengths, key=lambda queue: lengths[queue])
+
+
+FUNCTIONS = {each.__name__: each for each in (priority, round_robin, max_len, min_len)}
+
+
+def order_queues(
+    strategy: str | CustomStrategy, lengths: Mapping[str, int], previous: str | None = None
+) -> list[str]:
+    """Return the queues in the order in which a strategy tries them. Among equals, the lower rank goes first.
+
+    Raises:
+        ImproperlyConfigured: The name is unknown, or a custom strategy fails.
+    """
+    if callable(strategy):
+        return call_custom_strategy(strategy, list(lengths))
+    if strategy not in FUNCTIONS:
+        raise invalid_setting("strategy", strategy, f"must be one of {', '.join(STRATEGIES)}")
+    return FUNCTIONS[strategy](lengths, previous)
+
+
+def call_custom_strategy(strategy: CustomStrategy, queues: Sequence[str]) -> list[str]:
+    """Return the order that a user's strategy gives to some queues.
+
+    Raises:
+        ImproperlyConfigured: The strategy has raised, or has not returned each queue exactly once.
+    """
+    try:
+        # islice(), because the result may be an endless iterator.
+        order = list(islice(strategy(list(queues)), len(queues) + 1)) if queues else []
+        if len(order) == len(queues) and set(order) == set(queues):
+            return order
+        problem = f"returned {order}"
+    except Exception as error:
+        problem = f"raised {error!r}"
+    rule = f"must return each of the queues {list(queues)} exactly once, but {problem}"
+    raise invalid_setting("strategies_strategy", get_strategy_name(strategy), rule)
+
+
+def get_strategy_name(strategy: str | CustomStrategy) -> str:
+    """Return the name under which commands show a strategy, such as ``max_len`` or ``proj.weighted``."""
+    if isinstance(strategy, str):
+        return strategy
+    named = strategy if hasattr(strategy, "__qualname__") else type(strategy)
+    return f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
