@@ -64,6 +64,7 @@ nav:
           - Share workers fairly between tenants: how-to/fair-share.md
           - Run urgent tasks first: how-to/priority.md
           - Choose a queue strategy: how-to/queue-order.md
+          - Write your own strategy: how-to/weighted-queues.md
           - Run tasks in order: how-to/order.md
           - Make a task unique: how-to/unique.md
           - Debounce a task: how-to/debounce.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import random
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kombu import Connection
 from processes import CELERY, TIMEOUT, run_program, run_worker
 
 from proj import tasks
@@ -81,6 +83,22 @@ def show_failover() -> None:
         time.sleep(0.1)  # Interrupt entry 4, rather than the acknowledgement of entry 3.
         primary.kill()
         print_order("primary killed", 3)
+
+
+def show_kombu_program() -> None:
+    """Let a program without Celery consume plain messages by rank and by customer."""
+    print("\nKombu program: Acme queues 3 webhooks, then Bolt 2, and then a refund arrives.")
+    messages = [("webhooks", name) for name in ("A1", "A2", "A3", "B1", "B2")]
+    with Connection(os.environ["REDIS_URL"]) as connection:
+        producer = connection.Producer()
+        for queue, name in [*messages, ("refunds", "refund")]:
+            producer.publish({"name": name}, routing_key=queue, headers={"fair_key": name[0]})
+    command = (sys.executable, str(Path(__file__).with_name("kombu_consumer.py")))
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
+        try:
+            print(f"  {'run order':<18}", *(program.stdout.readline().strip() for _ in range(6)))
+        finally:
+            program.terminate()
 
 
 def run_partition_workers() -> ExitStack:

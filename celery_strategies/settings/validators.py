@@ -211,7 +211,10 @@ def _validate_strategy(setting: str, value: object) -> object:
     """Return the name of a built-in strategy, or a callable, which may be given by its import path."""
     if callable(value) or (isinstance(value, str) and re.fullmatch(r"\w+([.:]\w+)+", value)):
         return _resolve_callable(setting, value)
-    return _validate_choice(setting, value, STRATEGIES)
+    try:
+        return _validate_choice(setting, value, STRATEGIES)
+    except ImproperlyConfigured as error:
+        raise ImproperlyConfigured(f"{error.message}, or a callable or its import path") from None
 
 
 def _parse_limits(setting: str, value: object) -> LimitSettings:

@@ -108,6 +108,29 @@ async def ignore_cancellation() -> None:
             write("ignore_cancellation")
 
 
+next_job_started, cleaned_up = asyncio.Event(), asyncio.Event()
+
+
+@app.task(shared=False, bind=True, time_limit=0.2, ignore_result=False)
+async def clean_up_late(self: Task) -> None:
+    """Exceed the hard time limit, and clean up while the slot runs ``await_cleanup``."""
+    try:
+        await asyncio.sleep(60)
+    except asyncio.CancelledError:
+        await next_job_started.wait()
+        write(f"{current_task.name} {self.request.id}")
+        self.update_state(state="PROGRESS")
+        self.retry(countdown=0, throw=False)
+        cleaned_up.set()
+
+
+@app.task(shared=False, bind=True, ignore_result=False)
+async def await_cleanup(self: Task) -> str:
+    next_job_started.set()
+    await cleaned_up.wait()
+    return self.request.id
+
+
 @app.task(shared=False, ignore_result=False)
 async def sleep(seconds: float) -> None:
     await asyncio.sleep(seconds)

@@ -116,6 +116,17 @@ def test_a_thousand_async_tasks_run_concurrently_with_a_synchronous_one(
     assert blocking.get(timeout=10).startswith("Task")
 
 
+def test_the_cleanup_after_a_hard_limit_sees_its_own_job_and_changes_no_outcome(start_project, log):
+    project = start_project("asyncio")
+    first = project.send("clean_up_late", task_id="first")
+    assert project.call("await_cleanup", task_id="second") == "second"
+    assert project.call("blocking", 0)
+    assert log.read() == [f"{PROJECT}.clean_up_late first"]
+    assert isinstance(first.result, TimeLimitExceeded)
+    for call in ("update_state()", "retry()"):
+        assert f"Ignoring {call} of task {PROJECT}.clean_up_late[first]" in project.worker.log()
+
+
 def test_task_that_blocks_the_event_loop_is_logged(start_project):
     project = start_project("asyncio")
     result = project.send("block_loop", 1.5)

@@ -69,8 +69,16 @@ def test_valid_values_are_normalized(name: str, value: Any, expected: Any) -> No
 @pytest.mark.parametrize(
     ("name", "value", "requirement"),
     [
-        ("strategy", "fifo", "must be one of priority, round_robin, max_len, min_len"),
-        ("strategy", 3, "must be one of priority, round_robin, max_len, min_len"),
+        (
+            "strategy",
+            "fifo",
+            "must be one of priority, round_robin, max_len, min_len, or a callable or its import path",
+        ),
+        (
+            "strategy",
+            3,
+            "must be one of priority, round_robin, max_len, min_len, or a callable or its import path",
+        ),
         ("ranks", "a=1", "must be a dict of names and integers"),
         ("priority_levels", 11, "must be an integer from 1 to 10"),
         ("priority_levels", True, "must be an integer from 1 to 10"),

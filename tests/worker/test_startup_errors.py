@@ -12,7 +12,8 @@ from tests.support.worker import project_environment
 
 INVALID_SETTINGS = {"strategies_strategy": "fastest"}
 ERROR_MESSAGE = (
-    "strategies_strategy = 'fastest': must be one of priority, round_robin, max_len, min_len"
+    "strategies_strategy = 'fastest': must be one of priority, round_robin, max_len, min_len, "
+    "or a callable or its import path"
 )
 CELERY = ("-m", "celery", "-A", "tests.support.project")
 MAIN = "from tests.support.project import app; app.worker_main(['worker', '-P', 'strategies'])"

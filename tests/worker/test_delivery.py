@@ -1,0 +1,66 @@
+"""Code that outlives its job still sees that job, and cannot affect the slot's next one."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from contextvars import copy_context
+
+from celery_strategies import fencing_token
+from celery_strategies.consumer.outcomes import Finished, Requeued
+from celery_strategies.execution.current import current_delivery
+from tests.support.waiting import sleep
+
+
+def test_a_copy_of_the_context_keeps_its_own_job(app, make_worker):
+    contexts = []
+
+    @app.task(name="remember", shared=False)
+    def remember():
+        contexts.append(copy_context())
+
+    for queue in ("ledger", "jobs"):
+        remember.apply_async(queue=queue, task_id=queue)
+    make_worker("ledger,jobs", strategies_single_active_consumer=["ledger"]).drain()
+    assert [each[current_delivery].request.id for each in contexts] == ["ledger", "jobs"]
+    assert [each.run(fencing_token) is not None for each in contexts] == [True, False]
+
+
+def test_a_settled_delivery_cannot_end_the_next_job_of_its_slot(app, redis, make_worker):
+    deliveries = []
+
+    @app.task(name="hold", shared=False, acks_late=True)
+    def hold():
+        deliveries.append(current_delivery.get())
+        sleep(60)
+
+    hold.delay()
+    hold.delay()
+    worker = make_worker()
+    worker.step()
+    worker.finish()
+    worker.step()
+    first, second = deliveries
+    first.reject(requeue=True)
+    assert (type(first.outcome), second.outcome, second.is_acked) == (Finished, None, False)
+    assert (redis.client.llen("jobs"), redis.client.hlen("unacked")) == (0, 1)
+    second.reject(requeue=True)
+    worker.finish()
+    assert (type(second.outcome), redis.client.llen("jobs")) == (Requeued, 1)
+
+
+def test_a_finished_job_is_freed_without_the_garbage_collector(app, make_worker):
+    references = []
+
+    @app.task(name="remember", shared=False)
+    def remember():
+        references.append(weakref.ref(current_delivery.get()))
+
+    remember.delay()
+    worker = make_worker()
+    gc.disable()
+    try:
+        worker.step()
+        assert references[0]() is None
+    finally:
+        gc.enable()
