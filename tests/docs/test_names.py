@@ -102,14 +102,6 @@ def test_mentioned_scripts_exist(page: Path) -> None:
             assert (ROOT / program).exists(), line
 
 
-def test_code_references_in_contributing_exist() -> None:
-    text = (ROOT / "CONTRIBUTING.md").read_text()
-    references = re.findall(r"`(\w+)` in `([\w/]+\.(?:py|lua))`", text)
-    assert len(references) > 10
-    for name, path in references:
-        assert re.search(rf"\b{name}\b", (ROOT / "celery_strategies" / path).read_text()), name
-
-
 def test_index_links_to_each_guide_once():
     guides = (ROOT / "docs" / "index.md").read_text().partition("## How-to guides")[2]
     for page in (ROOT / "docs" / "how-to").iterdir():

@@ -32,6 +32,7 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
         try:
             wait_until(lambda: "Dashboard: " in log.read_text() or example.poll(), timeout=100)
             assert read_documented_output() in log.read_text()
+            assert "refund A1 B1 A2 B2 A3" in log.read_text()  # From the Kombu program.
             with urlopen(f"http://127.0.0.1:{port}/") as response:
                 assert response.status == 200
         finally:

@@ -1,0 +1,76 @@
+"""The pages for contributors describe the code as it is."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+from celery import signals
+
+from celery_strategies.consumer.outcomes import Outcome
+from tests.support.worker import ROOT
+
+PAGE = (ROOT / "docs/architecture.md").read_text()
+PATH = r"`([\w/]+\.(?:py|lua))`"
+
+
+def read_table(first_heading):
+    """Return the rows of the table whose header begins with a text, as lists of cells."""
+    table = PAGE[PAGE.index(f"| {first_heading} |") :].partition("\n\n")[0]
+    return [[cell.strip() for cell in row.split("|")[1:-1]] for row in table.splitlines()[2:]]
+
+
+def test_redis_holds_the_job_where_the_page_says(app, redis, make_worker):
+    client, steps = redis.client, []
+    worker = make_worker("celery")
+
+    def look(**_):
+        reservation = client.hexists(f"strategies:worker:{worker.context.worker_id}", "0")
+        exists = [bool(client.exists(key)) for key in ("celery", "unacked", "unacked_index")]
+        steps.append([*exists, reservation, bool(client.exists("strategies:{celery}:stats"))])
+
+    app.tasks["add"].apply_async((2, 3), queue="celery")
+    look()
+    message = json.loads(client.lindex("celery", 0))
+    for signal in (signals.task_received, signals.task_prerun):
+        signal.connect(look)
+    try:
+        worker.drain()
+    finally:
+        for signal in (signals.task_received, signals.task_prerun):
+            signal.disconnect(look)
+    look()
+    rows = read_table("Key | After step 1")
+    assert [[bool(row[column]) for row in rows] for column in range(1, 5)] == steps
+    shown = json.loads(re.search(r"(?s)```json\n(.*?)```", PAGE)[1])
+    assert message["body"].startswith(shown["body"].rstrip("."))
+    for part in ("headers", "properties"):
+        assert shown[part].keys() <= message[part].keys()
+
+
+def test_every_outcome_is_listed():
+    listed = {row[0].strip("`") for row in read_table("Outcome")}
+    assert listed == {outcome.__name__ for outcome in Outcome.__subclasses__()}
+
+
+@pytest.mark.parametrize("page", ["docs/architecture.md", "CONTRIBUTING.md"])
+def test_every_file_exists_and_has_the_names_that_are_said_to_be_in_it(page):
+    text = (ROOT / page).read_text()
+    files = [
+        path
+        for folder in ("celery_strategies", "tests", "tools", "benchmarks")
+        for path in (ROOT / folder).rglob("*.*")
+        if path.suffix in (".py", ".lua")
+    ]
+
+    def find(name):
+        return [path for path in files if path.as_posix().endswith(f"/{name}")]
+
+    assert [name for name in re.findall(PATH, text) if not find(name)] == []
+    missing = [
+        (name, file)
+        for name, file in re.findall(rf"`(\w+)`\s+in\s+{PATH}", text)
+        if not any(re.search(rf"\b{name}\b", path.read_text()) for path in find(file))
+    ]
+    assert missing == []
