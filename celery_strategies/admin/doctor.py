@@ -15,7 +15,7 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration
 from celery_strategies.admin.partitions import check_partition_health, check_partition_placement
-from celery_strategies.admin.repair import repair_partition
+from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
@@ -101,7 +101,7 @@ def _check_store(store: PartitionStore) -> Iterator[Finding]:
     """Check the server, the permissions and the keys of a single server, or of one partition."""
     yield from _check_server(store)
     yield from _check_permissions(store)
-    for problem in repair_partition(store, dry_run=True):
+    for problem in repair_store(store, dry_run=True):
         yield Finding("keys", problem, "celery strategies repair")
 
 

@@ -12,7 +12,7 @@ from celery import Celery
 
 from celery_strategies.admin.collect import get_own_priorities
 from celery_strategies.admin.models import Job, JobSelector, OperationResult
-from celery_strategies.admin.search import Message, PartitionSearch, Search
+from celery_strategies.admin.search import Message, Search, StoreSearch
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.constants import MAX_LREM_DEPTH
@@ -130,11 +130,9 @@ class Operation:
         ]
         self._plan(self.search.iter_running())
         for part, own_failures in zip(self.search.parts, last_failures, strict=True):
-            self._edit_partition(part, own_failures)
+            self._edit_store(part, own_failures)
 
-    def _edit_partition(
-        self, search: PartitionSearch, last_failures: Mapping[str, str | None]
-    ) -> None:
+    def _edit_store(self, search: StoreSearch, last_failures: Mapping[str, str | None]) -> None:
         """Change the selected jobs of all queues in a partition. *last_failures* has the newest failed job of each."""
         for queue in search.queues:
             editor = QueueEditor(search.store, queue, self._count)
@@ -150,7 +148,7 @@ class Operation:
                 with suppress(*REDIS_ERRORS):
                     editor.release_hold()
 
-    def _edit_queued(self, search: PartitionSearch, editor: QueueEditor, queue: str) -> None:
+    def _edit_queued(self, search: StoreSearch, editor: QueueEditor, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""
         options, has_consumers = (
             search.options.get(queue, QueueOptions()),
@@ -180,7 +178,7 @@ class Operation:
                 editor.edit_lists(aside, plan)
 
     def _classify_if_needed(
-        self, search: PartitionSearch, editor: QueueEditor, queue: str, has_consumers: bool
+        self, search: StoreSearch, editor: QueueEditor, queue: str, has_consumers: bool
     ) -> bool:
         """Classify a queue's new jobs if needed. Return whether Kombu's lists can be skipped."""
         # No selected job is in Kombu's lists. Classifying could change the state of others to a selected one.

@@ -93,8 +93,8 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding(
                 "partitions", f"partition {name} has {format_count(jobs)} and no worker", hint
             )
-        for queue_name in partition.unreported:
-            yield from _check_drain(partition, queue_name)
+        for former in sorted(partition.snapshot.queues.keys() - {*partition.queues}):
+            yield from _check_drain(partition, former)
         if partition.queues and partition.snapshot.retention != snapshot.retention:
             message = (
                 f"partition {name} has another retention of failed jobs than the default partition"

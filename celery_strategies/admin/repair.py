@@ -30,14 +30,14 @@ def repair_indexes(
     problems = []
     for each in store.partitions.get_all():
         label = f"partition {each.partition}: " if each.partition else ""
-        problems += [label + problem for problem in repair_partition(each, dry_run=dry_run)]
+        problems += [label + problem for problem in repair_store(each, dry_run=dry_run)]
     if problems and not dry_run:
         details = {"problems": truncate_line("; ".join(problems))}
         audit.add_entry(store, actor or Actor.for_current_user(), "repair", details)
     return problems
 
 
-def repair_partition(store: PartitionStore, *, dry_run: bool) -> list[str]:
+def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:
     """Do the work of :func:`repair_indexes` for one partition, or for a single server."""
     problems = []
     for queue, unindexed in sorted(maintenance.find_unindexed_subqueues(store).items()):

@@ -80,10 +80,10 @@ class Search:
     ) -> None:
         self._app, self._store, self.selector = app, store, selector
         deadline = time.monotonic() + timeout
-        self.parts: list[PartitionSearch] = []
+        self.parts: list[StoreSearch] = []
         for each in store.partitions.get_all():
             try:
-                self.parts.append(PartitionSearch(app, each, selector, deadline))
+                self.parts.append(StoreSearch(app, each, selector, deadline))
             except ConnectionLost:
                 # The jobs of one queue can be handled while a partition of other queues is down.
                 if not self.parts or selector.queue is None or each.is_mapped(selector.queue):
@@ -151,7 +151,7 @@ class Search:
         return iter(sorted(jobs, key=lambda job: job.started_at_ms or math.inf))
 
 
-class PartitionSearch:
+class StoreSearch:
     """The part of a search that reads one partition, or a single server. It reads options and workers when created."""
 
     def __init__(

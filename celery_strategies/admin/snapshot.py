@@ -348,13 +348,14 @@ class Partition:
     @property
     def left_behind(self) -> dict[str, int]:
         """The number of jobs that still need a worker here, for each queue that has any but is now mapped elsewhere."""
-        queues = self.snapshot.queues if self.snapshot else {}
-        totals = {
-            name: counts.backlog + counts.scheduled + counts.running + unreported
-            for name, unreported in self.unreported.items()
-            for counts in [queues[name].counts]
-        }
-        return {name: total for name, total in totals.items() if total}
+        if self.snapshot is None:
+            return {}
+        totals = {}
+        for name, unreported in self.unreported.items():
+            counts = self.snapshot.queues[name].counts
+            if total := counts.backlog + counts.scheduled + counts.running + unreported:
+                totals[name] = total
+        return totals
 
 
 @dataclass(frozen=True)

@@ -288,7 +288,7 @@ def move(
 ) -> None:
     """Move queued and scheduled jobs to the back of another queue.
 
-    On a cluster, moving a queue's jobs to the same queue collects those that a changed mapping has left behind.
+    On a cluster, a job stays in its partition. It is skipped unless the other queue is mapped to that partition.
     """
     with _open_jobs(context) as api:
         operation = partial(api.move, to=to, create=create)
