@@ -30,8 +30,9 @@ def merge_partitions(partitions: Sequence[Partition]) -> Snapshot:
     mapped: list[dict[str, Queue]] = []
     left_behind: list[dict[str, Queue]] = []
     for partition in partitions:
-        for name, queue in partition.snapshot.queues.items() if partition.snapshot else ():
-            (mapped if name in partition.queues else left_behind).append({name: queue})
+        if partition.snapshot:
+            for name, queue in partition.snapshot.queues.items():
+                (mapped if name in partition.queues else left_behind).append({name: queue})
     # A queue's options, limit and lock are those of its first part.
     queues = [*mapped, *left_behind]
     return replace(

@@ -168,14 +168,16 @@ class Operation:
         )
         for lists in search.iter_subqueues(queue):
             editor.edit_lists(lists, plan)
-        for lists in () if is_classified else search.iter_kombu_lists(queue):
-            editor.edit_lists(lists, plan)
+        if not is_classified:
+            for lists in search.iter_kombu_lists(queue):
+                editor.edit_lists(lists, plan)
         for batch in search.iter_scheduled(queue):
             editor.apply(plan(batch))
         # Meanwhile, workers may have throttled jobs, or promoted scheduled ones.
-        for lists in search.iter_subqueues(queue) if has_consumers else ():
-            if aside := [each for each in lists if each.throttled_by or each.kind == "due"]:
-                editor.edit_lists(aside, plan)
+        if has_consumers:
+            for lists in search.iter_subqueues(queue):
+                if aside := [each for each in lists if each.throttled_by or each.kind == "due"]:
+                    editor.edit_lists(aside, plan)
 
     def _classify_if_needed(
         self, search: StoreSearch, editor: QueueEditor, queue: str, has_consumers: bool

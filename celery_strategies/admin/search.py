@@ -188,10 +188,11 @@ class StoreSearch:
     def find_running(self) -> list[Job]:
         """Return the selected running jobs."""
         jobs: list[Job] = []
-        for batch in self.reader.iter_reserved() if JobState.RUNNING in self.states else ():
-            messages = [message for message in batch if message.tag or self.selector.ids]
-            for queue, group in groupby(messages, lambda message: message.queue):
-                jobs += self.select(queue, list(group))
+        if JobState.RUNNING in self.states:
+            for batch in self.reader.iter_reserved():
+                messages = [message for message in batch if message.tag or self.selector.ids]
+                for queue, group in groupby(messages, lambda message: message.queue):
+                    jobs += self.select(queue, list(group))
         return jobs
 
     def iter_failed(self, queue: str) -> Iterator[Job]:

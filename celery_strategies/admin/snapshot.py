@@ -398,8 +398,10 @@ class Snapshot:
                 if queue.name in part.queues
             )
             return next(filter(None, found), [])
+        if queue.stalled_seconds < STARVATION_SECONDS:
+            return []
         preferred: dict[str, None] = {}
-        for worker in queue.consumers if queue.stalled_seconds >= STARVATION_SECONDS else ():
+        for worker in queue.consumers:
             busy = {job.queue for job in worker.running_jobs}
             names = [
                 name for name in worker.queues[: worker.queues.index(queue.name)] if name in busy

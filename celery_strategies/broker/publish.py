@@ -109,16 +109,18 @@ def _push_part(channel: Any, prefix: str, batch: Batch) -> dict[tuple[str, str],
         for (_, name), messages in batch.items():
             for is_plain, group in groupby(messages, lambda message: isinstance(message, str)):
                 run: list[Any] = list(group)
-                for start in range(0, len(run), BATCH_SIZE) if is_plain else ():
-                    pipeline.lpush(keys.prefix + name, *run[start : start + BATCH_SIZE])
-                for call in () if is_plain else run:
-                    script = load_script("publish_unique", keys.names)
-                    if not tokens:  # Loading it after a refusal would break the order.
-                        pipeline.script_load(script.source)
-                    tokens[len(pipeline)] = call.token, call.queue
-                    pipeline.evalsha(
-                        script.sha1, 1, keys.nothing, keys.prefix, *call.get_arguments()
-                    )
+                if is_plain:
+                    for start in range(0, len(run), BATCH_SIZE):
+                        pipeline.lpush(keys.prefix + name, *run[start : start + BATCH_SIZE])
+                else:
+                    for call in run:
+                        script = load_script("publish_unique", keys.names)
+                        if not tokens:  # Loading it after a refusal would break the order.
+                            pipeline.script_load(script.source)
+                        tokens[len(pipeline)] = call.token, call.queue
+                        pipeline.evalsha(
+                            script.sha1, 1, keys.nothing, keys.prefix, *call.get_arguments()
+                        )
         replies = pipeline.execute()
     return {token: _parse_result(replies[index]) for index, token in tokens.items()}
 

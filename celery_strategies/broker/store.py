@@ -69,7 +69,7 @@ class Store(QueueOperations):
         strategy: Strategy = "priority",
         *,
         ack: DeliveryTag | None = None,
-        sequence: int = 0,
+        call_number: int = 0,
         outcome: bytes = b"",
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
@@ -80,7 +80,7 @@ class Store(QueueOperations):
             queues: The queues to fetch from, in rank order.
             strategy: How to choose among the queues.
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
-            sequence: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
+            call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
             outcome: How the acked job has ended, from ``stats.encode_outcome``.
 
         Returns:
@@ -88,7 +88,7 @@ class Store(QueueOperations):
         """
         lists, queue_arguments = _encode_queues(self.keys.names, tuple(queues))
         acked = ack.encode() if ack else None
-        arguments = (worker_id, slot, acked, strategy, sequence, outcome)
+        arguments = (worker_id, slot, acked, strategy, call_number, outcome)
         reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
         if not reply:
             return None

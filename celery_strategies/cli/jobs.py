@@ -336,8 +336,9 @@ def _run(
         print_line(f"{format_count(result.changed)} {'would be ' if options.dry_run else ''}{verb}")
         for reason, count in result.skipped.items():
             print_line(f"{format_count(count)} skipped: {reason}")
-        for hint in () if result.changed or result.skipped else api.find_unknown_names(selector):
-            print_line(hint)
+        if not (result.changed or result.skipped):
+            for hint in api.find_unknown_names(selector):
+                print_line(hint)
     if result.unchanged_ids:
         ids = truncate_line(" ".join(result.unchanged_ids))
         raise StrategiesError(f"not {verb}: {ids}. See `celery strategies jobs show`")

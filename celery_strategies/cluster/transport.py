@@ -263,10 +263,11 @@ class Channel(_KombuChannel):
         """Push a message to a random partition of its queue. If that one is moving or down, try the others first."""
         partitions = self.partition_map.get_partitions(queue)
         *others, last = random.SystemRandom().sample(partitions, len(partitions))
-        for partition in (*others, last) if others else ():
-            with suppress(RefusedError), self._send_to(partition, wait=False):
-                super()._put(queue, message, **kwargs)
-                return
+        if others:
+            for partition in (*others, last):
+                with suppress(RefusedError), self._send_to(partition, wait=False):
+                    super()._put(queue, message, **kwargs)
+                    return
         with self._send_to(last):
             super()._put(queue, message, **kwargs)
 

@@ -68,7 +68,7 @@ class Slot:
 
     def fetch(self, queues: Sequence[QueueSpec], strategy: Strategy) -> Reservation | None:
         """Send the pending ack and reserve the next job, in one call. Record the result in the slot table."""
-        self.state.sequence += 1
+        self.state.call_number += 1
         with self.stores.acquire() as store:
             reservation = store.fetch(
                 self.context.worker_id,
@@ -76,7 +76,7 @@ class Slot:
                 queues,
                 strategy,
                 ack=self.pending_ack,
-                sequence=self.state.sequence,
+                call_number=self.state.call_number,
                 outcome=self.state.outcome,
             )
         if self.pending_ack:

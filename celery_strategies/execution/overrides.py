@@ -91,12 +91,15 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
                 **(options.get("retry_policy") or {}),
             }
         may_repeat = options.get("retries") and options.get("retry", app.conf.task_publish_retry)
-        for delay in REPUBLISH_DELAYS if may_repeat else ():
-            try:
-                return send_task(name, *args, **options)
-            except (OperationalError, AttributeError) as error:
-                logger.warning("Cannot publish the retry of task %s: %r. Trying again", name, error)
-                time.sleep(delay)
+        if may_repeat:
+            for delay in REPUBLISH_DELAYS:
+                try:
+                    return send_task(name, *args, **options)
+                except (OperationalError, AttributeError) as error:
+                    logger.warning(
+                        "Cannot publish the retry of task %s: %r. Trying again", name, error
+                    )
+                    time.sleep(delay)
         return send_task(name, *args, **options)
 
     @wraps(send_task)

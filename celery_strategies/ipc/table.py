@@ -98,8 +98,8 @@ class SlotState(SharedStruct):
 
     #: The slot's child process, once that has initialized. 0 in other pools.
     pid: int
-    #: The sequence number of the last fetch.
-    sequence: int
+    #: The call number of the last fetch.
+    call_number: int
     #: Identifies the current or last job: the ``fetched_at_us`` of its delivery tag.
     job: int
     #: The job's name for the log, such as ``proj.add[<task id>]``.
@@ -168,7 +168,7 @@ class SlotTable:
 
     def count_fetches(self) -> int:
         """Return the number of fetches that all slots have ever attempted."""
-        return sum(slot.sequence for slot in self.slots)
+        return sum(slot.call_number for slot in self.slots)
 
     def get_unsettled_labels(self) -> list[str]:
         """Return the labels, such as ``proj.add[<task id>]``, of the jobs whose end Redis has not confirmed."""

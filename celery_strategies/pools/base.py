@@ -164,8 +164,8 @@ class SlotPool(BasePool, Generic[Handle]):
         """Ack or requeue the message that an exited slot still holds, depending on how far the job got."""
         store, state = self.context.store, self.table.slots[index]
         # A fetch without queues returns the reservation, and makes Redis refuse the slot's calls still in transit.
-        state.sequence += 1
-        held = store.fetch(self.context.worker_id, index, (), sequence=state.sequence)
+        state.call_number += 1
+        held = store.fetch(self.context.worker_id, index, (), call_number=state.call_number)
         if held is None:
             return
         # Without its message, a job other than the slot's last is an older one whose ack Redis has missed.

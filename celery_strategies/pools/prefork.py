@@ -48,8 +48,8 @@ from celery_strategies.system import create_anonymous_file
 
 logger = get_logger(__name__)
 
-#: The bounds of the exponential backoff after a child has crashed at startup, in seconds.
-MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF = 1, 30
+#: The bounds of the doubling delay after a child has crashed at startup, in seconds.
+MIN_RESTART_DELAY, MAX_RESTART_DELAY = 1, 30
 #: Seconds that children have to run their exit hooks in a cold shutdown, before they are killed.
 TERMINATE_TIMEOUT = 2
 
@@ -65,7 +65,7 @@ class ProcessPool(SlotPool[Child]):
     hub: Hub | None = None
     #: As in Celery, the first children may take any time to start, for example to load a model.
     _startup_timeout = math.inf
-    _restart_backoff = 0.0
+    _restart_delay = 0.0
     _restart_at = 0.0
 
     def on_start(self) -> None:
@@ -113,7 +113,7 @@ class ProcessPool(SlotPool[Child]):
         return child
 
     def start_missing_slots(self) -> None:
-        """Fork children up to the target size, except during the backoff after a crash at startup."""
+        """Fork children up to the target size, except during the delay after a crash at startup."""
         if time.monotonic() >= self._restart_at:
             super().start_missing_slots()
 
@@ -256,18 +256,18 @@ class ProcessPool(SlotPool[Child]):
             job.failure = describe_failure(info)._replace(traceback="")
 
     def reap(self, index: int) -> None:
-        """Settle an exited child's message and join the process. Back off if the child crashed at startup."""
+        """Settle an exited child's message and join the process. Delay the next fork if it crashed at startup."""
         child = self.slots[index]
         super().reap(index)
         if self.table.phases[index] != Phase.STARTING:
-            self._restart_backoff = 0
+            self._restart_delay = 0
         elif child.process.exitcode and not self.table.worker.stopping:
-            backoff = min(2 * self._restart_backoff or MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF)
-            self._restart_backoff, self._restart_at = backoff, time.monotonic() + backoff
+            delay = min(2 * self._restart_delay or MIN_RESTART_DELAY, MAX_RESTART_DELAY)
+            self._restart_delay, self._restart_at = delay, time.monotonic() + delay
             logger.error(
                 "A child process exited during startup: %s. The next one starts in %s s. See the error above",
                 human_status(child.process.exitcode),
-                backoff,
+                delay,
             )
         child.close()
         if child.job is not None:

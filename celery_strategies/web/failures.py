@@ -32,8 +32,9 @@ class FailureSummary:
         """Return the groups of one queue or of all, the largest first."""
         parts = defaultdict[tuple[str, str | None], list[FailureGroup]](list)
         for name, groups in self.by_queue.items():
-            for group in groups if queue in (None, name) else ():
-                parts[group.error, group.task].append(group)
+            if queue in (None, name):
+                for group in groups:
+                    parts[group.error, group.task].append(group)
         merged = [
             replace(
                 max(groups, key=lambda group: group.latest.since_ms or 0),

@@ -95,10 +95,11 @@ def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Differen
                 "ORM then fail in synchronous tasks"
             )
             yield Difference(message, "route async def tasks to a worker with another pool")
-    for name in SLOT_SIGNALS if settings.pool == "prefork" else ():
-        if getattr(signals, name).receivers:
-            message = f"receivers of {name} run in the child that has fetched the job, not in the main process"
-            yield Difference(message, "keep no state in the main process for them")
+    if settings.pool == "prefork":
+        for name in SLOT_SIGNALS:
+            if getattr(signals, name).receivers:
+                message = f"receivers of {name} run in the child that has fetched the job, not in the main process"
+                yield Difference(message, "keep no state in the main process for them")
     if (consumer_class := symbol_by_name(app.conf.worker_consumer)) is not Consumer:
         message = f"slots call the message hooks of {consumer_class.__name__}, without having called its __init__"
         yield Difference(message, "use no instance attributes of your own in those hooks")

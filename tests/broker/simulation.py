@@ -156,7 +156,7 @@ class Simulation:
             ack = previous.reservation.tag
         for _ in range(self.random.choice([1] * 8 + [2, 3])):  # Only the last reply arrives.
             arguments = (worker.id, slot, self.queues, worker.strategy)
-            call = partial(self.store.fetch, *arguments, ack=ack, sequence=next(self.numbers))
+            call = partial(self.store.fetch, *arguments, ack=ack, call_number=next(self.numbers))
             if slot in worker.last_fetches:
                 worker.old_fetches.append(worker.last_fetches[slot])
             worker.last_fetches[slot], reservation = call, call()

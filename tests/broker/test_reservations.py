@@ -39,10 +39,10 @@ def test_a_slot_whose_reply_was_lost_gets_its_message_again(fleet: Fleet) -> Non
 
 def test_a_call_that_comes_late_is_refused(fleet: Fleet) -> None:
     fleet.publish("a*1")
-    assert fleet.store.fetch("worker", 1, [], sequence=5) is None
+    assert fleet.store.fetch("worker", 1, [], call_number=5) is None
     with pytest.raises(ResponseError, match="LATE"):
-        fleet.store.fetch("worker", 1, JOBS, sequence=4)
-    assert fleet.store.fetch("worker", 1, JOBS, sequence=5)
+        fleet.store.fetch("worker", 1, JOBS, call_number=4)
+    assert fleet.store.fetch("worker", 1, JOBS, call_number=5)
 
 
 def test_a_worker_must_send_a_heartbeat_before_fetching(fleet: Fleet) -> None:

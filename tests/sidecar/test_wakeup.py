@@ -64,7 +64,9 @@ class Workers:
         )
 
     def count_fetches(self):
-        return sum(sum(slot.sequence for slot in context.table.slots) for context in self.contexts)
+        return sum(
+            sum(slot.call_number for slot in context.table.slots) for context in self.contexts
+        )
 
     def close(self):
         for context in self.contexts:

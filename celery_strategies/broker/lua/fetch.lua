@@ -1,9 +1,9 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
--- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, sequence number, the outcome of the acked
+-- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the outcome of the acked
 --   job (optional; encode_outcome in stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
 -- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks}, or nil if no job may run
--- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher sequence number;
+-- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
 --   INVALID if lib/strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
@@ -16,7 +16,7 @@ local reservations = require('reservations')
 
 local call = commands.call
 
-local worker_id, slot, acked_tag, strategy, sequence, outcome = unpack(ARGV, 2, 7)
+local worker_id, slot, acked_tag, strategy, call_number, outcome = unpack(ARGV, 2, 7)
 local FIRST_QUEUE_ARGUMENT = 8
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
@@ -26,12 +26,12 @@ if not order_queues then
   return redis.error_reply('INVALID strategy: ' .. strategy)
 end
 
-local worker_key, sequence_field = keys.worker(worker_id), slot .. ':sequence'
-local held, last_sequence, registered, last_position, standby, visibility_seconds =
-  unpack(call('HMGET', worker_key, slot, sequence_field, 'registered', 'round_robin', 'standby', 'visibility_seconds'))
+local worker_key, call_field = keys.worker(worker_id), slot .. ':call_number'
+local held, last_call, registered, last_position, standby, visibility_seconds =
+  unpack(call('HMGET', worker_key, slot, call_field, 'registered', 'round_robin', 'standby', 'visibility_seconds'))
 if not registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
-elseif tonumber(sequence) < tonumber(last_sequence or 0) then
+elseif tonumber(call_number) < tonumber(last_call or 0) then
   return redis.error_reply('LATE call: this slot has called again since')
 end
 
@@ -49,7 +49,7 @@ end
 
 local previous = commands.decode(held, worker_key)
 if previous and previous.tag ~= acked_tag then
-  call('HSET', worker_key, sequence_field, sequence)
+  call('HSET', worker_key, call_field, call_number)
   -- An acked job has started. Its final ack was lost in a failover, or went to another server of a failover list.
   local message = reservations.get_message(previous)
   return build_reply(previous, not reservations.is_acked(previous.tag) and message)
@@ -148,7 +148,7 @@ local function get_length(position)
 end
 
 -- Reserve a job from the first queue, in strategy order, that has one which may run. Returns the reply, or nil. Also
--- stores the sequence number and the round robin position, and acquires the lock of a single-active queue.
+-- stores the call number and the round robin position, and acquires the lock of a single-active queue.
 local function reserve_next()
   for _, position in ipairs(order_queues(#queue_names, tonumber(last_position) or 0, get_length)) do
     local message, reservation = pop_queue(position)
@@ -158,7 +158,7 @@ local function reserve_next()
         message = require('unique').on_reserved(reservation, message)
       end
       reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
-      call('HSET', worker_key, slot, cjson.encode(reservation), sequence_field, sequence, 'round_robin', position)
+      call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number, 'round_robin', position)
       if reservation.fencing_token then
         require('locks').acquire(worker_id, reservation)
       end
@@ -170,7 +170,7 @@ end
 local reply = reserve_next()
 if not reply then
   call('HDEL', worker_key, slot)
-  call('HSET', worker_key, sequence_field, sequence)
+  call('HSET', worker_key, call_field, call_number)
 end
 if is_standby_poll then
   call('HSET', worker_key, 'next_poll', clock.now_ms + standby.poll_interval_ms)

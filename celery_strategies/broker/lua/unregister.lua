@@ -113,7 +113,7 @@ while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_
   end
   settlement.release(reservation, progress ~= models.JobProgress.NOT_STARTED)
   -- Otherwise the last batch would have to read such a field for every slot.
-  call('HDEL', worker_key, select(2, reservations.parse_tag(reservation.tag)) .. ':sequence')
+  call('HDEL', worker_key, select(2, reservations.parse_tag(reservation.tag)) .. ':call_number')
 end
 -- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
 limits.finish()

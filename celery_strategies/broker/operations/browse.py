@@ -67,7 +67,7 @@ class FailedMessage(NamedTuple):
 
     @property
     def order(self) -> tuple[int, int]:
-        """The Unix time of the failure in milliseconds, and a sequence number within that millisecond."""
+        """The Unix time of the failure in milliseconds, and a counter within that millisecond."""
         time_ms, _, number = self.entry_id.partition("-")
         return int(time_ms), int(number)
 
