@@ -1,6 +1,6 @@
 """The counters of how jobs have ended, by queue and task.
 
-A slot sends a job's outcome with its ack, so counting needs no call of its own. A queue's hash has a field
+A slot sends a job's stats entry with its ack, so counting needs no call of its own. A queue's hash has a field
 ``<kind>:<run time bucket>:<task>`` for each count, and ``runtime::<task>`` for the total run time in microseconds.
 Workers copy the hash every ``CHECKPOINT_INTERVAL_MS``, and recent figures are the difference from such a copy.
 """
@@ -31,8 +31,8 @@ RUNTIME_BOUNDS = (
 OutcomeKind: TypeAlias = Literal["succeeded", "failed", "retried", "backoff"]
 
 
-def encode_outcome(kind: OutcomeKind, task: str, runtime: float) -> bytes:
-    """Return the outcome of an attempt that ran for *runtime* seconds. *task* is empty for a plain message."""
+def encode_stats_entry(kind: OutcomeKind, task: str, runtime: float) -> bytes:
+    """Return the entry that counts an attempt of *runtime* seconds. *task* is empty for a plain message."""
     prefix = f"{max(0, int(runtime * 1e6))} {kind}:{bisect_left(RUNTIME_BOUNDS, runtime)}:"
     return prefix.encode() + task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
 

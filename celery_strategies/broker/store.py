@@ -56,8 +56,8 @@ class Store(QueueOperations):
         names: How Kombu names its keys.
     """
 
-    #: Precedes the topics of events, if the key prefix does not.
-    topic_prefix: str | None = None
+    #: Precedes the Pub/Sub channels of events, if the key prefix does not.
+    event_prefix: str | None = None
 
     # Reservations
 
@@ -70,7 +70,7 @@ class Store(QueueOperations):
         *,
         ack: DeliveryTag | None = None,
         call_number: int = 0,
-        outcome: bytes = b"",
+        stats_entry: bytes = b"",
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
 
@@ -81,14 +81,14 @@ class Store(QueueOperations):
             strategy: How to choose among the queues.
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
-            outcome: How the acked job has ended, from ``stats.encode_outcome``.
+            stats_entry: How the acked job has ended, from ``stats.encode_stats_entry``.
 
         Returns:
             The slot's reservation, or None if no job may run.
         """
         lists, queue_arguments = _encode_queues(self.keys.names, tuple(queues))
         acked = ack.encode() if ack else None
-        arguments = (worker_id, slot, acked, strategy, call_number, outcome)
+        arguments = (worker_id, slot, acked, strategy, call_number, stats_entry)
         reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
         if not reply:
             return None
@@ -142,7 +142,7 @@ class Store(QueueOperations):
         message: bytes,
         delay: float,
         target: Sequence[LimitId] | str,
-        outcome: bytes = b"",
+        stats_entry: bytes = b"",
     ) -> bool:
         """End a reservation, suspend limits for all workers, and make the job the first that waits for them.
 
@@ -151,14 +151,14 @@ class Store(QueueOperations):
             message: Replaces the reserved one.
             delay: In seconds, at most a day.
             target: The limits, or the name of a task that has none.
-            outcome: How the attempt has ended, from ``stats.encode_outcome``.
+            stats_entry: How the attempt has ended, from ``stats.encode_stats_entry``.
         """
         task, limits = (
             (target, [LimitId.for_task_pause(target)])
             if isinstance(target, str)
             else (None, target)
         )
-        arguments = (tag.encode(), message, delay * 1000, outcome, task)
+        arguments = (tag.encode(), message, delay * 1000, stats_entry, task)
         return bool(self.run_script("back_off", *arguments, *(limit.encode() for limit in limits)))
 
     def admit_suspect(self, tag: DeliveryTag, max_deliveries: int) -> bool:
@@ -184,12 +184,12 @@ class Store(QueueOperations):
             or execute("HEXISTS", self.keys.unacked, encoded)
         )
 
-    def ack(self, tag: DeliveryTag, *, started: bool = True, outcome: bytes = b"") -> bool:
-        """End a reservation, delete its message, and count its *outcome*, as :meth:`fetch` does.
+    def ack(self, tag: DeliveryTag, *, started: bool = True, stats_entry: bytes = b"") -> bool:
+        """End a reservation, delete its message, and count its *stats_entry*, as :meth:`fetch` does.
 
         A job that has not *started* is refunded to limits and tenant.
         """
-        return bool(self.run_script("ack", tag.encode(), int(started), outcome))
+        return bool(self.run_script("ack", tag.encode(), int(started), stats_entry))
 
     def classify_retry(self, tag: DeliveryTag) -> None:
         """Move the retry that a reserved job has published to the front of the job's ordered sequence, if any."""
@@ -242,10 +242,10 @@ class Store(QueueOperations):
         _log_dead_letter(reply)
         return bool(reply)
 
-    def keep_failed(self, tag: DeliveryTag, error: RaisedError, outcome: bytes = b"") -> bool:
+    def keep_failed(self, tag: DeliveryTag, error: RaisedError, stats_entry: bytes = b"") -> bool:
         """End the reservation of a job whose failure Celery has recorded, and keep its message as a dead letter."""
         name, reason, traceback = (text.encode(errors="backslashreplace") for text in error)
-        arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, outcome)
+        arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, stats_entry)
         return bool(self.run_script("dead_letter", tag.encode(), *arguments))
 
     def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
@@ -439,10 +439,10 @@ class Store(QueueOperations):
         return [task_id.decode() for task_id in self._read_sorted_set(self.keys.revoked)]
 
     def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
-        """Publish (topic, message) pairs with Pub/Sub, without waiting for a reply. Topics get the key prefix."""
-        prefix = self.topic_prefix or self.keys.prefix
+        """Publish (channel, message) pairs with Pub/Sub, without waiting for a reply. Channels get the key prefix."""
+        prefix = self.event_prefix or self.keys.prefix
         self.connection.send_nowait(
-            *(("PUBLISH", prefix + topic, message) for topic, message in events)
+            *(("PUBLISH", prefix + channel, message) for channel, message in events)
         )
 
     def enqueue_broadcast(self, worker_id: str, message: str) -> None:

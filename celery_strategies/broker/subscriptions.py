@@ -1,4 +1,4 @@
-"""Store event subscriptions in a Redis hash that maps task names to ``[queue, patterns]``."""
+"""Store topic subscriptions in a Redis hash that maps task names to ``[queue, patterns]``."""
 
 from __future__ import annotations
 

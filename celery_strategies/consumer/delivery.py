@@ -15,7 +15,7 @@ from celery_strategies.broker.models import (
     Reservation,
     decode_envelope,
 )
-from celery_strategies.broker.stats import OutcomeKind, encode_outcome
+from celery_strategies.broker.stats import OutcomeKind, encode_stats_entry
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.outcomes import (
     BackedOff,
@@ -108,7 +108,7 @@ class Delivery:
         """Note under which figure of the statistics Redis counts this attempt when it is settled."""
         assert self.started_at is not None
         runtime = time.monotonic() - self.started_at
-        self.slot.state.outcome = encode_outcome(kind, task_name, runtime)
+        self.slot.state.stats_entry = encode_stats_entry(kind, task_name, runtime)
 
     def ack(self) -> None:
         """Handle ``message.ack()``."""
@@ -148,7 +148,7 @@ class Delivery:
 
     def _write(self, store: Store, outcome: Outcome) -> None:
         """Run the script that ends the reservation. For ``Throttled`` and ``Lost``, another script has done that."""
-        tag, counted_as = self.reservation.tag, self.slot.state.outcome
+        tag, counted_as = self.reservation.tag, self.slot.state.stats_entry
         match outcome:
             case Discarded():
                 store.ack(tag, started=False)

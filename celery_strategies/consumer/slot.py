@@ -77,7 +77,7 @@ class Slot:
                 strategy,
                 ack=self.pending_ack,
                 call_number=self.state.call_number,
-                outcome=self.state.outcome,
+                stats_entry=self.state.stats_entry,
             )
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
@@ -90,7 +90,7 @@ class Slot:
         # In this order: if the process dies between the two lines, the job counts as not started.
         self.set_phase(Phase.FETCHED)
         self.state.job = reservation.tag.fetched_at_us
-        self.state.label = self.state.outcome = b""
+        self.state.label = self.state.stats_entry = b""
         self._wake_next_slot()
         return reservation
 

@@ -176,7 +176,7 @@ class SlotPool(BasePool, Generic[Handle]):
             case JobProgress.STARTED:
                 self.on_job_lost(held.tag)
             case JobProgress.FINISHED:
-                store.ack(held.tag, outcome=b"" if is_older else state.outcome)
+                store.ack(held.tag, stats_entry=b"" if is_older else state.stats_entry)
 
     def on_job_lost(self, tag: DeliveryTag) -> None:
         """Requeue a job whose slot exited while running it, and count the crash.

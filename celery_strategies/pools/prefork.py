@@ -31,7 +31,7 @@ from celery_strategies.broker.models import (
     decode_envelope,
     with_sequence_header,
 )
-from celery_strategies.broker.stats import encode_outcome
+from celery_strategies.broker.stats import encode_stats_entry
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution.failures import (
     capture_exception,
@@ -231,7 +231,7 @@ class ProcessPool(SlotPool[Child]):
     def _fail_job(self, child: Child, job: DetachedJob) -> None:
         """Tell a request why its child has died: a time limit, a signal from the main process, or a crash.
 
-        If Celery records a failure or a retry, also sets the slot's outcome and, for a failure, ``job.failure``.
+        If Celery records a failure or a retry, also sets the slot's stats entry and, for a failure, ``job.failure``.
         """
         request, events = job.request, record_events(job.request)
         if (limit := child.exceeded_time_limit) is not None:
@@ -249,9 +249,9 @@ class ProcessPool(SlotPool[Child]):
             request.on_failure(info := capture_exception(error))
         runtime = time.time() - child.state.started_at
         if "task-retried" in events:
-            child.state.outcome = encode_outcome("retried", request.type, runtime)
+            child.state.stats_entry = encode_stats_entry("retried", request.type, runtime)
         elif "task-failed" in events:
-            child.state.outcome = encode_outcome("failed", request.type, runtime)
+            child.state.stats_entry = encode_stats_entry("failed", request.type, runtime)
             # The traceback would show only the main process.
             job.failure = describe_failure(info)._replace(traceback="")
 
@@ -288,9 +288,9 @@ class ProcessPool(SlotPool[Child]):
         elif not job.request.acknowledged:
             super().on_job_lost(tag)
         elif job.failure and should_keep_failed(job.request.task):
-            store.keep_failed(tag, job.failure, child.state.outcome)
+            store.keep_failed(tag, job.failure, child.state.stats_entry)
         else:
-            store.ack(tag, outcome=child.state.outcome)
+            store.ack(tag, stats_entry=child.state.stats_entry)
 
     def _was_cancelled(self, child: Child, request: Request) -> bool:
         """Return whether a cold shutdown has ended a child's job, for which Celery records no failure."""

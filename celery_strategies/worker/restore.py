@@ -1,4 +1,4 @@
-"""Restore a worker's bindings, event subscriptions and revokes after Redis has lost its data.
+"""Restore a worker's bindings, topic subscriptions and revokes after Redis has lost its data.
 
 Without them, jobs that are routed by an exchange are discarded, and revoked jobs run. Celery's consumer writes them
 whenever it connects. But that consumer may read from no connection, as in a green pool, and then never reconnects.

@@ -11,7 +11,7 @@ from celery_strategies.admin import Control, check_jobs, collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.constants import CHECKPOINT_INTERVAL_MS
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.broker.stats import encode_outcome, get_stats
+from celery_strategies.broker.stats import encode_stats_entry, get_stats
 from celery_strategies.settings import LimitRule
 from tests.broker.conftest import set_clock  # noqa: F401
 
@@ -107,7 +107,7 @@ def test_a_producer_that_uses_the_package_records_the_time(app, send, get_queue,
 
 def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker, command):
     send("a b c d e")
-    web1, tag, outcome = fake_worker(), None, b""
+    web1, tag, stats_entry = fake_worker(), None, b""
     for kind, runtime in (
         ("succeeded", 0.02),
         ("succeeded", 0.04),
@@ -116,9 +116,11 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         ("retried", 0.24),
     ):
         for _ in range(2):  # As after a lost reply.
-            reservation = store.fetch("web1", 0, [QueueSpec("jobs")], ack=tag, outcome=outcome)
-        tag, outcome = reservation.tag, encode_outcome(kind, "proj:work", runtime)
-    web1.store.ack(tag, outcome=outcome)
+            reservation = store.fetch(
+                "web1", 0, [QueueSpec("jobs")], ack=tag, stats_entry=stats_entry
+            )
+        tag, stats_entry = reservation.tag, encode_stats_entry(kind, "proj:work", runtime)
+    web1.store.ack(tag, stats_entry=stats_entry)
     task = json.loads(command("tasks --json"))["proj:work"]
     assert task["totals"] == {"succeeded": 3, "failed": 1, "retried": 1, "backoff": 0, "merged": 0}
     assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 2.5)
@@ -136,7 +138,7 @@ def test_recent_figures_forget_old_jobs(store, send, fake_worker, set_clock):  #
     for minutes in (0, 4):
         set_clock(minutes)
         store.maintain_queues([QueueSpec("jobs")])
-        store.ack(web1.fetch().tag, outcome=encode_outcome("succeeded", "work", 1))
+        store.ack(web1.fetch().tag, stats_entry=encode_stats_entry("succeeded", "work", 1))
     totals, recent, seconds = get_stats(store, "jobs", now_ms + 7 * MINUTE * 1000)
     assert (totals["work"].succeeded, recent["work"].succeeded) == (2, 1)
     assert abs(seconds - 3 * MINUTE) < CHECKPOINT_INTERVAL_MS / 1000

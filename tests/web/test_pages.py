@@ -12,7 +12,7 @@ from celery_strategies import unique
 from celery_strategies.admin import Control, collect_snapshot, simulate_strategy
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import LimitId, TaskLimit
-from celery_strategies.broker.stats import encode_outcome
+from celery_strategies.broker.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.web import columns
@@ -136,7 +136,9 @@ def test_every_column_has_a_cell_and_can_be_sorted(
     redis.client.lpush("jobs", "{}", "{}")
     fail_next("InvalidTaskError")
     send_for_tenants({"acme": 3})
-    store.keep_failed(fake_worker().fetch().tag, ("E", "", ""), encode_outcome("failed", "work", 1))
+    store.keep_failed(
+        fake_worker().fetch().tag, ("E", "", ""), encode_stats_entry("failed", "work", 1)
+    )
     store.pause_task("late", INDEFINITELY)
     for column in table:
         text = client.get(f"{path}?sort={column.name}").text
@@ -277,7 +279,7 @@ def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worke
     job_id, _ = (task.delay().id for _ in range(2))
     reservation = web1.fetch()
     assert web1.acquire(reservation, TaskLimit("api", LimitRule(None, 1, 100), cost=40))
-    outcome = encode_outcome("backoff", "sync", 1)
+    outcome = encode_stats_entry("backoff", "sync", 1)
     store.back_off(reservation.tag, reservation.message, 600, [LimitId.for_task("api")], outcome)
     assert "api is suspended because a job has raised Backoff" in client.read()
     assert re.match(

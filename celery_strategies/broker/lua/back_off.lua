@@ -1,5 +1,5 @@
 -- Suspend limits for some time, and make a running job the first that waits for them. Without limits, suspend its task.
--- ARGV: prefix, delivery tag, message, delay (ms), outcome (Outcome in stats.py), task name (optional), limit id, ...
+-- ARGV: prefix, delivery tag, message, delay (ms), stats entry (see stats.py), task name (optional), limit id, ...
 --   With a task name, the one limit is that of the task's pause: see pause.lua.
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
@@ -12,7 +12,7 @@ local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
 
-local reservation, message, outcome, task = reservations.find(ARGV[2]), ARGV[3], ARGV[5], ARGV[6]
+local reservation, message, stats_entry, task = reservations.find(ARGV[2]), ARGV[3], ARGV[5], ARGV[6]
 local FIRST_LIMIT_ARGUMENT = 7
 if not reservation then
   return 0
@@ -27,7 +27,7 @@ end
 if reservations.get_message(reservation) then
   settlement.throttle_first(reservation, message, ARGV[FIRST_LIMIT_ARGUMENT])
 end
-stats.record(reservation.queue, outcome)
+stats.record(reservation.queue, stats_entry)
 settlement.release(reservation, true)
 limits.finish()
 return 1

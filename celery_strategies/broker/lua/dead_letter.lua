@@ -1,6 +1,6 @@
 -- End a reservation and keep its message as a dead letter.
 -- ARGV: prefix, delivery tag, reason, cause (FailureCause in models.py), started (0 or 1), then optionally: name of
---   the exception, traceback, outcome (Outcome in stats.py)
+--   the exception, traceback, stats entry (see stats.py)
 -- Returns: {queue, reason}; 1 if a stock worker has restored the message; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local dead_letters = require('dead_letters')
@@ -20,7 +20,7 @@ if message then
     started = started,
     error = ARGV[6],
     traceback = ARGV[7],
-    outcome = ARGV[8],
+    stats_entry = ARGV[8],
   })
 end
 settlement.release(reservation, started)

@@ -1,7 +1,7 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
--- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the outcome of the acked
---   job (optional; encode_outcome in stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
+-- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
+--   job (optional; see stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
 -- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks}, or nil if no job may run
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
 --   INVALID if lib/strategies.lua has no such strategy
@@ -16,7 +16,7 @@ local reservations = require('reservations')
 
 local call = commands.call
 
-local worker_id, slot, acked_tag, strategy, call_number, outcome = unpack(ARGV, 2, 7)
+local worker_id, slot, acked_tag, strategy, call_number, stats_entry = unpack(ARGV, 2, 7)
 local FIRST_QUEUE_ARGUMENT = 8
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
@@ -67,7 +67,7 @@ else
   reservations.delete_message(acked_tag)
 end
 if previous then
-  require('stats').record(previous.queue, outcome)
+  require('stats').record(previous.queue, stats_entry)
 end
 
 -- The lists of the queue at position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1].

@@ -107,7 +107,7 @@ function dead_letters.make_evictable(queue, entry_id, letter)
 end
 
 -- Append a reserved message to its queue's stream, free its unique key, and count the failure. `failure` has `reason`,
--- `cause` (FailureCause in models.py), `started`, and optionally `error`, `traceback` and `outcome` (see stats.py).
+-- `cause` (FailureCause in models.py), `started`, and optionally `error`, `traceback` and `stats_entry` (see stats.py).
 -- Unless the cause is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua.
 -- The caller must still release the reservation.
 function dead_letters.add(reservation, message, failure)
@@ -134,8 +134,8 @@ function dead_letters.add(reservation, message, failure)
   else
     call('ZADD', keys.unreported(queue), 0, entry_id)
   end
-  if (failure.outcome or '') ~= '' then
-    stats.record(queue, failure.outcome)
+  if (failure.stats_entry or '') ~= '' then
+    stats.record(queue, failure.stats_entry)
   else
     -- A message that no worker could run may name any task, and the number of counters must be bounded.
     stats.record_failure(queue, failure.started and messages.read_task(message) or '')

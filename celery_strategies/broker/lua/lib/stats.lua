@@ -7,9 +7,9 @@ local stats = {}
 
 local TOTALS_TTL_MS = 7 * clock.DAY_MS
 
--- Count an encoded Outcome (see stats.py). Does nothing for an empty string.
-function stats.record(queue, outcome)
-  local runtime_us, field, task = outcome:match('^(%d+) (%a+:%d*:(.*))$')
+-- Count a stats entry (see stats.py). Does nothing for an empty string.
+function stats.record(queue, stats_entry)
+  local runtime_us, field, task = stats_entry:match('^(%d+) (%a+:%d*:(.*))$')
   if field then
     local key = keys.stats(queue)
     if call('HINCRBY', key, field, '1') == 1 then
