@@ -22,7 +22,7 @@ from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
 #: The internal transport option for ``Store.event_prefix``.
-TOPIC_PREFIX_OPTION = "_topic_prefix"
+EVENT_PREFIX_OPTION = "_event_prefix"
 
 
 def validate_broker(connection: Connection) -> None:
@@ -167,7 +167,7 @@ class Broker:
         """Return a store that connects on first use, with a socket timeout in seconds."""
         server = self.servers[0]
         store = Store(connection_class(self, timeout), get_kombu_names(server))
-        store.event_prefix = (server.transport_options or {}).get(TOPIC_PREFIX_OPTION)
+        store.event_prefix = (server.transport_options or {}).get(EVENT_PREFIX_OPTION)
         return store
 
     def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:

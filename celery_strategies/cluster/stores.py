@@ -6,8 +6,8 @@ from kombu import Connection
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connect import (
+    EVENT_PREFIX_OPTION,
     REPLY_TIMEOUT,
-    TOPIC_PREFIX_OPTION,
     Broker,
     split_failover_list,
 )
@@ -43,7 +43,7 @@ def get_confining_options(
         BASE_PREFIX_OPTION: partition_map.base_prefix,
         "global_keyprefix": partition_map.get_key_prefix(partition),
         # Monitors subscribe in the default partition. Any node passes a message on to the others.
-        TOPIC_PREFIX_OPTION: partition_map.get_key_prefix(DEFAULT_PARTITION),
+        EVENT_PREFIX_OPTION: partition_map.get_key_prefix(DEFAULT_PARTITION),
         # Slots and the sidecar have their own retry loops, which must not block.
         "failover_timeout": 0,
     }

@@ -1,6 +1,6 @@
 -- The strategies, which decide in what order a fetch tries a worker's queues. strategies.py has their twins.
 --
--- A queue is identified by its position in the rank order, from 1 to `count`. Each strategy returns positions, and takes
+-- A queue is identified by its position in the rank order, from 1 to `count`. A strategy returns positions, and takes
 --   count       the number of queues
 --   previous    the position of the queue of the worker's previous job, or 0
 --   get_length  a function that returns the length of the queue at a position, or nil if it is certainly empty
