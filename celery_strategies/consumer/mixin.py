@@ -45,20 +45,11 @@ from celery_strategies.errors import ImproperlyConfigured, invalid_setting, trun
 from celery_strategies.ipc.control_log import ControlCommand
 from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
 from celery_strategies.ipc.table import Phase
-from celery_strategies.settings import load_settings
+from celery_strategies.settings import CONSUMER_ATTRIBUTES, load_settings
 from celery_strategies.strategies import Strategy, call_custom_strategy
 from celery_strategies.system import validate_platform
 
 logger = logging.getLogger(__name__)
-
-#: The settings that a consumer may define as attributes, without their ``strategies_`` prefix.
-SETTING_ATTRIBUTES = (
-    *("strategy", "ranks", "priority_levels", "polling_interval", "consumer_priority"),
-    *("fair_share", "fair_share_by", "fair_key_header", "fair_weight_header", "limits"),
-    *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
-    "heartbeat_interval",
-    "partition",
-)
 
 
 class KombuDelivery(Delivery):
@@ -289,7 +280,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         validate_platform()
         validate_broker(self.connection)
         settings = load_settings(
-            {f"strategies_{name}": getattr(self, name, None) for name in SETTING_ATTRIBUTES}
+            {f"strategies_{name}": getattr(self, name, None) for name in CONSUMER_ATTRIBUTES}
         )
         settings = place_worker(settings, self.connection)
         name = f"{type(self).__name__}@{socket.gethostname()}"

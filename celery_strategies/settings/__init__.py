@@ -7,6 +7,7 @@ configuration before a deployment.
 from celery_strategies.settings.loader import load_settings, read_settings
 from celery_strategies.settings.models import (
     ALL_TENANTS,
+    CONSUMER_ATTRIBUTES,
     DEFAULT_PRIORITY_STEPS,
     MIN_HEARTBEAT_INTERVAL,
     POOLS,
@@ -23,6 +24,7 @@ from celery_strategies.settings.validators import (
 
 __all__ = (
     "ALL_TENANTS",
+    "CONSUMER_ATTRIBUTES",
     "DEFAULT_PRIORITY_STEPS",
     "MIN_HEARTBEAT_INTERVAL",
     "POOLS",

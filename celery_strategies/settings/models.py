@@ -13,6 +13,15 @@ from celery_strategies.strategies import CustomStrategy, Strategy
 
 PoolName = Literal["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"]
 
+#: The settings that a ``StrategyConsumerMixin`` may define as attributes, without their ``strategies_`` prefix.
+CONSUMER_ATTRIBUTES = (
+    *("strategy", "ranks", "priority_levels", "polling_interval", "consumer_priority"),
+    *("fair_share", "fair_share_by", "fair_key_header", "fair_weight_header", "limits"),
+    *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
+    "heartbeat_interval",
+    "partition",
+)
+
 #: Import path of the pool class for each value of ``strategies_pool``.
 POOLS = {
     "prefork": "celery_strategies.pools.prefork:ProcessPool",

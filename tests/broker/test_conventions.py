@@ -47,6 +47,14 @@ def test_only_broker_and_cluster_send_redis_commands():
     assert {path.relative_to(ROOT).parts[1] for path in senders} == {"broker", "cluster"}
 
 
+@pytest.mark.parametrize("package", ["broker", "consumer", "execution", "ipc", "pools", "sidecar"])
+def test_the_engine_does_not_know_partitions(package):
+    word = re.compile(r"partition(?!\()", re.IGNORECASE)  # Not str.partition().
+    folder = ROOT / "celery_strategies" / package
+    sources = [*folder.rglob("*.py"), *folder.rglob("*.lua")]
+    assert [path.name for path in sources if word.search(path.read_text())] == []
+
+
 def test_the_architecture_page_describes_every_key():
     page = (ROOT / "docs" / "architecture.md").read_text()
     names = [re.match(r"(?:\{<queue>\}:)?(\w+)", template)[1] for template in TEMPLATES.values()]
