@@ -6,6 +6,7 @@ import os
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,7 +26,12 @@ from tests.support.worker import Worker
 from tools.environment import NO_VENV
 
 #: Markers that a test gets from the fixtures it uses, and from its directory.
-FIXTURE_MARKERS = {"browser": "system", "run_cli": "e2e", "start_worker": "e2e", "worker": "e2e"}
+FIXTURE_MARKERS = {
+    "browser": "system",
+    "run_cli": "e2e",
+    "shared_worker": "e2e",
+    "start_worker": "e2e",
+}
 DIRECTORY_MARKERS = {
     "deploy": "system",
     "compatibility": "slow",
@@ -55,6 +61,16 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker(marker)
     if item.path.parent.name == "docs" and item.get_closest_marker("e2e"):
         item.add_marker("slow")
+    # The comparison with a stock worker, and each further pool, costs another worker start.
+    parameters = get_parameters(item)
+    is_variant = parameters.get("stock") or parameters.get("pool", "prefork") != "prefork"
+    if is_variant and item.get_closest_marker("e2e"):
+        item.add_marker("slow")
+
+
+def get_parameters(item: pytest.Function) -> dict[str, Any]:
+    """Return a test's parameters, including those of its fixtures."""
+    return item.callspec.params if hasattr(item, "callspec") else {}
 
 
 @pytest.fixture(scope="session")
@@ -66,10 +82,18 @@ def session_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisSer
 
 
 @pytest.fixture
-def redis(session_redis: RedisServer) -> Iterator[RedisServer]:
-    """The shared Redis server, flushed. Use ``start_redis`` for a server that the test may stop."""
-    session_redis.client.flushall()
-    yield session_redis
+def redis(request: pytest.FixtureRequest, session_redis: RedisServer) -> Iterator[RedisServer]:
+    """The shared Redis server, flushed. Use ``start_redis`` for a server that the test may stop.
+
+    In a test that uses ``shared_worker``, it is that worker's server, and only the log is emptied.
+    """
+    if "shared_worker" in request.fixturenames:
+        _, server = request.getfixturevalue("shared_worker_and_redis")
+        server.client.delete(LOG)
+    else:
+        server = session_redis
+        server.client.flushall()
+    yield server
     # Kombu's pools are global and keyed by URL, so the next test would inherit connections that this one broke.
     pools.reset()
 
@@ -165,6 +189,45 @@ def start_worker(
     for worker in workers:
         worker.close()
         print(f"--- {worker.name}\n{worker.log()}")  # Shown only if the test fails.
+
+
+@pytest.fixture(scope="module")
+def start_shared_worker(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Callable[[str, bool], tuple[Worker, RedisServer]]]:
+    """Start a worker of the module's ``PROJECT`` on a server of its own, once for each pool and kind."""
+    with ExitStack() as stack:
+
+        @cache
+        def start(pool: str, stock: bool) -> tuple[Worker, RedisServer]:
+            folder = tmp_path_factory.mktemp("worker")
+            server = stack.enter_context(closing(RedisServer(folder)))
+            settings = {"broker_url": server.url, "result_backend": server.url}
+            options = {"pool": pool, "stock": stock, "project": request.module.PROJECT}
+            worker = Worker(folder, server.url, settings, "jobs", **options)
+            return stack.enter_context(closing(worker)), server
+
+        yield start
+
+
+@pytest.fixture
+def shared_worker_and_redis(
+    request: pytest.FixtureRequest, start_shared_worker: Callable[..., tuple[Worker, RedisServer]]
+) -> tuple[Worker, RedisServer]:
+    parameters = get_parameters(request.node)
+    return start_shared_worker(parameters.get("pool", "prefork"), parameters.get("stock", False))
+
+
+@pytest.fixture
+def shared_worker(shared_worker_and_redis: tuple[Worker, RedisServer]) -> Iterator[Worker]:
+    """A worker with one slot that the tests of a module share, chosen by their parameters ``pool`` and ``stock``.
+
+    A test must leave the slot idle. It may change only what no other test of the module depends on.
+    """
+    worker, _ = shared_worker_and_redis
+    start = len(worker.log())
+    yield worker
+    print(f"--- {worker.name}\n{worker.log()[start:]}")
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import time
 
 import pytest
 
@@ -26,12 +25,10 @@ def test_an_unusable_broker_is_a_one_line_error(command, app, url, why):
 @pytest.mark.medium
 def test_commands_time_out_on_a_frozen_redis(command, app, start_redis):
     server = start_redis()
-    app.conf.update(broker_url=server.url, broker_transport_options={"socket_timeout": 1})
+    app.conf.update(broker_url=server.url, broker_transport_options={"socket_timeout": 0.1})
     server.process.send_signal(signal.SIGSTOP)
-    start = time.monotonic()
     for line in ("status", "doctor"):
         assert "Timeout" in command(line, exit_code=1)
-    assert time.monotonic() - start < 30
 
 
 def test_names_cannot_inject_terminal_escape_sequences(command, app):

@@ -28,7 +28,6 @@ from tests.broker.fleet import build_message, get_name
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 pytestmark = pytest.mark.slow
 PROJECT = "tests.cluster.project"
@@ -123,7 +122,7 @@ def test_remote_control_and_wakeups_work_at_once_after_a_move(
     start_cluster, app, start_worker, send, log, stock
 ):
     cluster = start_cluster()
-    worker = wait_for_remote_control(app, start_worker(stock=stock))
+    worker = start_worker(stock=stock)
 
     def count_tracked_keys():
         return cluster.get_primary("default").client.info("stats")["tracking_total_keys"]
@@ -131,7 +130,7 @@ def test_remote_control_and_wakeups_work_at_once_after_a_move(
     for number, disrupt in enumerate((cluster.reshard, cluster.fail_over), 1):
         disrupt("default")
         if stock:  # A failover ends its blocking pop, on which it reconnects.
-            wait_for_remote_control(app, worker)
+            wait_until(worker.answers_ping, timeout=40)
         assert app.control.ping([worker.name], timeout=10)
         wait_until(lambda: stock or count_tracked_keys(), "tracking is on")
         send("job")
@@ -183,13 +182,13 @@ def test_producers_and_remote_control_survive_the_removal_of_the_only_seed(
     cluster = start_cluster(replicas=False, node_timeout=4)
     seed = cluster.get_primary("default")
     app.conf.broker_url = app.conf.result_backend = f"redis-cluster://127.0.0.1:{seed.port}"
-    worker = wait_for_remote_control(app, start_worker())
+    worker = start_worker()
     send("before")
     log.wait(1)
     cluster.reshard("default")
     cluster.remove_shard(seed)
     worker.wait_for_line("no longer belongs to a shard")
-    wait_for_remote_control(app, worker)
+    wait_until(worker.answers_ping, timeout=40)
     send("after")
     assert log.wait(2) == ["before", "after"]
     assert not seed.client.pubsub_numpat()
@@ -267,7 +266,7 @@ def test_revokes_reach_a_partition_that_has_refused_them_for_a_while(
     cluster, app, map_queues, start_worker
 ):
     map_queues(jobs="a", reports="b")
-    worker = wait_for_remote_control(app, start_worker(pool="solo"))
+    worker = start_worker(pool="solo")
     client = cluster.get_primary("b").client
     client.execute_command("ACL SETUSER", "default", "-evalsha")
     try:
@@ -319,7 +318,7 @@ def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
     cluster, app, map_queues, start_worker, command
 ):
     map_queues(jobs="c", reports="a", other="b")
-    worker = wait_for_remote_control(app, start_worker(pool="solo"))
+    worker = start_worker(pool="solo")
     client = cluster.get_primary("a").client
     client.execute_command("ACL SETUSER", "default", "-evalsha")
     try:
@@ -340,7 +339,7 @@ def test_a_limit_for_a_stalled_partition_is_audited_with_its_unknown_outcome(
     cluster, app, map_queues, start_worker, command
 ):
     map_queues(jobs="c", reports="a")
-    worker = wait_for_remote_control(app, start_worker(pool="solo"))
+    worker = start_worker(pool="solo")
 
     def set_limit(value):
         arguments = {"queue": "reports", "to": value}
@@ -362,9 +361,7 @@ def test_a_green_worker_of_another_partition_restores_what_the_default_shard_has
     cluster, app, map_queues, start_worker
 ):
     map_queues(mail="a")
-    wait_for_remote_control(
-        app, start_worker("mail", pool="gevent", project="tests.topics.project")
-    )
+    start_worker("mail", pool="gevent", project="tests.topics.project")
     client = cluster.get_primary("default").client
     client.flushall()
     client.client_kill_filter(_type="pubsub")

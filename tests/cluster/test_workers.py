@@ -23,7 +23,6 @@ from celery_strategies.topics import EventBus
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 
 @pytest.fixture
@@ -54,7 +53,7 @@ def test_canvas_remote_control_and_events_work_in_another_partition(
     cluster, app, map_queues, start, pool
 ):
     map_queues(jobs="a")
-    worker = wait_for_remote_control(app, start("jobs", "-E", pool=pool, slots=2))
+    worker = start("jobs", "-E", pool=pool, slots=2)
     run_canvas(app)
     stats = app.control.inspect([worker.name], timeout=10).stats()
     assert stats[worker.name]["strategies"]["partition"] == "a"
@@ -78,7 +77,7 @@ def test_canvas_remote_control_and_events_work_in_another_partition(
 def test_the_url_alone_suffices_also_for_a_stock_worker(cluster, app, start, stock):
     app.conf.broker_url = app.conf.result_backend = cluster.url.split(";")[0]
     # The command loads the package through its entry point.
-    worker = wait_for_remote_control(app, start(stock=stock))
+    worker = start(stock=stock)
     run_canvas(app)
     assert all(node.client.keys("celery-task-meta-*") for node in cluster.get_primaries())
     assert worker.end() == 0
@@ -101,7 +100,7 @@ def test_tls_and_an_acl_work(start_cluster, app, map_queues, start, command, tmp
     map_queues(jobs="a")
     app.conf.broker_transport_options["global_keyprefix"] = "shop:"
     app.conf.result_backend_transport_options = {"global_keyprefix": "shop:"}
-    worker = wait_for_remote_control(app, start())
+    worker = start()
     run_canvas(app)
     assert not [each for each in json.loads(command("doctor --json")) if each["is_error"]]
     assert "secret" not in worker.log() + app.backend.as_uri()
@@ -183,7 +182,7 @@ def test_a_limited_job_in_another_partition_than_its_limit_is_kept_with_the_reas
 @pytest.mark.slow
 def test_a_worker_refuses_queues_and_limits_of_other_partitions(cluster, app, map_queues, start):
     map_queues(jobs=["a", "b"], reports="c")
-    worker = wait_for_remote_control(app, start("jobs", "--partition", "a"))
+    worker = start("jobs", "--partition", "a")
     options = {"reply": True, "destination": [worker.name], "timeout": 10}
     [reply] = app.control.add_consumer("reports", **options)
     assert "only the queues of partition a" in reply[worker.name]["error"]
@@ -204,7 +203,7 @@ def test_a_revoke_reaches_a_partition_whose_first_worker_starts_later(
     map_queues(jobs="a", reports="b")
     send("revoked", "reports", task_id="revoked")
     send("kept", "reports")
-    worker = wait_for_remote_control(app, start(pool="solo"))
+    worker = start(pool="solo")
     app.control.revoke("revoked", reply=True, destination=[worker.name], timeout=10)
     start("reports", pool="solo")
     assert log.wait(1) == ["kept"]
@@ -217,7 +216,7 @@ def test_a_revoke_frees_a_unique_key_in_a_partition_without_workers(
 ):
     map_queues(jobs="a", reports="b")
     app.conf.broker_transport_options["global_keyprefix"] = prefix
-    worker = wait_for_remote_control(app, start("reports", pool="solo"))
+    worker = start("reports", pool="solo")
     first = app.tasks["once"].delay("x")
     app.control.revoke(first.id, reply=True, destination=[worker.name], timeout=10)
     assert app.tasks["once"].delay("x").id != first.id
@@ -228,7 +227,7 @@ def test_the_remote_limit_command_reaches_a_partition_without_workers(
     cluster, app, map_queues, start
 ):
     map_queues(jobs="a", reports="b")
-    worker = wait_for_remote_control(app, start(pool="solo"))
+    worker = start(pool="solo")
     arguments = {"name": "limited", "to": 7}
     app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
     assert cluster.get_primary("b").client.exists("{b}:strategies:overrides")
@@ -274,7 +273,7 @@ def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
         "destination": [worker.name],
         "timeout": 10,
     }
-    wait_for_remote_control(app, worker)
+    wait_until(worker.answers_ping, timeout=40)
     app.control.add_consumer("news", exchange="news", routing_key="news", **options)
     news = Queue("news", Exchange("news", "fanout"), routing_key="news")
     wait_until(lambda: send("copy", news) or "copy" in log.read(), interval=0.5)

@@ -12,7 +12,6 @@ from celery.exceptions import NotRegistered, WorkerLostError
 
 from tests.faults.test_kills import get_dead_letter_reasons
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 
 @pytest.fixture
@@ -241,7 +240,7 @@ def test_retrying_coroutines_do_not_delay_time_limits_during_an_outage(
 
 
 def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, start, log):
-    worker = wait_for_remote_control(app, start())
+    worker = start()
     job = app.send_task("hang")
     pid = int(log.wait(1)[0])
     redis.client.delete("unacked", *redis.client.keys("strategies:*"))
@@ -254,7 +253,7 @@ def test_a_job_that_redis_has_forgotten_is_listed_and_terminated(redis, app, sta
 def test_a_dead_child_is_replaced_while_celerys_consumer_cannot_connect(
     app, broker, start, send, log
 ):
-    worker = wait_for_remote_control(app, start())
+    worker = start()
     send("first")
     log.wait(1)
     # The slot, the sidecar and the supervisor keep their connections. The consumer cannot open a new one in time.
@@ -308,7 +307,7 @@ def test_a_retry_that_raises_nothing_keeps_its_position(app, start, send, log):
 
 
 def test_expired_and_revoked_jobs_use_up_no_rate(app, start, log):
-    worker = wait_for_remote_control(app, start())
+    worker = start()
     app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)
     app.send_task("hourly", ("revoked",), task_id="revoked")
     app.send_task("hourly", ("expired",), expires=-1)

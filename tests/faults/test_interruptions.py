@@ -9,7 +9,6 @@ import pytest
 
 from tests.faults.test_kills import get_dead_letter_reasons
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 
 @pytest.fixture
@@ -19,7 +18,6 @@ def start(start_worker):
 
 def test_a_cold_shutdown_may_interrupt_a_call_to_redis(app, broker, start):
     worker = start()
-    wait_for_remote_control(app, worker)
     app.control.broadcast("call_redis_slowly")
     wait_until(lambda: broker.client.info("clients")["blocked_clients"], "the call is in progress")
     worker.end(signal.SIGQUIT)
@@ -34,8 +32,7 @@ def test_a_job_that_a_cold_shutdown_cancels_is_not_reported_as_revoked(app, star
 
 
 def test_terminating_with_sigusr1_raises_the_soft_time_limit(app, start, log, tmp_path):
-    worker = start()
-    wait_for_remote_control(app, worker)
+    start()
     job = app.send_task("tidy")
     wait_until((tmp_path / "started").exists, "the job has started")
     job.revoke(terminate=True, signal="SIGUSR1")

@@ -12,13 +12,11 @@ from redis.exceptions import ResponseError
 from tests.faults.conftest import find_duplicates, wait_until_done
 from tests.support.project import make_app
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 
-@pytest.fixture
-def wait_for_ping(app):
-    """Wait until a worker replies to a remote control ping."""
-    return lambda worker, app=app: wait_for_remote_control(app, worker)
+def wait_for_ping(worker):
+    """Wait until a worker's remote control has reconnected."""
+    wait_until(worker.answers_ping, f"{worker.name} answers", timeout=40)
 
 
 @pytest.fixture
@@ -44,9 +42,7 @@ def jobs(send, log):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "asyncio"])
-def test_restarts_of_redis_neither_lose_nor_repeat_a_job(
-    broker, start_worker, jobs, wait_for_ping, pool
-):
+def test_restarts_of_redis_neither_lose_nor_repeat_a_job(broker, start_worker, jobs, pool):
     worker = start_worker(pool=pool, slots=1 if pool == "solo" else 3)
     for signum in (signal.SIGKILL, signal.SIGTERM, signal.SIGKILL):
         jobs.send()
@@ -68,7 +64,7 @@ def test_retry_during_a_redis_outage_is_not_lost(app, broker, start_worker, log)
 
 
 def test_worker_registers_again_after_redis_loses_its_data(
-    app, start_redis, start_worker, send, log, wait_for_ping
+    app, start_redis, start_worker, send, log
 ):
     broker = start_redis(keep=False)
     app.conf.update(broker_url=broker.url, strategies_fair_share=True)
@@ -84,9 +80,7 @@ def test_worker_registers_again_after_redis_loses_its_data(
     wait_for_ping(worker)
 
 
-def test_worker_waits_while_redis_loads_its_data(
-    app, start_redis, start_worker, jobs, wait_for_ping
-):
+def test_worker_waits_while_redis_loads_its_data(app, start_redis, start_worker, jobs):
     broker = start_redis(
         "--key-load-delay", "5000", "--loading-process-events-interval-bytes", "1024"
     )
@@ -106,7 +100,7 @@ def test_worker_waits_while_redis_loads_its_data(
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
-def test_worker_waits_for_a_frozen_redis(broker, start_worker, jobs, wait_for_ping, pool):
+def test_worker_waits_for_a_frozen_redis(broker, start_worker, jobs, pool):
     worker = start_worker(pool=pool, slots=1 if pool == "solo" else 3)
     jobs.send()
     broker.process.send_signal(signal.SIGSTOP)
@@ -121,9 +115,7 @@ def test_worker_waits_for_a_frozen_redis(broker, start_worker, jobs, wait_for_pi
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
-def test_unresponsive_connections_are_replaced(
-    broker, proxy, start_worker, jobs, wait_for_ping, pool
-):
+def test_unresponsive_connections_are_replaced(broker, proxy, start_worker, jobs, pool):
     worker = start_worker(pool=pool, slots=3, broker_url=proxy.url)
     jobs.send()
     proxy.blackhole()
@@ -133,9 +125,8 @@ def test_unresponsive_connections_are_replaced(
     wait_for_ping(worker)
 
 
-def test_closed_connections_are_replaced_without_leaking(broker, start_worker, jobs, wait_for_ping):
+def test_closed_connections_are_replaced_without_leaking(broker, start_worker, jobs):
     worker = start_worker(slots=3)
-    wait_for_ping(worker)
 
     def count_connections():
         return broker.client.info("clients")["connected_clients"]
@@ -173,15 +164,14 @@ def test_a_full_redis_is_drained(broker, start_worker, jobs, log):
     ],
 )
 def test_a_worker_survives_reconnecting_to_a_server_that_refuses_writes(
-    refuse, accept, app, broker, start_worker, wait_for_ping, send, log
+    refuse, accept, app, broker, start_worker, send, log
 ):
     worker = start_worker()
-    wait_for_ping(worker, app)
     broker.client.execute_command(*refuse.split())
     broker.client.client_kill_filter(_type="pubsub")
     wait_until(lambda: "Trying to reconnect" in worker.log(), "Redis has refused a declaration")
     broker.client.execute_command(*accept.split())
-    wait_for_ping(worker, app)
+    wait_for_ping(worker)
     send("a")
     assert log.wait(1) == ["a"]
 
@@ -216,7 +206,7 @@ def test_scripts_are_reloaded_after_script_flush(broker, start_worker, jobs):
 
 
 def test_failover_that_loses_acknowledgements_repeats_no_job(
-    app, broker, proxy, start_redis, start_worker, log, wait_for_ping
+    app, broker, proxy, start_redis, start_worker, log
 ):
     new = start_redis()
     new.client.replicaof("127.0.0.1", broker.port)
@@ -241,4 +231,4 @@ def test_failover_that_loses_acknowledgements_repeats_no_job(
         # Disconnect the clients, as Sentinel does. Subscribers would not notice the failover otherwise.
         for kind in ("normal", "pubsub"):
             broker.client.execute_command("CLIENT", "KILL", "TYPE", kind)
-        wait_for_ping(worker, new_app)
+        wait_until(lambda: new_app.control.ping([worker.name]), "the worker answers", timeout=40)

@@ -11,7 +11,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 #: Seconds that the server takes to answer, as a remote one would.
 LATENCY = 0.1
@@ -100,7 +99,7 @@ def test_installing_the_package_does_not_hide_the_errors_of_a_stock_worker(start
 
 
 def test_errors_arrive_once_after_task_events_are_toggled(app, start, check_errors):
-    wait_for_remote_control(app, start())
+    start()
     for toggle in (app.control.enable_events, app.control.disable_events):
         assert toggle(reply=True, limit=1, timeout=20)
         check_errors("fail_sync", "fail_async")

@@ -76,8 +76,8 @@ def test_async_tasks_behave_like_synchronous_ones(start_project, log, pool):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "asyncio"])
-def test_soft_limit_cancels_and_hard_limit_abandons_an_async_task(start_project, log, pool):
-    project = start_project(pool)
+def test_soft_limit_cancels_and_hard_limit_abandons_an_async_task(app, shared_worker, log, pool):
+    project = Project(app)
     with pytest.raises(SoftTimeLimitExceeded):
         project.call("slow", 10)
     assert log.wait(2) == ["slow begins", "slow is cancelled"]
@@ -87,10 +87,10 @@ def test_soft_limit_cancels_and_hard_limit_abandons_an_async_task(start_project,
 
 
 @pytest.mark.parametrize("pool", ["prefork", "asyncio"])
-def test_revoke_terminates_a_running_async_task(start_project, log, pool):
-    project = start_project(pool)
+def test_revoke_terminates_a_running_async_task(app, shared_worker, log, pool):
+    project = Project(app)
     result = project.send("sleep", 30)
-    wait_until(lambda: result.id in str(project.app.control.inspect(timeout=0.5).active()))
+    wait_until(lambda: result.id in str(app.control.inspect(limit=1, timeout=20).active()))
     result.revoke(terminate=True)
     with pytest.raises(TaskRevokedError):
         result.get(timeout=10)
@@ -127,6 +127,7 @@ def test_the_cleanup_after_a_hard_limit_sees_its_own_job_and_changes_no_outcome(
         assert f"Ignoring {call} of task {PROJECT}.clean_up_late[first]" in project.worker.log()
 
 
+@pytest.mark.slow
 def test_task_that_blocks_the_event_loop_is_logged(start_project):
     project = start_project("asyncio")
     result = project.send("block_loop", 1.5)

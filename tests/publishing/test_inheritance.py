@@ -17,7 +17,7 @@ pytestmark = pytest.mark.e2e
 PROJECT = "tests.publishing.project"
 
 
-@pytest.fixture(params=["strategies", "prefork"])
+@pytest.fixture(params=["strategies", pytest.param("prefork", marks=pytest.mark.slow)])
 def worker(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Iterator[None]:

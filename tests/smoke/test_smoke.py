@@ -6,11 +6,13 @@ import pytest
 from celery import group
 from pytest_celery import RESULT_TIMEOUT, CeleryTestSetup, CeleryWorkerCluster
 
-from tests.support.waiting import wait_until
-
 
 @pytest.mark.parametrize(
-    "worker_options", [pytest.param({"pool": pool}, id=pool) for pool in ("prefork", "threads")]
+    "worker_options",
+    [
+        pytest.param({"pool": "prefork"}, id="prefork"),
+        pytest.param({"pool": "threads"}, id="threads", marks=pytest.mark.slow),
+    ],
 )
 def test_canvas_returns_its_result(celery_setup: CeleryTestSetup):
     assert celery_setup.ready()
@@ -22,11 +24,11 @@ def test_canvas_returns_its_result(celery_setup: CeleryTestSetup):
 
 def test_worker_replies_to_remote_control(celery_setup: CeleryTestSetup):
     hostname = celery_setup.worker.hostname()
-    # Celery logs "ready" before it subscribes, and a command in between is lost.
-    stats = wait_until(celery_setup.app.control.inspect([hostname]).stats, "the worker replies")
+    stats = celery_setup.app.control.inspect([hostname], timeout=RESULT_TIMEOUT).stats()
     assert "strategies" in stats[hostname]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("worker_options", "order"),
     [
@@ -56,6 +58,7 @@ def test_job_of_a_killed_worker_runs_after_the_restart(celery_setup: CeleryTestS
     assert log.wait(2) == ["interrupted", "interrupted"]
 
 
+@pytest.mark.slow
 def test_broker_restart_neither_loses_nor_repeats_jobs(celery_setup: CeleryTestSetup, send, log):
     send("a b c", "jobs", "late", 0.3)
     log.wait(1)
@@ -64,6 +67,7 @@ def test_broker_restart_neither_loses_nor_repeats_jobs(celery_setup: CeleryTestS
     assert log.wait(7) == ["a", "a done", "b", "b done", "c", "c done", "d"]
 
 
+@pytest.mark.slow
 class TestSingleActiveConsumer:
     @pytest.fixture
     def worker_options(self):

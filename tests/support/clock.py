@@ -6,12 +6,14 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
+from typing import Any
 from unittest.mock import patch
 
 from celery import Celery
 from redis import Redis
 
 from celery_strategies.broker import scripts
+from celery_strategies.broker.connection import RedisConnection
 
 #: The Unix time in microseconds. Each script adds one, because the time of a fetch identifies its delivery.
 KEY = "test clock"
@@ -21,7 +23,7 @@ end)(redis.call('INCR', '{KEY}'))"""
 
 
 class Clock:
-    """The time of ``time.time()``, of an app's countdowns and of the scripts that this process runs.
+    """The time of ``time.time()``, of an app's countdowns and of Redis as this process sees it.
 
     Other processes and the expiry of keys still follow the real time.
     """
@@ -43,12 +45,20 @@ class Clock:
     @contextmanager
     def install(self, app: Celery) -> Iterator[None]:
         """Replace the real time inside the block."""
-        read_source = scripts.read_source
+        read_source, execute = scripts.read_source, RedisConnection.execute
 
         def read_with_clock(name: str) -> str:
             return read_source(name).replace("redis.call('TIME')", READ_KEY)
 
+        def execute_with_clock(connection: RedisConnection, *command: Any) -> Any:
+            if command == ("TIME",):
+                return [
+                    b"%d" % part for part in divmod(int(execute(connection, "GET", KEY)), 10**6)
+                ]
+            return execute(connection, *command)
+
         with (
+            patch.object(RedisConnection, "execute", execute_with_clock),
             patch.object(scripts, "read_source", read_with_clock),
             patch.object(time, "time", self.time),
             patch.object(app, "now", lambda: datetime.fromtimestamp(self.time(), app.timezone)),

@@ -1,7 +1,8 @@
 """A worker in the test's own process, which does nothing until the test tells it to.
 
 It consists of the package's own slots, task runner, app overrides, control handlers and sidecar duties, and uses a real
-Redis and Celery's tracer. It has no child process, thread or event loop, and none of Celery's bootsteps.
+Redis and Celery's tracer. It has no child process and none of Celery's bootsteps. Only an ``async def`` task starts a
+thread, which runs the event loop.
 
 Each job runs in a greenlet. A task that calls :func:`tests.support.waiting.sleep` therefore keeps its slot busy until
 the test calls :meth:`InProcessWorker.finish`.
@@ -9,6 +10,7 @@ the test calls :meth:`InProcessWorker.finish`.
 
 from __future__ import annotations
 
+import math
 import os
 import time
 import uuid
@@ -23,6 +25,7 @@ from celery.utils.collections import AttributeDict
 from celery.worker import state
 from celery.worker.consumer import Consumer
 from greenlet import getcurrent, greenlet
+from kombu.serialization import prepare_accept_content
 
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import WorkerContext
@@ -37,6 +40,7 @@ from celery_strategies.sidecar.main import Sidecar
 from celery_strategies.topics.bus import get_subscription_ranks
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
+from tests.support.clock import Clock
 from tests.support.waiting import suspend_job
 
 
@@ -54,8 +58,13 @@ class MainConsumer(Consumer):
         self.app, self.hostname, self.task_consumer = app, context.info.name, declarer
         self.pool = Mock(app=app, context=context)
         self.controller = Mock(state=state)
-        self.hub = self.event_dispatcher = None
+        self.hub = None
+        self.event_dispatcher = Mock(enabled=False, groups=set())
         self.task_buckets: dict[str, object] = {}
+
+    def call_soon(self, function: Callable[..., object], *args: object, **kwargs: object) -> None:
+        """Call *function* now, since there is no event loop."""
+        function(*args, **kwargs)
 
 
 class InProcessWorker:
@@ -72,12 +81,13 @@ class InProcessWorker:
         self.name = f"{uuid.uuid4().hex[:8]}@test"
         self._jobs: dict[int, greenlet] = {}
         self._cleanup = cleanup = ExitStack()
-        # Celery's tracer looks for tasks in the current app.
+        cleanup.enter_context(patch.object(app, "use_fast_trace_task", True))
         cleanup.callback(current_app.set_current)
         app.set_current()
         app.loader.import_default_modules()
         cleanup.enter_context(override_app(app))
-        connection = cleanup.enter_context(app.connection_for_read())
+        #: Broadcast jobs arrive when the test calls its ``drain_events``.
+        self.connection = connection = cleanup.enter_context(app.connection_for_read())
         settings = load_settings(app.conf)
         settings = replace(settings, ranks={**get_subscription_ranks(app), **settings.ranks})
         self.context = context = ContextWithoutSidecar(
@@ -137,8 +147,15 @@ class InProcessWorker:
         self._resume(slot)
 
     def _resume(self, slot: int) -> bool:
+        # Celery keeps these for its tracer in a global variable, and a test may have several workers.
+        tracer_state = [
+            self.app.tasks,
+            prepare_accept_content(self.app.conf.accept_content),
+            self.name,
+        ]
         try:
-            return bool(self._jobs[slot].switch())
+            with patch("celery.app.trace._localized", tracer_state):
+                return bool(self._jobs[slot].switch())
         finally:
             if self._jobs[slot].dead:
                 del self._jobs[slot]
@@ -153,12 +170,19 @@ class InProcessWorker:
             sidecar.run_duties()
 
     def drain(self) -> None:
-        """Let the idle slots take turns, and run the sidecar whenever they find nothing, until nothing is left to do."""
+        """Run the sidecar and the idle slots in turn, until nothing is left to do at the current time."""
         self.run_sidecar()
         self._run_slots()
         self.run_sidecar()
         while self._run_slots():
             self.run_sidecar()
+
+    def run_for(self, clock: Clock, seconds: float, interval: float = 1) -> None:
+        """Drain now and after each *interval* of the clock. Redis takes a long gap in heartbeats for its own outage."""
+        self.drain()
+        for passed in range(math.ceil(seconds / interval)):
+            clock.advance(min(interval, seconds - passed * interval))
+            self.drain()
 
     def _run_slots(self) -> bool:
         """Let the idle slots take turns until none finds anything to do. Return whether any did."""

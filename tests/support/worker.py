@@ -14,6 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery
+from kombu.exceptions import OperationalError
+from kombu.pidbox import Mailbox
+from redis import RedisError
 
 from tests.support.waiting import wait_until
 
@@ -42,7 +45,7 @@ def project_environment(
     settings = {name: value for name, value in settings.items() if name != "deprecated_settings"}
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
-        "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests/support/without_repl"))),
+        "PYTHONPATH": str(ROOT),
         "TEST_PROJECT": json.dumps({"log_url": log_url, "settings": settings, "stock": stock}),
     }
 
@@ -73,7 +76,7 @@ class Worker:
         script: Run the ``celery`` script, which unlike ``python -m`` leaves *folder* out of ``sys.path``.
         project: The value of ``-A``.
         env: Extra environment variables.
-        wait: Block until the worker is ready.
+        wait: Block until the worker is ready: see :meth:`is_ready`.
     """
 
     def __init__(
@@ -94,6 +97,9 @@ class Worker:
         self.name = f"{uuid.uuid4().hex[:8]}@test"
         self.log_file = folder / f"{self.name}.log"
         self.pool = pool
+        self._settings = settings
+        self._has_answered = False
+        self._ping_timeout = 0.25
         if not stock:
             settings = {"strategies_pool": pool, **settings}
             pool = pool if pool in GREEN_POOLS else "strategies"
@@ -129,10 +135,38 @@ class Worker:
                 raise
 
     def is_ready(self) -> bool:
-        """Return whether the worker has finished starting. Fail if it has exited."""
+        """Return whether the worker has finished starting and has answered a ping. Fail if it has exited.
+
+        Celery logs "ready" before it subscribes to remote control, and a command in between is lost. That line must do
+        for a worker without remote control, for a broker that the test cannot reach, and for a busy solo worker.
+        """
         log = self.log()
         assert self.process.poll() is None, log
-        return " ready.\n" in log
+        if " ready.\n" not in log:
+            return False
+        is_busy = self.pool == "solo" and "] received" in log
+        if is_busy or not self._settings.get("worker_enable_remote_control", True):
+            return True
+        self._has_answered = self._has_answered or self._ping() is not False
+        return self._has_answered
+
+    def answers_ping(self) -> bool:
+        """Return whether remote control works now, for example after a reconnect."""
+        return bool(self._ping())
+
+    def _ping(self) -> bool | None:
+        """Return whether the worker replies, or None if the broker is unusable."""
+        # A ping that is sent too early costs the whole timeout, but a busy machine needs a long one.
+        timeout, self._ping_timeout = self._ping_timeout, min(2 * self._ping_timeout, 2)
+        with Celery(set_as_current=False) as app:
+            app.conf.update(self._settings)
+            try:
+                with app.connection_for_read() as connection:
+                    connection.ensure_connection(max_retries=0)
+                    mailbox = Mailbox(app.conf.control_exchange, "fanout", connection)
+                    return bool(mailbox.call([self.name], "ping", timeout=timeout))
+            except (OperationalError, RedisError):
+                return None
 
     def log(self) -> str:
         """Return the worker's output so far."""
@@ -185,16 +219,3 @@ class Worker:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         self.wait()
-
-
-def wait_for_remote_control(app: Celery, worker: Worker) -> Worker:
-    """Return a worker once it replies. Celery logs "ready" before it subscribes, and a command in between is lost."""
-
-    def ping() -> object:
-        # The test's connection may be broken too.
-        with suppress(*app.connection().connection_errors):
-            return app.control.ping([worker.name], timeout=0.5)
-        return None
-
-    wait_until(ping, f"{worker.name} answers", timeout=40)
-    return worker

@@ -1,4 +1,4 @@
-"""Event delivery from publishers to handlers, on real workers."""
+"""Event delivery from publishers to handlers."""
 
 from __future__ import annotations
 
@@ -62,10 +62,10 @@ def test_workers_consume_handler_queues_by_rank(bus, start, log):
     assert log.wait(5) == [*events, "audit orders.new", "audit refunds"]
 
 
-def test_retry_reruns_only_its_own_handler(bus, start, log):
-    start(pool="threads")
+def test_retry_reruns_only_its_own_handler(bus, make_worker, log):
     bus.publish("orders.new", "retry")
-    assert sorted(log.wait(4)) == [
+    make_worker("").drain()
+    assert sorted(log.read()) == [
         "audit orders.new",
         "billing orders.new",
         *2 * ["mail orders.new"],
@@ -82,16 +82,21 @@ def test_publisher_does_not_need_to_import_handlers(other_bus, start):
     assert [result.result for result in results if result.ready()] == [2]
 
 
-def test_each_handler_runs_once_with_multiple_publishers_and_workers(bus, other_bus, start, log):
-    start(slots=2)
-    start(pool="threads", slots=2)
+def test_each_handler_runs_once_with_multiple_publishers_and_workers(
+    bus, other_bus, make_worker, log
+):
+    workers = [make_worker("", slots=2) for _ in range(2)]
+    bus.declare()
     topics = [f"orders.{number}" for number in range(20)]
     for number, topic in enumerate(topics):
         (bus, other_bus)[number % 2].publish(topic)
+    while sum(worker.step(slot) for worker in workers for slot in range(2)):
+        pass
     handlers = ("audit", "billing", "mail")
-    assert sorted(log.wait(60)) == sorted(f"{one} {topic}" for one in handlers for topic in topics)
+    assert sorted(log.read()) == sorted(f"{one} {topic}" for one in handlers for topic in topics)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", DATA_LOSS_WORKERS.values(), ids=DATA_LOSS_WORKERS)
 def test_subscriptions_are_restored_after_redis_loses_its_data(
     app, other_bus, start, start_redis, log, options
@@ -109,11 +114,10 @@ def test_subscriptions_are_restored_after_redis_loses_its_data(
     assert sorted(log.wait(4)[2:]) == ["audit orders", "mail orders"]
 
 
-def test_event_published_by_a_task_inherits_the_tenant(app, bus, start, redis):
+def test_event_published_by_a_task_inherits_the_tenant(app, bus, make_worker, redis):
     app.conf.strategies_fair_share = True
     bus.publish("relay", headers={"fair_key": "acme"})
-    start("relay")
-    wait_until(lambda: redis.client.llen("audit") == 2, "both events are in the audit queue")
+    make_worker("relay").drain()
     messages = map(json.loads, redis.client.lrange("audit", 0, -1))
     assert [message["headers"]["fair_key"] for message in messages] == ["acme", "acme"]
 
@@ -132,7 +136,7 @@ def test_latest_declaration_replaces_a_subscription(bus, other_bus, redis):
     assert redis.client.hkeys("strategies:subscriptions") == ["billing", "mail", "relay"]
 
 
-def test_tenants_share_events_fairly(app, bus, start, log, redis):
+def test_tenants_share_events_fairly(app, bus, make_worker, log, redis):
     fair = {
         "strategies_fair_share": True,
         "strategies_event_fair_share": "tests.topics.project:get_tenant",
@@ -141,9 +145,9 @@ def test_tenants_share_events_fairly(app, bus, start, log, redis):
     for tenant in "aaabb":
         bus.publish(f"users.{tenant}", {"tenant": tenant})
     bus.publish("users.unknown")  # The function expects a payload.
-    start("audit")
+    make_worker("audit").drain()
     tenants = ["a", "b", "unknown", "a", "b", "a"]
-    assert log.wait(6) == [f"audit users.{tenant}" for tenant in tenants]
+    assert log.read() == [f"audit users.{tenant}" for tenant in tenants]
 
 
 def test_strict_mode_raises_for_an_invalid_event_tenant(app, bus):
@@ -169,10 +173,11 @@ def test_invalid_pattern_is_rejected(bus):
             bus.on(pattern, queue="one")
 
 
-def test_queues_bound_to_a_topic_exchange_are_consumed(app, start_worker, log):
+def test_queues_bound_to_a_topic_exchange_are_consumed(app, make_worker, log):
     news = {"exchange": "news", "exchange_type": "topic", "routing_key": "eu.#"}
-    start_worker("europe", task_queues={"europe": news})
+    worker = make_worker("europe", task_queues={"europe": news})
     for topic in ("eu.de", "us.ny", "eu.fr"):
         exchange = Exchange("news", type="topic")
         app.send_task("work", [topic], exchange="news", routing_key=topic, declare=[exchange])
-    assert log.wait(2) == ["eu.de", "eu.fr"]
+    worker.drain()
+    assert log.read() == ["eu.de", "eu.fr"]

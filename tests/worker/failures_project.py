@@ -1,12 +1,10 @@
-"""Tasks that fail in every way. Some succeed once the file ``fixed`` exists."""
+"""Tasks that fail in every way."""
 
 from __future__ import annotations
 
 import os
 import signal
 import time
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from celery.exceptions import Ignore, Reject
 
@@ -47,44 +45,11 @@ def crash():
 
 
 @app.task(name="secret", keep_failed=False)
-def secret(password, seconds=0):
+def secret(password):
     write("secret")
-    time.sleep(seconds)
     raise ValueError
 
 
 @app.task(name="secret_reject", keep_failed=False)
 def secret_reject():
     raise Reject(ValueError(), requeue=False)
-
-
-@app.task(name="flaky", ignore_result=False)
-def flaky(number):
-    if not Path("fixed").exists():
-        raise ConnectionRefusedError
-    return number
-
-
-@app.task(name="note", ignore_result=False)
-def note(value):
-    write(str(value))
-
-
-@app.task(name="retry_from_thread", bind=True)
-def retry_from_thread(self):
-    def retry(request):
-        self.request_stack.push(request)
-        self.retry(countdown=0.1, throw=False)
-
-    write(f"try {self.request.retries}")
-    if not self.request.retries:
-        with ThreadPoolExecutor(1) as executor:
-            executor.submit(retry, self.request).result()
-
-
-@app.task(name="fail_then_hang", ignore_result=False)
-def fail_then_hang():
-    if not Path("fixed").exists():
-        raise ValueError
-    write("hanging")
-    time.sleep(60)

@@ -14,6 +14,7 @@ import redis
 
 from celery_strategies import Backoff, debounce, limit, unique
 from tests.support import project
+from tests.support.waiting import sleep
 
 
 def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a branch.
@@ -33,7 +34,7 @@ def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a 
     @unique()
     def until_start(name):
         write(name)
-        wait_for_gate()
+        sleep(60)
 
     @task("until_end", bind=True)
     @unique(until="end")
@@ -56,9 +57,16 @@ def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a 
     @task("draft")
     @debounce(2, key=lambda text: 1)
     async def draft(text):
-        write(f"{text} {time.time()}")
+        write(text)
         await asyncio.to_thread(wait_for_gate)
         write(f"{text} done")
+        return text
+
+    @task("edit")
+    @debounce(2, key=lambda text: 1)
+    def edit(text):
+        write(text)
+        sleep(60)
         return text
 
     @task("bounded")
@@ -87,18 +95,14 @@ def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a 
     def outer():
         return inner.apply().state
 
-    def wait_for_second_attempt():
-        while client.llen(project.LOG) < 2:
-            time.sleep(0.01)
-
     @task("overlap", bind=True)
     def overlap(self):
         """Back off in a retry that has started before the first attempt has ended."""
         if (attempt := write("attempt")) == 1:
             self.retry(countdown=0, throw=False)
-            wait_for_second_attempt()
+            sleep(60)
         elif attempt == 2:
-            wait_for_gate()
+            sleep(60)
             raise RateLimitedError({"Retry-After": 0})
         return attempt
 
@@ -120,7 +124,7 @@ def register_tasks(app, log_url):  # noqa: C901  # Each nested task counts as a 
     @task("complete")
     @limit(rate="100/s", burst=20, cost=lambda name, tokens: tokens)
     def complete(name, tokens):
-        write(f"{name} {tokens} {time.time()}")
+        write(f"{name} {tokens}")
 
 
 if "TEST_PROJECT" in os.environ:

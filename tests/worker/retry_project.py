@@ -1,4 +1,4 @@
-"""Tasks whose retries stay in their ordered sequence, or leave it."""
+"""Tasks that are retried although their process is killed."""
 
 from __future__ import annotations
 
@@ -6,20 +6,7 @@ import os
 import signal
 import time
 
-from kombu import Exchange, Queue
-
 from tests.support.project import app, write
-
-if app.conf.get("uses_topics"):
-    app.conf.task_queues = [Queue("jobs", Exchange("topics", "topic"), "jobs.#")]
-
-
-@app.task(name="retry_with", bind=True)
-def retry_with(task, name, options):
-    """Retry once, with these options."""
-    write(f"{name} again" if task.request.retries else name)
-    if not task.request.retries:
-        raise task.retry(**options)
 
 
 @app.task(name="crash_once", bind=True, retry_on_worker_lost=True, default_retry_delay=0.2)

@@ -26,6 +26,7 @@ def send_to(app, server, names):
             app.tasks["work"].apply_async((name,), producer=producer)
 
 
+@pytest.mark.slow
 def test_priorities_work_with_a_custom_separator(app, start_worker, stock, send, log):
     app.conf.broker_transport_options = {**NAMES, "priority_steps": list(range(12))}
     for priority in (9, 4, 1, 0):
@@ -47,12 +48,14 @@ def test_a_dead_workers_job_returns_through_the_custom_keys(
     assert "eu:mail" in command("status")
 
 
+@pytest.mark.slow
 def test_a_queue_with_the_name_of_a_priority_list_is_refused(start_worker):
     worker = start_worker("shard,shard:3", broker_transport_options={"sep": ":"}, wait=False)
     assert worker.wait() == 1
     assert "makes queue 'shard:3' the list for priority 3 of queue 'shard'" in worker.log()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("password", [None, "secret"])
 def test_a_server_without_resp3_is_polled(
     start_redis, app, start_worker, send, log, command, password
@@ -79,6 +82,7 @@ def test_a_server_without_resp3_is_polled(
     assert "Cannot fetch" not in worker.log()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "has_remote_control"), [("prefork", True), ("prefork", False), ("gevent", True)]
 )
@@ -105,6 +109,7 @@ def test_all_parts_of_a_worker_follow_its_failover(
     assert (first.client.llen("jobs"), first.client.exists("strategies:workers")) == (1, 0)
 
 
+@pytest.mark.slow
 def test_reconnecting_remote_control_leaves_the_slots_on_their_healthy_server(
     start_redis, app, start_worker, log
 ):
@@ -142,6 +147,7 @@ def test_events_go_to_the_write_url_and_jobs_come_from_the_read_url(
     assert log.wait(1) == ["a"]
 
 
+@pytest.mark.slow
 def test_events_use_the_database_of_the_selected_server(start_redis, app, start_worker, log):
     down, up = start_redis(keep=False), start_redis(keep=False)
     down.stop()
@@ -153,6 +159,7 @@ def test_events_use_the_database_of_the_selected_server(start_redis, app, start_
         assert wait_until(events.get_message, "an event arrives")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "is_refused"), [("lambda *_: None", False), ("{'secret': lambda: 1}", True)]
 )

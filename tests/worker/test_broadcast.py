@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import pytest
 from kombu import Exchange, Queue
 
 from tests.support.waiting import wait_until
+from tests.worker.broadcast_project import configure
 
 
 @pytest.fixture
@@ -21,6 +23,27 @@ def start(start_worker, redis):
         return worker
 
     return start
+
+
+@pytest.fixture
+def worker(app, redis, make_worker):
+    """An in-process worker that has subscribed to both exchanges."""
+    configure(app, redis.url)
+    worker = make_worker("")
+
+    def has_subscribed():
+        with suppress(TimeoutError):  # Kombu subscribes when it first waits.
+            worker.connection.drain_events(timeout=0.001)
+        return redis.client.pubsub_numpat() == 2
+
+    wait_until(has_subscribed)
+    return worker
+
+
+def receive(worker):
+    """Let an in-process worker take one broadcast from its subscription, and run what it can."""
+    worker.connection.drain_events(timeout=20)
+    worker.drain()
 
 
 def count_subscribers(redis, exchange):
@@ -37,6 +60,7 @@ def announce(app):
     return announce
 
 
+@pytest.mark.slow
 def test_every_worker_runs_a_broadcast_once_even_if_it_is_busy(start, stock, send, announce, log):
     workers = [start(stock=stock), start(stock=stock)]
     send("busy", "jobs", "work", 2)
@@ -61,65 +85,66 @@ def test_broadcasts_resume_after_a_lost_connection(redis, start, announce, log, 
     assert log.wait(1) == [f"a on {worker.name}"]
 
 
+@pytest.mark.slow
 def test_every_worker_has_its_own_rate_limit_for_broadcasts(start, stock, announce, log):
     workers = [start(stock=stock, task_default_rate_limit="1/h") for _ in range(2)]
     announce("a")
     assert set(log.wait(2)) == {f"a on {worker.name}" for worker in workers}
 
 
-def test_a_broadcast_goes_before_the_backlog(redis, start, send, announce, log):
-    worker = start()
-    send("busy", "jobs", "work", 1.5)
+def test_a_broadcast_goes_before_the_backlog(worker, send, announce, log):
+    send("busy", "jobs", "work", 60)
     send("waiting")
-    log.wait(1)
+    worker.drain()
     announce("a")
-    assert log.wait(3) == ["busy", f"a on {worker.name}", "waiting"]
+    receive(worker)
+    worker.finish()
+    worker.drain()
+    assert log.read() == ["busy", f"a on {worker.name}", "waiting"]
 
 
-def test_a_cancelled_consumer_gets_no_broadcast(redis, app, start, announce, log):
-    worker = start()
-    app.control.cancel_consumer("shared")
+def test_a_cancelled_consumer_gets_no_broadcast(redis, worker, announce, log):
+    worker.control("cancel_consumer", queue="shared")
     wait_until(lambda: not count_subscribers(redis, "shared"), "the worker has unsubscribed")
     announce("a", "shared")
     announce("b", "unique")
-    assert log.wait(1) == [f"b on {worker.name}"]
+    receive(worker)
+    assert log.read() == [f"b on {worker.name}"]
 
 
 @pytest.mark.parametrize("crashes", [False, True], ids=["shutdown", "crash"])
 def test_the_copies_of_a_worker_are_deleted_with_it(
-    redis, start, start_worker, announce, log, crashes
+    redis, clock, worker, make_worker, announce, log, crashes
 ):
-    worker = start(strategies_stale_after=3)
-    announce("now")
-    announce("later", countdown=3600)
-    wait_until(lambda: redis.client.keys("*broadcast@*scheduled"), "the copy is scheduled")
-    log.wait(1)
+    for countdown in (None, 3600):
+        announce("a", countdown=countdown)
+        receive(worker)
+    assert len(log.read()) == len(redis.client.keys("*broadcast@*scheduled")) == 1
     if crashes:
-        wait_until(lambda: not redis.client.exists("unacked"), "the first copy is acked")
-        worker.crash()
-        start_worker()
+        worker.die()
+        make_worker().run_for(clock, 11)
     else:
-        worker.end()
-    wait_until(lambda: not redis.client.keys("*broadcast@*"), "no key of the queue remains")
+        worker.stop()
+    assert not redis.client.keys("*broadcast@*")
     assert not redis.client.hkeys("strategies:queues")
 
 
-def test_a_broadcast_that_cannot_be_stored_is_logged(redis, app, start, announce, log):
-    worker = start()
-    [stats] = app.control.inspect(limit=1, timeout=10).stats().values()
-    key = stats["strategies"]["queues"][0]
+def test_a_broadcast_that_cannot_be_stored_is_logged(redis, worker, announce, log, caplog):
+    key = next(iter(worker.context.queues)).name
     redis.client.set(key, "in the way")
     announce("lost")
-    worker.wait_for_line("Dropping a broadcast message that cannot be stored: WRONGTYPE")
+    worker.connection.drain_events(timeout=20)
+    assert "Dropping a broadcast message that cannot be stored: WRONGTYPE" in caplog.text
     redis.client.delete(key)
     announce("next")
-    assert log.wait(1) == [f"next on {worker.name}"]
+    receive(worker)
+    assert log.read() == [f"next on {worker.name}"]
 
 
-def test_a_broadcast_that_needs_a_stock_worker_is_dropped_with_an_error(redis, app, start):
-    worker = start()
+def test_a_broadcast_that_needs_a_stock_worker_is_dropped_with_an_error(redis, app, worker, caplog):
     queue = Queue("shared", Exchange("shared", type="fanout"), routing_key="jobs")
     app.send_task("batched", queue=queue, ignore_result=True)
-    worker.wait_for_line("Dropping a broadcast job of task batched")
-    wait_until(lambda: not redis.client.exists("unacked"), "the job is acked")
+    receive(worker)
+    assert "Dropping a broadcast job of task batched" in caplog.text
+    assert not redis.client.exists("unacked")
     assert not redis.client.keys("*scheduled")

@@ -12,6 +12,7 @@ BASE_CONNECTIONS = 6
 MAX_POOL_SIZE = 32
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "slots", "connections"),
     [

@@ -63,6 +63,7 @@ def test_a_credential_provider_may_depend_on_the_app(server, rotate, start, send
     assert "sidecar process exited" not in worker.log()
 
 
+@pytest.mark.slow
 def test_bindings_are_restored_although_the_provider_has_failed(server, rotate, start, tmp_path):
     worker = start(worker_enable_remote_control=False)
     wait_for_sidecar(server)
@@ -73,6 +74,7 @@ def test_bindings_are_restored_although_the_provider_has_failed(server, rotate, 
     wait_until(lambda: server.client.exists("_kombu.binding.jobs"), "the binding is restored")
 
 
+@pytest.mark.slow
 def test_a_child_is_replaced_while_the_provider_hangs(server, rotate, start, send, log, tmp_path):
     worker = start()
     sidecar = wait_for_sidecar(server)
@@ -93,6 +95,7 @@ def test_the_sidecar_gets_credentials_while_a_job_blocks_gevent(server, rotate, 
     wait_for_sidecar(server)
 
 
+@pytest.mark.slow
 def test_a_provider_may_share_a_lock_with_the_jobs_of_an_eventlet_worker(
     server, rotate, start, app, send, log
 ):

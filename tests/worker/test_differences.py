@@ -110,19 +110,20 @@ def test_jobs_with_their_own_strategy_stay_queued_for_a_stock_worker(
 
 
 def test_a_worker_warns_once_about_a_producer_that_has_not_loaded_the_package(
-    redis, app, start_worker, send, log
+    redis, app, make_worker, send, log, caplog
 ):
     unaware = make_app(redis.url, {"broker_url": redis.url})
     app.conf.strategies_fair_share = f"{__name__}.get_tenant"
-    worker = start_worker(slots=2)
+    worker = make_worker(slots=2)
     send("a")
-    log.wait(1)
-    assert "has not loaded celery_strategies" not in worker.log()
+    worker.drain()
+    assert "has not loaded celery_strategies" not in caplog.text
     with unaware:
         for name in "bcd":
             unaware.send_task("work", (name,))
-    log.wait(4)
-    assert worker.log().count("Add `import celery_strategies` where the app is created") == 1
+    worker.drain()
+    assert len(log.read()) == 4
+    assert caplog.text.count("Add `import celery_strategies` where the app is created") == 1
 
 
 def test_async_tasks_in_a_green_pool_are_reported(app):

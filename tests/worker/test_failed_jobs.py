@@ -1,16 +1,18 @@
-"""Real workers keep failed jobs, run them again after a retry, and honour the pause of a task."""
+"""Workers keep failed jobs, run them again after a retry, and honour the pause of a task."""
 
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 import pytest
 from celery import chord
 
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect, iter_audit_log
 from celery_strategies.admin.snapshot import INDEFINITELY
-from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
+from tests.support.project import LOG
+from tests.support.waiting import sleep, wait_until
 
 PROJECT = "tests.worker.failures_project"
 FAILED = JobSelector(states=["failed"])
@@ -20,6 +22,31 @@ FAILED = JobSelector(states=["failed"])
 def jobs(app):
     with connect(app) as store:
         yield Jobs(app, store)
+
+
+@pytest.fixture
+def fixed(app, redis):
+    """Register tasks that fail until the returned event is set."""
+    fixed = Event()
+
+    @app.task(name="flaky", shared=False, ignore_result=False)
+    def flaky(number):
+        if not fixed.is_set():
+            raise ConnectionRefusedError
+        return number
+
+    @app.task(name="fail_then_hang", shared=False, ignore_result=False)
+    def fail_then_hang():
+        if not fixed.is_set():
+            raise ValueError
+        redis.client.rpush(LOG, "hanging")
+        sleep(60)
+
+    @app.task(name="note", shared=False, ignore_result=False)
+    def note(value):
+        redis.client.rpush(LOG, str(value))
+
+    return fixed
 
 
 def wait_for_attempts(jobs, count):
@@ -64,125 +91,145 @@ def test_every_kind_of_failure_is_kept_once(app, jobs, start_worker, pool):
     assert "[99,000 characters omitted]" in failures["late_error"].reason
 
 
+@pytest.mark.slow
 def test_the_last_job_of_a_recycled_child_is_counted(jobs, send, start_worker):
     send("a b")
     start_worker("jobs", "--max-tasks-per-child=1")
     assert wait_for_attempts(jobs, 2).succeeded == 2
 
 
-def test_a_task_that_opts_out_is_not_kept_after_its_worker_has_died(app, redis, start_worker, log):
-    result = app.send_task("secret", ("hunter2", 60))
-    first = start_worker(project=PROJECT, task_store_errors_even_if_ignored=True)
-    log.wait(1)
-    first.process.kill()
-    start_worker(project=PROJECT, task_store_errors_even_if_ignored=True)
-    wait_until(lambda: result.state == "FAILURE", "the failure is reported")
-    wait_until(lambda: not redis.client.xlen("strategies:{jobs}:dead"), "the message is deleted")
+def test_a_task_that_opts_out_is_not_kept_after_its_worker_has_died(app, redis, clock, make_worker):
+    @app.task(shared=False, keep_failed=False, ignore_result=False)
+    def secret(password):
+        sleep(60)
+
+    result = secret.delay("hunter2")
+    first, second = make_worker(), make_worker()
+    first.drain()
+    first.die()
+    second.run_for(clock, 11)
+    assert result.state == "FAILURE"
+    assert not redis.client.xlen("strategies:{jobs}:dead")
 
 
 def test_a_retry_replaces_the_result_and_continues_a_chain_but_not_a_chord(
-    app, jobs, start_worker, log, tmp_path
+    app, jobs, make_worker, log, fixed
 ):
     flaky, note = app.signature("flaky"), app.signature("note")
     last = (flaky.clone((1,)) | note.clone()).delay()
     body = chord([flaky.clone((2,)), app.signature("add", (1, 1))], note.clone(), app=app).delay()
     member = body.parent.results[0]
-    start_worker(project=PROJECT)
-    wait_for_attempts(jobs, 3)
+    worker = make_worker()
+    worker.drain()
+    assert wait_for_attempts(jobs, 3).attempts == 3
     assert [result.state for result in (last.parent, member, body)] == ["FAILURE"] * 3
-    (tmp_path / "fixed").touch()
+    fixed.set()
     assert jobs.retry(FAILED).changed == 2
-    wait_for_attempts(jobs, 6)
+    worker.drain()
+    assert wait_for_attempts(jobs, 6).attempts == 6
     states = [app.backend.get_state(result.id) for result in (last.parent, last, member, body)]
     assert (states, log.read()) == (["SUCCESS", "SUCCESS", "SUCCESS", "FAILURE"], ["1"])
     assert jobs.list().jobs == []
 
 
 def test_a_retried_job_whose_worker_dies_runs_its_errback_again(
-    app, jobs, start_worker, log, tmp_path
+    app, clock, jobs, make_worker, log, fixed
 ):
     app.send_task("fail_then_hang", link_error=app.signature("note", ("errback",), immutable=True))
-    first = start_worker(project=PROJECT)
-    log.wait(1)
-    wait_for_attempts(jobs, 1)
-    (tmp_path / "fixed").touch()
+    first, second = make_worker(), make_worker()
+    first.drain()
+    fixed.set()
     jobs.retry(FAILED)
-    log.wait(2)
-    first.process.kill()
-    start_worker(project=PROJECT)
-    assert log.wait(3) == ["errback", "hanging", "errback"]
+    first.drain()
+    first.die()
+    second.run_for(clock, 11)
+    assert log.read() == ["errback", "hanging", "errback"]
 
 
-def test_a_retry_from_a_thread_of_the_task_keeps_its_position(app, start_worker, log):
+def test_a_retry_from_a_thread_of_the_task_keeps_its_position(app, redis, clock, make_worker, log):
+    @app.task(shared=False, bind=True)
+    def retry_from_thread(self):
+        def retry(request):
+            self.request_stack.push(request)
+            self.retry(countdown=0.1, throw=False)
+
+        redis.client.rpush(LOG, f"try {self.request.retries}")
+        if not self.request.retries:
+            with ThreadPoolExecutor(1) as executor:
+                executor.submit(retry, self.request).result()
+
     app.conf.strategies_group_mode = "fifo"
-    app.send_task("retry_from_thread", headers={"group_key": "acme"})
-    app.send_task("note", ("second",), headers={"group_key": "acme"})
-    start_worker(project=PROJECT, strategies_group_mode="fifo")
-    assert log.wait(3) == ["try 0", "try 1", "second"]
+    retry_from_thread.apply_async(headers={"group_key": "acme"})
+    app.send_task("work", ("second",), headers={"group_key": "acme"})
+    make_worker().run_for(clock, 1)
+    assert log.read() == ["try 0", "try 1", "second"]
 
 
 def test_a_moved_job_is_retried_in_its_new_queue_and_a_scheduled_one_runs_now(
-    jobs, send, start_worker, log, command
+    clock, send, make_worker, log, command
 ):
     send("a", "jobs", "again", 1, countdown=3600)
     command("jobs move --to other --create -f")
-    start_worker("other")
-    wait_until(lambda: "scheduled" in command("jobs list"), "the job is scheduled")
+    worker = make_worker("other")
+    worker.drain()
+    assert "scheduled" in command("jobs list")
     assert command("jobs run-now -f") == "1 job made due\n"
-    assert log.wait(2) == ["a", "a"]
+    worker.run_for(clock, 1)
+    assert log.read() == ["a", "a"]
 
 
-def test_a_paused_task_blocks_no_other_and_keeps_its_order(send, start_worker, log, command):
-    start_worker("jobs,alerts")
+def test_a_paused_task_blocks_no_other_and_keeps_its_order(send, make_worker, log, command):
+    worker = make_worker("jobs,alerts")
     assert command("pause --task late") == "task late is paused indefinitely\n"
     send("a b", "jobs", "late")
     send("c", "alerts", "late", task_id="c")
     send("d")
-    assert log.wait(1) == ["d"]
-    wait_until(
-        lambda: json.loads(command("tasks --json"))["late"]["paused"] == 3, "the jobs are set aside"
-    )
+    worker.drain()
+    assert log.read() == ["d"]
+    assert json.loads(command("tasks --json"))["late"]["paused"] == 3
     assert json.loads(command("status --json"))["queues"]["jobs"]["paused"] == 2
     assert "pause: task late is paused indefinitely" in command("explain c")
     command("resume --task late")
-    started = [entry for entry in log.wait(7)[1:] if len(entry) == 1]
+    worker.drain()
+    started = [entry for entry in log.read()[1:] if len(entry) == 1]
     assert (sorted(started), started.index("a") < started.index("b")) == (["a", "b", "c"], True)
 
 
-def test_a_pause_neither_fails_an_unusual_job_nor_an_unknown_task(redis, jobs, start_worker, log):
+def test_a_pause_neither_fails_an_unusual_job_nor_an_unknown_task(redis, jobs, make_worker, log):
     for task in ("work", "unreleased"):
         jobs.store.pause_task(task, INDEFINITELY)
         body = json.dumps({"task": task, "id": task, "args": ["a"]})  # Protocol 1, without kwargs.
         properties = {"delivery_info": {"exchange": "", "routing_key": "jobs"}}
         envelope = {"body": body, "content-type": "application/json", "properties": properties}
         redis.client.lpush("jobs", json.dumps(envelope))
-    start_worker(strategies_unknown_task_grace=0)
-    wait_until(
-        lambda: len(jobs.list(JobSelector(states=["paused"])).jobs) == 2, "both are set aside"
-    )
+    worker = make_worker(strategies_unknown_task_grace=0)
+    worker.drain()
+    assert len(jobs.list(JobSelector(states=["paused"])).jobs) == 2
     jobs.store.resume_task("work")
-    assert log.wait(1) == ["a"]
+    worker.drain()
+    assert log.read() == ["a"]
 
 
-def test_the_pause_of_a_task_ends_by_itself(send, start_worker, log, command):
-    start_worker()
+def test_the_pause_of_a_task_ends_by_itself(clock, send, make_worker, log, command):
+    worker = make_worker()
     command("pause --task late --for 3s")
     send("a", "jobs", "late")
-    assert log.wait(2) == ["a", "a done"]
+    worker.run_for(clock, 2.9)
+    assert log.read() == []
+    worker.run_for(clock, 0.2)
+    assert log.read() == ["a", "a done"]
 
 
-def test_remote_control_is_audited_once_for_all_workers(app, jobs, start_worker):
-    workers = [start_worker(pool="solo", wait=False) for _ in range(2)]
-    for worker in workers:
-        wait_until(worker.is_ready, timeout=90)
-        wait_for_remote_control(app, worker)
+def test_remote_control_is_audited_once_for_all_workers(jobs, make_worker):
+    workers = [make_worker(), make_worker()]
     for command, arguments in (
         ("enable_events", {}),
         ("limit", {"to": 0}),
         ("limit", {"queue": "jobs", "to": 2}),
         *[("revoke", {"task_id": "a"})] * 2,
     ):
-        assert len(app.control.broadcast(command, arguments, reply=True, limit=2, timeout=20)) == 2
+        for worker in workers:
+            assert worker.control(command, **arguments)
     entries = [(each.interface, each.action, each.details) for each in iter_audit_log(jobs.store)]
     assert sorted(entries) == [
         ("remote control", "limit", {"queue": "jobs", "to": 2}),
@@ -190,12 +237,12 @@ def test_remote_control_is_audited_once_for_all_workers(app, jobs, start_worker)
     ]
 
 
-@pytest.mark.slow
-def test_a_worker_logs_a_starving_queue(redis, send, start_worker):
+def test_a_worker_logs_a_starving_queue(clock, send, make_worker, caplog):
     send("urgent", "alerts", "work", 600)
     send("a")
-    worker = start_worker("alerts,jobs")
-    key = "strategies:{jobs}:state"
-    wait_until(lambda: redis.client.hexists(key, "next_job_since"), "the worker has seen the job")
-    redis.client.hincrby(key, "next_job_since", -60_000)
-    worker.wait_for_line("serves alerts first. Start a worker with -Q jobs")
+    worker = make_worker("alerts,jobs", strategies_stale_after=120)
+    worker.drain()
+    assert "starving" not in caplog.text
+    clock.advance(61)
+    worker.run_sidecar()
+    assert "serves alerts first. Start a worker with -Q jobs" in caplog.text

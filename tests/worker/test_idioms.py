@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
+from functools import partial
 from uuid import uuid4
 
 import pytest
 
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
+
+PROJECT = "tests.worker.idioms_project"
 
 
 @pytest.fixture
-def start(app, start_worker):
-    def start(**options):
-        worker = start_worker(project="tests.worker.idioms_project", **options)
-        return wait_for_remote_control(app, worker) if options.get("wait", True) else worker
-
-    return start
+def start(start_worker):
+    return partial(start_worker, project=PROJECT)
 
 
 def call(app, command, **arguments):
@@ -27,11 +25,10 @@ def call(app, command, **arguments):
     assert list(reply.values()) == ["done"]
 
 
-def test_headers_and_task_ids_keep_their_types(app, start, stock, log):
+def test_headers_and_task_ids_keep_their_types(app, shared_worker, stock, log):
     task_id = uuid4()
     headers = {"user": uuid4(), "at": datetime.now(timezone.utc), "price": Decimal("1.5")}
     app.send_task("describe_request", task_id=task_id, headers=headers, ignore_result=True)
-    start(stock=stock)
     assert log.wait(1) == [repr([task_id, headers])]
 
 
@@ -46,9 +43,8 @@ def test_a_lost_job_whose_id_is_a_uuid_takes_the_failure_path(app, start, log, p
     assert log.wait(1) == [f"{task_id!r} WorkerLostError"]
 
 
-def test_a_uuid_can_be_revoked_and_explained(redis, app, start, send, log, command):
+def test_a_uuid_can_be_revoked_and_explained(redis, app, shared_worker, send, log, command):
     revoked, scheduled = uuid4(), uuid4()
-    start()
     app.control.revoke(revoked, reply=True, limit=1, timeout=20)
     assert redis.client.zscore("strategies:revoked", str(revoked))
     send("revoked", task_id=revoked)
@@ -65,14 +61,14 @@ def test_no_job_starts_before_the_receivers_of_worker_ready_return(start, stock,
     assert log.wait(2) == ["prepared", "a"]
 
 
-def test_a_custom_command_can_revoke_a_job(app, start, stock, send, log):
-    start(stock=stock)
+def test_a_custom_command_can_revoke_a_job(app, shared_worker, stock, send, log):
     call(app, "revoke_quietly", task_id="unwanted")
     send("revoked", task_id="unwanted")
     send("last")
     assert log.wait(1) == ["last"]
 
 
+@pytest.mark.slow
 def test_a_custom_command_can_register_a_task(app, start, stock, log):
     start(stock=stock, pool="threads", strategies_unknown_task_grace=0)
     call(app, "register_task")
@@ -80,6 +76,7 @@ def test_a_custom_command_can_register_a_task(app, start, stock, log):
     assert log.wait(1) == ["a"]
 
 
+@pytest.mark.slow
 def test_a_job_can_shut_down_its_solo_worker(redis, app, start, stock, send, log):
     app.tasks["work"].delay("shut down")
     send("next")
@@ -89,6 +86,7 @@ def test_a_job_can_shut_down_its_solo_worker(redis, app, start, stock, send, log
     assert (log.read(), redis.client.llen("jobs")) == (["shut down"], 1)
 
 
+@pytest.mark.slow
 def test_a_base_exception_in_a_greenlet_fails_only_its_job(app, start, send, log):
     result = app.send_task("interrupt")
     worker = start(pool="gevent")
@@ -98,6 +96,7 @@ def test_a_base_exception_in_a_greenlet_fails_only_its_job(app, start, send, log
     assert worker.end() == 0
 
 
+@pytest.mark.slow
 def test_a_receiver_of_worker_ready_can_revoke_a_job(start, stock, send, log):
     send("revoked", task_id="revoked at startup")
     send("last")
@@ -105,8 +104,7 @@ def test_a_receiver_of_worker_ready_can_revoke_a_job(start, stock, send, log):
     assert log.wait(1) == ["last"]
 
 
-def test_a_custom_command_can_change_a_rate_limit(app, start, stock, send, log):
-    start(stock=stock)
+def test_a_custom_command_can_change_a_rate_limit(app, shared_worker, stock, send, log):
     call(app, "slow_down")
     send("first second", task="stamp")
     send("last")
@@ -114,40 +112,42 @@ def test_a_custom_command_can_change_a_rate_limit(app, start, stock, send, log):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_a_base_class_can_run_coroutines_itself(app, start, stock, pool):
-    start(stock=stock, pool=pool)
+def test_a_base_class_can_run_coroutines_itself(app, shared_worker, stock, pool):
     assert app.send_task("own loop").get(timeout=20) == 42
 
 
-def test_a_coroutine_that_a_base_class_returns_fails_the_job(app, start, log):
-    start()
+def test_a_coroutine_that_a_base_class_returns_fails_the_job(app, shared_worker, log):
     error = app.send_task("never awaited").get(timeout=20, propagate=False)
     assert "Set awaited_by_worker = True" in str(error)
     assert log.read() == []
 
 
+@pytest.mark.slow
 def test_a_gevent_job_can_catch_its_time_limit(app, start, stock):
     start(stock=stock, pool="gevent")
     assert app.send_task("catch_timeout").get(timeout=20) == "Timeout"
 
 
-def test_the_eta_in_the_body_of_a_hybrid_message_is_honoured(app, start, stock, send, log):
+def test_the_eta_in_the_body_of_a_hybrid_message_is_honoured(app, shared_worker, stock, send, log):
     eta = datetime.now(timezone.utc) + timedelta(hours=1)
     body = {"task": "work", "id": "hybrid", "args": ["early"], "kwargs": {}, "eta": eta.isoformat()}
     with app.producer_or_acquire() as producer:
         producer.publish(body, routing_key="jobs", headers={"task": "work", "id": "hybrid"})
     send("last")
-    start(stock=stock)
     assert log.wait(1) == ["last"]
 
 
-def test_a_command_can_be_called_by_its_alias(app, start, stock):
-    worker = start(stock=stock)
-    assert app.control.broadcast("dump_active", reply=True, limit=1, timeout=20) == [
-        {worker.name: []}
-    ]
+def test_a_command_can_be_called_by_its_alias(app, shared_worker, stock):
+    def is_idle():
+        replies = app.control.broadcast("dump_active", reply=True, limit=1, timeout=20)
+        return replies == [{shared_worker.name: []}]
+
+    wait_until(
+        is_idle, "the reply is an empty list"
+    )  # The previous test's job may still be ending.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["at once", "later"])
 def test_a_bootstep_can_change_a_rate_limit(start, stock, send, log, when):
     start(stock=stock, slows_down=when)
@@ -169,17 +169,18 @@ def test_a_running_hybrid_message_can_be_inspected(app, start, stock, log):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "asyncio"])
-def test_a_coroutine_behind_a_synchronous_decorator_is_awaited(app, start, pool):
-    start(pool=pool)
+def test_a_coroutine_behind_a_synchronous_decorator_is_awaited(app, shared_worker, pool):
     assert app.send_task("decorated").get(timeout=20) == "decorated"
 
 
+@pytest.mark.slow
 def test_the_asyncio_pool_stores_results_outside_the_event_loop(app, start, log):
     start(pool="asyncio")
     app.send_task("name_storing_thread").get(timeout=20)
     assert log.read() == ["Result_0"]
 
 
+@pytest.mark.slow
 def test_a_job_that_is_terminated_before_its_coroutine_starts_does_not_run(
     app, start, send, log, tmp_path
 ):

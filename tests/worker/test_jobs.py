@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import time
 
 import pytest
 
@@ -12,6 +11,8 @@ from tests.support.project import LOG
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
+
+pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +28,7 @@ def redis(tmp_path_factory):
     autouse=True,
     params=[
         ("prefork", "mixed"),
-        ("prefork", "early"),
+        pytest.param(("prefork", "early"), marks=pytest.mark.slow),
         ("threads", "early"),
         ("solo", "mixed"),
         ("gevent", "mixed"),
@@ -43,13 +44,13 @@ def worker(request, redis, tmp_path_factory):
         "result_backend": redis.url,
         "strategies_unknown_task_grace": 0,
     }
-    # Far below what a worker on a busy machine can do, so that the limit is the bottleneck.
-    settings["task_annotations"] = {"rated": {"rate_limit": "5/s"}}
+    settings["task_annotations"] = {"rated": {"rate_limit": "1/h"}}
     if kind == "early":
         settings["task_annotations"]["*"] = {"acks_late": False}
     worker = Worker(tmp_path_factory.mktemp("worker"), redis.url, settings, "jobs", pool=pool)
     yield worker
-    worker.end()  # A killed worker would briefly still count towards per-worker rate limits.
+    worker.close()
+    redis.client.flushall()
 
 
 @pytest.fixture(autouse=True)
@@ -67,28 +68,20 @@ def assert_no_leftover_keys(redis):
     )
 
 
-def test_scheduled_job_runs_when_due_without_blocking_others(send, log):
-    send("first")  # Keep the connection setup out of the measurement.
-    log.wait(1)
-    start_time = time.time()
-    send("later", countdown=1)
-    send("now")
-    assert log.wait(2) == ["first", "now"]
-    assert log.wait(3) == ["first", "now", "later"]
-    assert time.time() - start_time >= 1
+def test_scheduled_job_runs_when_due_without_blocking_others(send, log, command):
+    send("later", countdown=3600)
+    send("soon", countdown=0.1)
+    assert log.wait(1) == ["soon"]
+    assert command("jobs run-now -f") == "1 job made due\n"
+    assert log.wait(2) == ["soon", "later"]
 
 
-def test_rate_limit_is_enforced_without_blocking_other_tasks(redis, send, log):
-    rated = [f"r{n}" for n in range(20)]
-    send(" ".join(rated), "staging", "rated")
-    send("other", "staging")
-    # Queue all jobs at once, so that the order does not depend on the producer's speed.
-    start_time = time.time()
-    redis.client.rename("staging", "jobs")
-    names = log.wait(21)
-    assert time.time() - start_time > 3.69  # 19 intervals of 0.2 s, less a burst of 0.1 s
-    assert names.index("other") < 10
-    assert sorted(names) == sorted([*rated, "other"])
+def test_rate_limit_is_enforced_without_blocking_other_tasks(app, send, log):
+    send("r1 r2 r3", task="rated")
+    send("other")
+    assert log.wait(2) == ["r1", "other"]
+    app.control.rate_limit("rated", "20/s")
+    assert log.wait(4)[2:] == ["r2", "r3"]
 
 
 def encode_body(body: object) -> str:

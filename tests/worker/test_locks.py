@@ -12,8 +12,6 @@ LOCK = "the single active consumer lock of queue jobs"
 
 
 def get_locks(app, worker):
-    # Celery's green control consumer subscribes after the worker has reported that it is ready.
-    wait_until(lambda: app.control.ping([worker.name]), "the worker replies")
     return app.control.inspect([worker.name], timeout=10).stats()[worker.name]["strategies_locks"]
 
 
@@ -32,6 +30,7 @@ def test_a_lock_is_logged_shown_in_stats_and_released_at_shutdown(app, start_wor
     assert f"Released {LOCK}" in worker.log()
 
 
+@pytest.mark.slow
 def test_locks_are_released_before_a_shutdown_waits_for_other_jobs(app, start_worker, send, log):
     app.conf.strategies_single_active_consumer = ["jobs"]
     worker = start_worker("jobs,other", slots=2)
@@ -43,6 +42,7 @@ def test_locks_are_released_before_a_shutdown_waits_for_other_jobs(app, start_wo
     assert worker.process.poll() is None
 
 
+@pytest.mark.slow
 def test_a_worker_without_a_free_slot_logs_the_loss_of_its_lock(app, start_worker, send, log):
     app.conf.strategies_single_active_consumer = ["jobs"]
     first = start_worker("jobs,other")
@@ -57,6 +57,7 @@ def test_a_worker_without_a_free_slot_logs_the_loss_of_its_lock(app, start_worke
     assert get_locks(app, first)["held"] == {}
 
 
+@pytest.mark.slow
 def test_standby_state_is_logged_and_shown_in_stats(app, start_worker):
     primary = start_worker("jobs", "--consumer-priority", "10")
     standby = start_worker("jobs,other")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 #: A project with a custom bootstep that logs on a timer, like a liveness check.
 PROJECT_WITH_BOOTSTEP = """
@@ -28,26 +27,27 @@ app.steps["worker"].add(Alive)
 
 
 def test_a_worker_that_starts_after_a_revoke_runs_no_revoked_job(
-    redis, app, start_worker, log, send
+    app, clock, make_worker, log, send
 ):
-    first = wait_for_remote_control(app, start_worker())
+    first = make_worker()
     jobs = [app.tasks["work"].apply_async([f"revoked {n}"], countdown=4) for n in range(3)]
-    app.control.revoke([job.id for job in jobs])
-    wait_until(lambda: redis.client.zcard("strategies:revoked") == 3, "the revokes are stored")
-    first.end()
+    first.drain()
+    first.control("revoke", task_id=[job.id for job in jobs])
+    first.stop()
     send("last", countdown=4)
-    start_worker()
-    assert log.wait(1) == ["last"]
+    make_worker().run_for(clock, 5)
+    assert log.read() == ["last"]
 
 
-def test_a_revoke_is_stored_until_its_job_is_due(redis, app, start_worker):
-    wait_for_remote_control(app, start_worker())
-    job = app.tasks["work"].apply_async(["tomorrow"], countdown=86_400)
-    wait_until(lambda: redis.client.exists("strategies:{jobs}:scheduled"), "the job is scheduled")
-    job.revoke()
-    wait_until(lambda: redis.client.ttl("strategies:revoked") > 86_400, "the revoke is stored")
+def test_a_revoke_is_stored_until_its_job_is_due(redis, send, make_worker):
+    send("tomorrow", task_id="tomorrow", countdown=86_400)
+    worker = make_worker()
+    worker.drain()
+    worker.control("revoke", task_id="tomorrow")
+    assert redis.client.ttl("strategies:revoked") > 86_400
 
 
+@pytest.mark.slow
 def test_solo_worker_reserves_one_job_regardless_of_concurrency(redis, start_worker, send, log):
     send("first second third", "jobs", "late", 60)
     start_worker("jobs", "--autoscale=10,3", pool="solo", slots=10)
@@ -56,7 +56,7 @@ def test_solo_worker_reserves_one_job_regardless_of_concurrency(redis, start_wor
 
 
 def test_adding_a_queue_logs_a_short_message(app, start_worker, send, log):
-    worker = wait_for_remote_control(app, start_worker())
+    worker = start_worker()
     before = len(worker.log())
     for number in range(50):
         app.control.add_consumer(f"customer-{number}")
@@ -65,12 +65,13 @@ def test_adding_a_queue_logs_a_short_message(app, start_worker, send, log):
     assert len(worker.log()) - before < 50 * 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_timers_of_custom_bootsteps_survive_a_lost_connection(
     redis, app, start_worker, tmp_path, log, pool
 ):
     (tmp_path / "with_step.py").write_text(PROJECT_WITH_BOOTSTEP)
-    worker = wait_for_remote_control(app, start_worker(project="with_step", pool=pool))
+    worker = start_worker(project="with_step", pool=pool)
     log.wait(2)
     redis.client.execute_command("CLIENT", "KILL", "SKIPME", "yes")
     worker.wait_for_line("pidbox: Connected" if pool == "gevent" else "Connected to", count=2)
@@ -78,22 +79,21 @@ def test_timers_of_custom_bootsteps_survive_a_lost_connection(
 
 
 def test_a_revoke_that_redis_refuses_is_logged_and_stored_with_the_next(
-    start_redis, app, start_worker
+    start_redis, make_worker, caplog
 ):
     server = start_redis(keep=False)
-    app.conf.broker_url = server.url
-    worker = wait_for_remote_control(app, start_worker())
+    worker = make_worker(broker_url=server.url)
     server.client.execute_command("ACL", "SETUSER", "default", "-zrevrange")
-    app.control.revoke("first")
-    worker.wait_for_line("Cannot store 1 revoked task ids")
+    worker.control("revoke", task_id="first")
+    assert "Cannot store 1 revoked task ids" in caplog.text
     server.client.execute_command("ACL", "SETUSER", "default", "+zrevrange")
-    app.control.revoke("second")
-    wait_until(lambda: server.client.zcard("strategies:revoked") == 2, "both revokes are stored")
+    worker.control("revoke", task_id="second")
+    assert server.client.zcard("strategies:revoked") == 2
 
 
 def test_waiting_jobs_stay_revoked_in_recycled_children(app, start_worker, send, log):
     app.conf.broker_transport_options = {"global_keyprefix": "app:", "sep": ":"}
-    wait_for_remote_control(app, start_worker(worker_max_tasks_per_child=1))
+    start_worker(worker_max_tasks_per_child=1)
     app.control.cancel_consumer("jobs", reply=True, limit=1, timeout=20)
     wait_until(lambda: not any(app.control.inspect(limit=1, timeout=20).active_queues().values()))
     for name in ("a", "revoked1", "b", "revoked2", "c"):
@@ -103,6 +103,7 @@ def test_waiting_jobs_stay_revoked_in_recycled_children(app, start_worker, send,
     assert log.wait(3) == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 def test_a_child_connects_although_another_thread_was_connecting_during_the_fork(
     start_worker, send, log
 ):

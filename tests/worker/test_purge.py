@@ -6,38 +6,35 @@ import subprocess
 import sys
 
 import pytest
-from celery._state import _set_current_app
 from kombu import Connection, Queue
 
-from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
 
 @pytest.fixture(
     params=[{}, {"sep": ":", "global_keyprefix": "app:"}], ids=["default", "custom names"]
 )
-def backlog(request, redis, app, send, start_worker, log):
+def backlog(request, redis, app, send, make_worker, log):
     """Leave one job each that is scheduled, throttled, classified, and in a priority level that Kombu lacks."""
-    app.set_current()  # With a custom separator, only the app tells which lists are priority levels.
+    # The worker also makes the app current. With a custom separator, only the app tells which lists are priorities.
     app.conf.update(
         broker_transport_options=request.param,
         strategies_fair_share=True,
         strategies_priority_levels=3,
         strategies_limits={"tenants": {"*": {"rate": "1/h"}}},
-        task_annotations={"rated": {"rate_limit": "1/h"}},
     )
-    worker = start_worker()
+    app.tasks["rated"].rate_limit = "1/h"
+    worker = make_worker()
     send("first", task="rated")
-    log.wait(1)
+    worker.drain()
     send("throttled", task="rated")
     send("scheduled", countdown=3600)
     send("second classified", tenant="acme")
-    log.wait(2)
-    wait_until(lambda: len(redis.client.keys("*:jobs:1:*") + redis.client.keys("*:scheduled")) == 3)
-    worker.end()
+    worker.drain()
+    assert log.read() == ["first", "second"]
+    assert len(redis.client.keys("*:jobs:1:*") + redis.client.keys("*:scheduled")) == 3
+    worker.stop()
     send("urgent", priority=2)
-    yield
-    _set_current_app(None)
 
 
 def get_jobs(redis):
@@ -66,6 +63,7 @@ def test_the_purge_command_deletes_and_counts_all_waiting_jobs(redis, app):
     assert not get_jobs(redis)
 
 
+@pytest.mark.slow
 def test_the_purge_option_also_deletes_jobs_that_an_earlier_worker_has_seen(
     redis, start_worker, stock, send, log
 ):
@@ -90,14 +88,14 @@ def test_an_app_that_does_not_use_the_package_loses_no_other_queue_and_runs_no_s
 
 
 def test_a_queue_with_the_name_of_an_unused_priority_list_survives(
-    redis, app, send, start_worker, log, command
+    redis, app, send, make_worker, command
 ):
     app.conf.broker_transport_options = {"sep": ":"}
     send("scheduled", countdown=3600)
     send("first")
-    worker = start_worker()
-    log.wait(1)
-    worker.end()
+    worker = make_worker()
+    worker.drain()
+    worker.stop()
     send("other", "jobs:1")
     with app.connection() as connection:
         assert connection.default_channel.queue_purge("jobs") == 1

@@ -11,7 +11,7 @@ from kombu import Exchange
 
 from celery_strategies.worker import restore
 from tests.support.waiting import wait_until
-from tests.support.worker import DATA_LOSS_WORKERS, wait_for_remote_control
+from tests.support.worker import DATA_LOSS_WORKERS
 from tests.topics.project import add_handlers
 
 PROJECT_WITH_TOPICS = """
@@ -31,36 +31,35 @@ app.conf.task_queues = [Queue("jobs", Exchange("shop", "topic"), "orders.#")]
     ids=["stock steps", "ten levels"],
 )
 def test_priorities_out_of_range_or_of_another_type_are_consumed_in_order(
-    app, start_worker, send, log, settings, order
+    app, make_worker, send, log, settings, order
 ):
     app.conf.update(settings)
     for priority in (50, 4, "3", None, -1):
         send(repr(priority), priority=priority)
-    start_worker()
-    assert log.wait(5) == order.split()
+    make_worker().drain()
+    assert log.read() == order.split()
 
 
-def test_a_message_without_a_delivery_tag_runs(redis, start_worker, send, log):
+def test_a_message_without_a_delivery_tag_runs(redis, make_worker, send, log):
     send("untagged")
     message = json.loads(redis.client.rpop("jobs"))
     del message["properties"]["delivery_tag"]
     redis.client.lpush("jobs", json.dumps(message))
     send("next")
-    start_worker()
-    assert log.wait(2) == ["untagged", "next"]
+    make_worker().drain()
+    assert log.read() == ["untagged", "next"]
 
 
 def test_a_queue_whose_name_contains_the_separator_is_consumed_and_listed(
-    app, start_worker, send, log
+    app, make_worker, send, log
 ):
     app.conf.broker_transport_options = {"sep": ":"}
     send("later", "eu:mail", priority=3)
     send("first", "eu:mail")
     send("other", "eu")
-    worker = start_worker("eu:mail")
-    assert log.wait(2) == ["first", "later"]
-    replies = wait_until(app.control.inspect([worker.name]).active_queues, "the worker replies")
-    assert [queue["name"] for queue in replies[worker.name]] == ["eu:mail"]
+    worker = make_worker("eu:mail")
+    worker.drain()
+    assert [queue["name"] for queue in worker.control("active_queues")] == ["eu:mail"]
     assert log.read() == ["first", "later"]
 
 
@@ -68,7 +67,6 @@ def test_jobs_and_remote_control_work_after_kombus_bindings_are_deleted(
     redis, app, start_worker, send, log
 ):
     worker = start_worker()
-    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
     send("before")
     log.wait(1)
     redis.client.delete(*redis.client.keys("_kombu.binding.*"))
@@ -77,6 +75,7 @@ def test_jobs_and_remote_control_work_after_kombus_bindings_are_deleted(
     assert app.control.ping([worker.name], timeout=10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", DATA_LOSS_WORKERS.values(), ids=DATA_LOSS_WORKERS)
 def test_bindings_are_restored_after_redis_loses_its_data(
     app, start_redis, start_worker, tmp_path, log, options
@@ -92,12 +91,13 @@ def test_bindings_are_restored_after_redis_loses_its_data(
     assert log.wait(1) == ["a"]
 
 
+@pytest.mark.slow
 def test_a_green_worker_restores_its_revokes_after_redis_loses_its_data(
     app, start_redis, start_worker
 ):
     server = start_redis(keep=False)
     app.conf.broker_url = server.url
-    wait_for_remote_control(app, start_worker(pool="gevent"))
+    start_worker(pool="gevent")
     assert app.control.revoke("revoked", reply=True, limit=1, timeout=20)
     server.restart()
     wait_until(
@@ -105,6 +105,7 @@ def test_a_green_worker_restores_its_revokes_after_redis_loses_its_data(
     )
 
 
+@pytest.mark.slow
 def test_bindings_are_restored_only_on_the_selected_server(start_redis, start_worker):
     first, second = start_redis(keep=False), start_redis(keep=False)
     worker = start_worker(
@@ -136,6 +137,7 @@ def test_a_failed_restore_is_repeated_only_after_a_heartbeat(monkeypatch):
     assert connect.call_count == 2
 
 
+@pytest.mark.slow
 def test_declarations_that_redis_refuses_are_logged_and_repeated(start_redis, start_worker):
     server = start_redis(keep=False)
     worker = start_worker(broker_url=server.url)
@@ -168,7 +170,6 @@ def test_every_feature_stays_within_the_key_prefix_that_an_acl_allows(
     worker = start_worker(
         "jobs,ledger,audit", "-E", "--consumer-priority=1", slots=2, project="tests.topics.project"
     )
-    wait_until(lambda: app.control.ping([worker.name]), "remote control works")
     app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)
     command("pause jobs acme")
     send("limited limited", task="late", tenant="acme", priority=2)

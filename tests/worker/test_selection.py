@@ -14,6 +14,7 @@ app.conf.update(imports=["celery_strategies"], worker_pool="strategies")
 
 
 # Celery's default for -P is prefork, which the setting worker_pool replaces.
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["strategies", "prefork"], ids=["option", "setting"])
 def test_the_pool_is_selected_without_an_environment_variable(redis, start_worker, tmp_path, pool):
     (tmp_path / "plain.py").write_text(PROJECT.format(url=redis.url))
@@ -21,6 +22,7 @@ def test_the_pool_is_selected_without_an_environment_variable(redis, start_worke
     assert redis.client.zcard("strategies:workers") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", ["amqp://127.0.0.1:1", "memory://"])
 def test_another_broker_is_refused_without_a_traceback(start_worker, url):
     worker = start_worker(broker_url=url, wait=False)

@@ -65,6 +65,7 @@ def sentinel(start_redis, app, tmp_path):
     return primary, watcher
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "server", ["valkey", pytest.param("managed", marks=pytest.mark.system), "one_shard", "sentinel"]
 )
@@ -89,6 +90,7 @@ def test_fair_share_and_admin_commands_work(server, request, app, send, start_wo
     assert log.wait(5)[4:] == ["a3"]
 
 
+@pytest.mark.slow
 def test_a_cluster_with_the_url_of_a_single_server_is_refused(
     one_shard, app, start_worker, command
 ):
@@ -100,6 +102,7 @@ def test_a_cluster_with_the_url_of_a_single_server_is_refused(
     assert "redis-cluster://" in command("doctor", exit_code=1)
 
 
+@pytest.mark.slow
 def test_a_worker_follows_its_sentinel_to_the_new_primary(sentinel, send, start_worker, log):
     primary, watcher = sentinel
     start_worker()
@@ -111,6 +114,7 @@ def test_a_worker_follows_its_sentinel_to_the_new_primary(sentinel, send, start_
     assert log.wait(2) == ["before", "after"]
 
 
+@pytest.mark.slow
 def test_valkeys_scheme_is_refused_with_a_hint(start_worker):
     worker = start_worker(broker_url="valkeys://127.0.0.1:1/0", wait=False)
     assert worker.wait() == 1

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from celery_strategies import ImproperlyConfigured
 from tests.faults.conftest import wait_until_done
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 
 def wait_for_heartbeats(redis, count):
@@ -34,16 +34,6 @@ def control(app):
     return control
 
 
-@pytest.fixture
-def start(app, start_worker):
-    """Start a worker, and wait until its remote control works."""
-
-    def start(*arguments, **options):
-        return wait_for_remote_control(app, start_worker(*arguments, **options))
-
-    return start
-
-
 def test_a_slot_takes_one_late_acknowledged_job_after_another(start_worker, send, log):
     names = [str(n) for n in range(100)]
     send(" ".join(names), task="late")
@@ -53,23 +43,23 @@ def test_a_slot_takes_one_late_acknowledged_job_after_another(start_worker, send
 
 
 @pytest.mark.slow
-def test_a_busy_worker_leaves_the_next_job_to_another(redis, start, control, send, log):
+def test_a_busy_worker_leaves_the_next_job_to_another(redis, start_worker, control, send, log):
     send("long", "jobs", "work", 100)
     send("next")
-    busy = start()
+    busy = start_worker()
     assert log.wait(1) == ["long"]
     assert control(busy, "reserved") == []
     assert redis.client.llen("jobs") == 1
-    start()
+    start_worker()
     assert log.wait(2) == ["long", "next"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_a_pool_that_shrank_to_zero_takes_no_job_until_it_grows(
-    redis, start, control, send, log, pool
+    redis, start_worker, control, send, log, pool
 ):
-    worker = start(pool=pool)
+    worker = start_worker(pool=pool)
     assert "ok" in control(worker, "pool_shrink", n=1)
     # A child that is already fetching would run one more job.
     wait_until(lambda: not control(worker, "stats")["pool"].get("processes"), "no child is left")
@@ -84,9 +74,9 @@ def test_a_pool_that_shrank_to_zero_takes_no_job_until_it_grows(
 
 @pytest.mark.slow
 def test_cancelling_a_queue_while_it_is_fetched_from_keeps_its_jobs_in_order(
-    redis, start, control, send, log
+    redis, start_worker, control, send, log
 ):
-    worker = start("jobs,other")
+    worker = start_worker("jobs,other")
     names = [str(n) for n in range(250)]
     for first in range(0, len(names), 10):
         send(" ".join(names[first : first + 10]), "jobs", "work", 0.005)
@@ -103,16 +93,16 @@ def test_cancelling_a_queue_while_it_is_fetched_from_keeps_its_jobs_in_order(
     wait_until_done(redis)
 
 
-def test_a_rate_limit_by_command_applies_to_the_next_job(start, control, send, log):
-    worker = start()
-    send("before", task="rated")
-    log.wait(1)
-    assert "ok" in control(worker, "rate_limit", task_name="work", rate_limit="1/h")
+def test_a_rate_limit_by_command_applies_to_the_next_job(make_worker, send, log):
+    worker = make_worker()
+    assert "ok" in worker.control("rate_limit", task_name="work", rate_limit="1/h")
     send("a b")
     send("other", task="rated")
-    assert log.wait(3) == ["before", "a", "other"]
-    assert "ok" in control(worker, "rate_limit", task_name="work", rate_limit=None)
-    assert log.wait(4)[3:] == ["b"]
+    worker.drain()
+    assert log.read() == ["a", "other"]
+    assert "ok" in worker.control("rate_limit", task_name="work", rate_limit=None)
+    worker.drain()
+    assert log.read()[2:] == ["b"]
 
 
 @pytest.mark.slow
@@ -130,18 +120,20 @@ def test_the_jobs_of_a_group_never_overlap_on_two_workers(app, start_worker, log
         assert [entry for entry in entries if entry[0] == group] == expected
 
 
-def test_a_solo_worker_refuses_to_grow_or_shrink(start, control, send, log):
-    worker = start(pool="solo")
+@pytest.mark.slow
+def test_a_solo_worker_refuses_to_grow_or_shrink(start_worker, control, send, log):
+    worker = start_worker(pool="solo")
     for command in ("pool_grow", "pool_shrink"):
         assert "a solo worker has one slot" in control(worker, command, n=1)["error"]
     send("a")
     assert log.wait(1) == ["a"]
 
 
-def test_commands_that_cannot_be_carried_out_are_refused(start, control, send, log):
-    worker = start(pool="threads")
+def test_commands_that_cannot_be_carried_out_are_refused(start_worker, control, send, log):
+    worker = start_worker(pool="threads")
     assert "can have at most" in control(worker, "pool_grow", n=10**6)["error"]
     assert control(worker, "limit", to=1) == {"error": "limit: name or queue is required"}
+    assert "must be a string" in control(worker, "add_consumer", queue=None)["error"]
     send("a")
     assert log.wait(1) == ["a"]
 
@@ -156,20 +148,22 @@ def test_commands_that_cannot_be_carried_out_are_refused(start, control, send, l
     ],
 )
 def test_add_consumer_refuses_a_queue_that_would_be_refused_at_startup(
-    app, start, control, send, log, arguments, error
+    app, make_worker, send, log, arguments, error
 ):
     app.conf.broker_transport_options = {"sep": ":"}
-    worker = start(pool="threads")
-    assert error in control(worker, "add_consumer", **arguments)["error"]
-    assert [queue["name"] for queue in control(worker, "active_queues")] == ["jobs"]
+    worker = make_worker()
+    with pytest.raises(ImproperlyConfigured, match=error):
+        worker.control("add_consumer", **arguments)
+    assert [queue["name"] for queue in worker.control("active_queues")] == ["jobs"]
     send("a")
-    assert log.wait(1) == ["a"]
+    worker.drain()
+    assert log.read() == ["a"]
 
 
 def test_a_job_that_is_published_after_cancel_consumer_stays_queued(
-    redis, start, control, send, log, tmp_path
+    redis, start_worker, control, send, log, tmp_path
 ):
-    worker = start("cancelled,jobs", project="tests.worker.slow_fetch_project")
+    worker = start_worker("cancelled,jobs", project="tests.worker.slow_fetch_project")
     (tmp_path / "stall").touch()
     send("kept")
     wait_until(lambda: "stalled" in log.read(), "the slot has chosen its queues")

@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 #: At startup, a stock worker restores messages that have been unacknowledged for this many seconds.
 VISIBILITY_TIMEOUT = 3
 OPTIONS = {"broker_transport_options": {"visibility_timeout": VISIBILITY_TIMEOUT}}

@@ -6,7 +6,6 @@ import json
 
 from celery_strategies.admin import Jobs, JobSelector, connect
 from tests.support import signing
-from tests.support.waiting import wait_until
 
 ERRBACK = {"task": "work", "args": ["forged"], "kwargs": {}, "options": {}, "immutable": True}
 #: Headers with which Celery's failure path would publish a task, or store another task's result.
@@ -47,16 +46,17 @@ def forge(task_id, content_type, body, headers):
     )
 
 
-def test_a_forged_message_is_kept_and_nothing_else(app, redis, start_worker, send, log):
+def test_a_forged_message_is_kept_and_nothing_else(app, redis, make_worker, send, log):
     app.conf.update(signing.SETTINGS, imports=[signing.__name__], task_ignore_result=False)
     for task_id, forgery in FORGERIES.items():
         redis.client.lpush("jobs", forge(task_id, *forgery))
-    start_worker()
+    worker = make_worker()
+    worker.drain()
     with connect(app) as store:
         jobs, failed = Jobs(app, store), JobSelector(states=["failed"])
-        wait_until(lambda: len(jobs.list(failed).jobs) >= len(FORGERIES), "all are kept")
-        wait_until(lambda: not redis.client.exists("strategies:{jobs}:unreported"), "all are seen")
+        assert not redis.client.exists("strategies:{jobs}:unreported")
         send("honest", serializer="signed", ignore_result=True)
-        assert log.wait(1) == ["honest"]
+        worker.drain()
+        assert log.read() == ["honest"]
         assert {job.id for job in jobs.list(failed).jobs} == FORGERIES.keys()
     assert redis.client.keys("celery-task*") == []

@@ -16,7 +16,6 @@ from celery.exceptions import (
 from kombu import Exchange, Queue
 
 from tests.support.waiting import wait_until
-from tests.support.worker import wait_for_remote_control
 
 PROJECT = """
 import sys, time
@@ -86,16 +85,17 @@ def test_time_limits_deaths_and_revokes(app, start, send, log):
     wait_until(lambda: job.state == "REVOKED", "the job is revoked")
 
 
+@pytest.mark.slow
 def test_a_worker_survives_a_lost_connection_and_requeues_at_a_cold_shutdown(
     redis, app, start, send, log
 ):
-    worker = wait_for_remote_control(app, start())
+    worker = start()
     send("running", "jobs", "late", 60)
     log.wait(1)
     for kind in ("normal", "pubsub"):
         redis.client.client_kill_filter(_type=kind, skipme=True)
     worker.wait_for_line("Connected to", count=2)
-    wait_for_remote_control(app, worker)
+    wait_until(worker.answers_ping, timeout=40)
     send("next")
     assert log.wait(2) == ["running", "next"]
     worker.end(signal.SIGQUIT)

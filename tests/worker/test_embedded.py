@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.worker import project_environment
 
+pytestmark = pytest.mark.e2e
+
 #: Runs in a subprocess, because a worker changes signal handlers, logging and the environment.
 PROGRAM = """
 import sys
