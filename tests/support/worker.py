@@ -61,6 +61,14 @@ def save_coverage(get_pids: Callable[[], Sequence[int]]) -> None:
             wait_until(lambda: all(Path(folder, str(pid)).exists() for pid in pids), timeout=2)
 
 
+def can_ping(settings: Mapping[str, Any]) -> bool:
+    """Return whether a worker has remote control, and its settings suffice to send a command and get the reply."""
+    url = settings.get("broker_url")
+    if not url or "credential_provider" in url or settings.get("broker_write_url"):
+        return False
+    return bool(settings.get("worker_enable_remote_control", True))
+
+
 class Worker:
     """A running ``celery worker``.
 
@@ -145,7 +153,7 @@ class Worker:
         if " ready.\n" not in log:
             return False
         is_busy = self.pool == "solo" and "] received" in log
-        if is_busy or not self._settings.get("worker_enable_remote_control", True):
+        if is_busy or not can_ping(self._settings):
             return True
         self._has_answered = self._has_answered or self._ping() is not False
         return self._has_answered
