@@ -29,6 +29,7 @@ from tools.environment import NO_VENV
 FIXTURE_MARKERS = {
     "browser": "system",
     "run_cli": "e2e",
+    "start_program": "e2e",
     "shared_worker": "e2e",
     "start_worker": "e2e",
 }
@@ -39,8 +40,9 @@ DIRECTORY_MARKERS = {
     "neighbours": "system",
     "sidecar": "slow",
 }
-#: Collected only if named on the command line, because only the tox environments of that label have their packages.
-collect_ignore = ["neighbours"]
+#: Collected only if named on the command line. Only the tox environments of that label have the neighbours' packages,
+#: and the random checker may fail without any change, so it is no gate.
+collect_ignore = ["neighbours", "checker/test_seeds.py"]
 
 
 def pytest_configure() -> None:

@@ -21,14 +21,19 @@ def main() -> None:
     subset = parser.add_mutually_exclusive_group()
     subset.add_argument("--fast", action="store_true", help="also skip the e2e and medium tests")
     subset.add_argument("--all", action="store_true", help="include the slow and system tests")
+    subset.add_argument("--slow", action="store_true", help="run only the slow and system tests")
     options, arguments = parser.parse_known_args()
     environment.activate("test")
     os.chdir(environment.ROOT)
 
     has_paths = any(Path(argument.partition("::")[0]).exists() for argument in arguments)
-    defaults = [] if has_paths else ["-n", "auto"]
+    # The slow tests mostly wait, for leases and timeouts. The others keep a CPU busy for about half of their time.
+    processes = min((4 if options.slow or options.all else 2) * len(os.sched_getaffinity(0)), 16)
+    defaults = [] if has_paths else ["-n", str(processes)]
     if options.fast:
         defaults += ["-m", "not (slow or system or e2e or medium)"]
+    elif options.slow:
+        defaults += ["-m", "slow or system"]
     elif not (options.all or has_paths):
         defaults += ["-m", "not (slow or system)"]
     os.execv(sys.executable, [sys.executable, "-m", "pytest", *defaults, *arguments])

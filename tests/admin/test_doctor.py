@@ -55,12 +55,14 @@ def test_a_fair_share_mismatch_and_dead_letters_are_reported(doctor, send, fake_
     }
 
 
-def test_a_limits_mismatch_is_reported(doctor, start_worker, app):
+def test_a_limits_mismatch_is_reported(doctor, make_worker, app):
     tenants = {"*": {"rate": "100/m"}}
     app.conf.strategies_limits = {"queues": {"jobs": {"rate": "7/s"}}, "tenants": tenants}
-    start_worker()
+    make_worker()
     assert doctor(exit_code=0) == {}
-    start_worker(strategies_limits={"queues": {"jobs": {"rate": "3/s"}}})
+    limits = app.conf.strategies_limits
+    make_worker(strategies_limits={"queues": {"jobs": {"rate": "3/s"}}})
+    app.conf.strategies_limits = limits
     assert doctor(exit_code=0) == {
         "limits": "the workers of jobs and this app have different strategies_limits"
     }
@@ -96,14 +98,15 @@ def test_repair_recovers_jobs_after_keys_were_deleted(
 
 
 def test_repair_recovers_the_jobs_of_an_unregistered_worker(
-    command, send, start_worker, fake_worker, redis, log
+    clock, command, send, make_worker, fake_worker, redis, log
 ):
     send("a")
     fake_worker("web1").fetch()
     redis.client.delete("strategies:workers")
-    start_worker("jobs")
+    worker = make_worker()
     assert command("repair") == "repaired: 1 worker missing from the registry\n"
-    assert log.wait(1) == ["a"]
+    worker.run_for(clock, 2)
+    assert log.read() == ["a"]
 
 
 def test_an_eviction_policy_that_drops_queues_is_an_error(doctor, redis):
@@ -129,12 +132,12 @@ def test_a_full_redis_is_reported(doctor, app, start_redis):
     assert doctor() == {"memory": "Redis is out of memory and refuses new jobs"}
 
 
-def test_a_missing_rollback_is_reported(doctor, send, log, start_worker, command):
+def test_a_missing_rollback_is_reported(doctor, send, log, make_worker, start_worker, command):
     send("later", countdown=3600)
     send("now")
-    ours = start_worker()
-    log.wait(1)
-    ours.end()
+    ours = make_worker()
+    ours.drain()
+    ours.stop()
     start_worker(stock=True, pool="solo")
     send("stock")
     log.wait(2)

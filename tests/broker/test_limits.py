@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 
 import pytest
@@ -14,8 +13,7 @@ from celery_strategies.broker.models import (
     TaskLimit,
 )
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, Fleet, Slot
-from tests.support.waiting import wait_until
+from tests.broker.fleet import FAIR, Fleet
 
 CRM = TaskLimit("crm", LimitRule(1))
 LOGIN = TaskLimit("login", LimitRule(1))
@@ -125,21 +123,17 @@ def test_a_limit_that_left_the_code_strands_no_job(fleet: Fleet) -> None:
     assert [slots[0].start(), slots[1].start(), slots[2].start()] == ["a2", "a3", "a4"]
 
 
-def test_a_rate_is_kept_over_all_slots(fleet: Fleet) -> None:
+def test_a_rate_is_kept_over_all_slots(clock, fleet: Fleet) -> None:
     rate = TaskLimit("api", LimitRule(interval_ms=20))
     fleet.publish("a*30")
     slots = [fleet.slot() for _ in range(4)]
-    starts: list[float] = []
-
-    def start(slot: Slot) -> None:
+    starts = []
+    for _ in range(10):
         fleet.store.promote_scheduled(["jobs"])
-        if slot.start(rate):
-            starts.append(time.monotonic())
-
-    began_at = time.monotonic()
-    wait_until(lambda: [start(slot) for slot in slots] and len(starts) == 30, "30 jobs", interval=0)
+        starts.append(sum(bool(slot.start(rate)) for slot in slots * 2))
+        clock.advance(0.021)
     # At first some start at once: those that could have started in the last 0.1 s.
-    assert starts[-1] - began_at > 0.02 * 24 * 0.97
+    assert starts == [6] + [1] * 9
 
 
 def test_a_rate_is_fully_used(fleet: Fleet, set_clock) -> None:

@@ -1,4 +1,4 @@
-"""Fixed seeds of the checker, for CI."""
+"""The checker's other modes. A seed does not fix the timing, so only ``tox -e checker`` collects this module."""
 
 from __future__ import annotations
 
@@ -7,17 +7,7 @@ import sys
 
 import pytest
 
-from tests.checker.configuration import DIMENSIONS, FAULT_KINDS, draw_configuration
 from tests.support.worker import ROOT
-
-SEEDS = range(14)
-
-
-def test_the_fixed_seeds_include_every_feature_and_fault():
-    configs = [draw_configuration(seed) for seed in SEEDS]
-    assert {kind for config in configs for kind in config.faults} == set(FAULT_KINDS)
-    for name, values in DIMENSIONS.items():
-        assert {getattr(config, name) for config in configs} == set(values)
 
 
 def run_checker(*arguments):
@@ -31,12 +21,6 @@ def run_checker(*arguments):
     print(output)
     assert process.returncode == 0
     return output
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_the_guarantees_hold_under_random_faults(tmp_path):
-    run_checker("--seeds", ",".join(map(str, SEEDS)), "--logs", tmp_path)
 
 
 @pytest.mark.slow

@@ -18,23 +18,27 @@ def get_queued_names(redis, queue: str = "jobs") -> list[str]:
     return [message["headers"]["argsrepr"][2] for message in messages]
 
 
-def test_a_paused_queue_runs_nothing_until_it_is_resumed(command, send, start_worker, log):
+def test_a_paused_queue_runs_nothing_until_it_is_resumed(command, send, make_worker, log):
     command("pause jobs")
-    start_worker("jobs,alerts")
+    worker = make_worker("jobs,alerts")
     send("a b")
     send("c", "alerts")
-    assert log.wait(1) == ["c"]
+    worker.drain()
+    assert log.read() == ["c"]
     command("resume jobs")
-    assert log.wait(3) == ["c", "a", "b"]
+    worker.drain()
+    assert log.read() == ["c", "a", "b"]
 
 
-def test_a_timed_pause_expires(command, send, start_worker, log, store):
-    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
-    start_worker("jobs", strategies_fair_share=True)
+def test_a_timed_pause_expires(clock, command, send, make_worker, log):
+    worker = make_worker(strategies_fair_share=True)
     command("pause jobs acme --for 3s")
     send("a", tenant="acme")
     send("b", tenant="zed")
-    assert log.wait(2) == ["b", "a"]
+    worker.run_for(clock, 2.9)
+    assert log.read() == ["b"]
+    worker.run_for(clock, 0.2)
+    assert log.read() == ["b", "a"]
 
 
 def test_a_limit_can_change_while_jobs_wait(command, send, store, fake_worker):

@@ -13,6 +13,7 @@ from kombu.exceptions import OperationalError
 
 from celery_strategies import ImproperlyConfigured
 from tests.consumer.program import Program
+from tests.support.in_process import ContextWithoutSidecar
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, save_coverage
 
@@ -47,6 +48,19 @@ def start_program(redis):
         process.wait()
 
 
+@pytest.fixture
+def run_program(redis, monkeypatch):
+    """Run a program in this process, without a sidecar, until a fetch finds nothing."""
+    monkeypatch.setattr("celery_strategies.consumer.mixin.WorkerContext", ContextWithoutSidecar)
+
+    class DrainingProgram(Program):
+        def consume_one(self):
+            self.should_stop = not super().consume_one()
+            return True
+
+    return lambda **attributes: DrainingProgram(redis.url, **attributes).run()
+
+
 def is_drained(redis):
     return not redis.client.exists("a", "b", "unacked", "unacked_index")
 
@@ -61,30 +75,31 @@ def test_consumes_by_strategy_and_rank_and_stops_on_sigterm(redis, publish, star
     assert program.wait(5) == 0
 
 
-def test_messages_can_be_acknowledged_rejected_or_requeued(redis, publish, start_program, log):
+def test_messages_can_be_acknowledged_rejected_or_requeued(redis, publish, run_program, log):
     publish("a", "1", "reject")
     publish("a", "2", "requeue")
     publish("a", "3", "ignore")
     publish("a", "4", "ack")
-    start_program()
-    assert log.wait(6) == ["a:1", "a:2", "a:3", "a:4", "a:2", "a:3"]
-    wait_until(lambda: is_drained(redis), "nothing is left")
+    run_program()
+    assert log.read() == ["a:1", "a:2", "a:3", "a:4", "a:2", "a:3"]
+    assert is_drained(redis), "nothing is left"
 
 
-def test_tenants_take_turns(publish, start_program, log):
+def test_tenants_take_turns(publish, run_program, log):
     for number, tenant in enumerate("xxyy"):
         publish("a", str(number), headers={"fair_key": tenant})
-    start_program(fair_share=True)
-    assert log.wait(4) == ["a:0", "a:2", "a:1", "a:3"]
+    run_program(fair_share=True)
+    assert log.read() == ["a:0", "a:2", "a:1", "a:3"]
 
 
-def test_no_ack_consumer_receives_each_message_once(redis, publish, start_program, log):
+def test_no_ack_consumer_receives_each_message_once(redis, publish, run_program, log):
     publish("a", "1 2", "ignore")
-    start_program(no_ack=True)
-    assert log.wait(2) == ["a:1", "a:2"]
-    wait_until(lambda: is_drained(redis), "nothing is requeued")
+    run_program(no_ack=True)
+    assert log.read() == ["a:1", "a:2"]
+    assert is_drained(redis), "nothing is requeued"
 
 
+@pytest.mark.slow
 def test_message_can_be_acknowledged_after_a_reconnect(redis, publish, start_program, log):
     publish("a", "1", "work")
     start_program()
@@ -95,6 +110,7 @@ def test_message_can_be_acknowledged_after_a_reconnect(redis, publish, start_pro
     wait_until(lambda: is_drained(redis), "both are acknowledged")
 
 
+@pytest.mark.slow
 def test_stops_on_sigterm_while_redis_is_down(start_redis, start_program):
     server = start_redis()
     program = start_program(server.url)
@@ -113,6 +129,7 @@ def test_should_stop_interrupts_the_initial_connection_attempts():
     StopOnError("redis://127.0.0.1:1/0").run()  # Must return instead of retrying forever.
 
 
+@pytest.mark.slow
 def test_message_of_a_killed_consumer_is_redelivered(redis, publish, start_program, log):
     publish("a", "1", "sleep")
     program = start_program()
@@ -122,16 +139,17 @@ def test_message_of_a_killed_consumer_is_redelivered(redis, publish, start_progr
     assert log.wait(2) == ["a:1", "a:1"]
 
 
-def test_unprocessable_messages_become_dead_letters(redis, publish, start_program, log):
+def test_unprocessable_messages_become_dead_letters(redis, publish, run_program, log):
     publish("a", "1", "fail")
     publish("a", "2", serializer="pickle")  # Kombu rejects pickle by default.
     publish("a", "3")
-    start_program(max_deliveries=2)
-    wait_until(lambda: redis.client.xlen("strategies:{a}:dead") == 2, "two dead letters")
+    run_program(max_deliveries=2)
+    assert redis.client.xlen("strategies:{a}:dead") == 2, "two dead letters"
     # A message whose callback raised goes to the back of the queue.
     assert log.read() == ["a:1", "a:3", "a:1"]
 
 
+@pytest.mark.slow
 def test_resumes_after_a_redis_restart(start_redis, start_program):
     server = start_redis()
     start_program(server.url)
@@ -151,22 +169,19 @@ def test_invalid_configuration_prevents_startup():
         program.run()
 
 
-def test_a_message_stays_acknowledged_if_its_callback_then_raises(
-    redis, publish, start_program, log
-):
+def test_a_message_stays_acknowledged_if_its_callback_then_raises(redis, publish, run_program, log):
     publish("a", "1", "ack and fail")
     publish("a", "2")
-    start_program()
-    log.wait(2)
-    wait_until(lambda: is_drained(redis), "nothing is requeued")
+    run_program()
+    assert is_drained(redis), "nothing is requeued"
     assert log.read() == ["a:1", "a:2"]
 
 
-def test_a_message_that_is_not_kombus_becomes_a_dead_letter(redis, publish, start_program, log):
+def test_a_message_that_is_not_kombus_becomes_a_dead_letter(redis, publish, run_program, log):
     redis.client.lpush("a", json.dumps({"properties": {}}))
     publish("a", "1")
-    start_program()
-    assert log.wait(1) == ["a:1"]
+    run_program()
+    assert log.read() == ["a:1"]
     [(_, letter)] = redis.client.xrange("strategies:{a}:dead")
     assert letter["reason"] == "not a Kombu message: KeyError('body')"
 

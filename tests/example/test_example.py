@@ -25,6 +25,7 @@ def read_documented_output() -> str:
     return re.search(pattern, (ROOT / "README.md").read_text())[1]
 
 
+@pytest.mark.slow
 def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(tmp_path):
     port, log = free_port(), tmp_path / "output"
     command = [sys.executable, ROOT / "example_project/run.py", "--dashboard", f"--port={port}"]

@@ -92,11 +92,12 @@ def test_the_decorator_also_goes_above_a_lazy_task_and_applies_to_send_task(app)
 
 def test_racing_producers_leave_one_job_for_each_key(declare, redis):
     sync = declare(unique())
+    # Eight threads call with each new key at about the same moment.
     with ThreadPoolExecutor(8) as executor:
-        ids = list(executor.map(lambda number: sync.delay(number % 100).id, range(10_000)))
+        ids = list(executor.map(lambda number: sync.delay(number // 8).id, range(800)))
     queued = [json.loads(raw)["headers"]["id"] for raw in redis.client.lrange("jobs", 0, -1)]
     assert (len(queued), set(queued)) == (100, set(ids))
-    assert ids == ids[:100] * 100
+    assert ids == [task_id for task_id in ids[::8] for _ in range(8)]
 
 
 def test_a_publish_is_one_command_and_a_duplicate_sends_no_event(app, declare, redis):

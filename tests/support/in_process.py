@@ -45,10 +45,13 @@ from tests.support.waiting import suspend_job
 
 
 class ContextWithoutSidecar(WorkerContext):
-    """A worker's context that starts no sidecar process."""
+    """A worker's context that starts neither a sidecar process nor a thread."""
 
     def _start_sidecar(self) -> Any:
         return Mock(stop=lambda mark_stopped: mark_stopped())
+
+    def run_in_background(self, *args: Any, **options: Any) -> None:
+        """Start no thread."""
 
 
 class MainConsumer(Consumer):
