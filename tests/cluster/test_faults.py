@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import threading
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -130,7 +129,7 @@ def test_remote_control_and_wakeups_work_at_once_after_a_move(
     for number, disrupt in enumerate((cluster.reshard, cluster.fail_over), 1):
         disrupt("default")
         if stock:  # A failover ends its blocking pop, on which it reconnects.
-            wait_until(worker.answers_ping, timeout=40)
+            worker.wait_for_ping()
         assert app.control.ping([worker.name], timeout=10)
         wait_until(lambda: stock or count_tracked_keys(), "tracking is on")
         send("job")
@@ -188,7 +187,7 @@ def test_producers_and_remote_control_survive_the_removal_of_the_only_seed(
     cluster.reshard("default")
     cluster.remove_shard(seed)
     worker.wait_for_line("no longer belongs to a shard")
-    wait_until(worker.answers_ping, timeout=40)
+    worker.wait_for_ping()
     send("after")
     assert log.wait(2) == ["before", "after"]
     assert not seed.client.pubsub_numpat()
@@ -283,6 +282,7 @@ def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
     start_cluster, app, monkeypatch, is_repeatable, prefix
 ):
     app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
+    app.conf.redis_socket_timeout = 3600  # A call that waited for this would fail the test.
     monkeypatch.setattr("celery_strategies.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
     cluster, backend = start_cluster(), app.backend
     primary, key = cluster.get_primary("a"), backend.get_key_for_group("a", ".t")
@@ -303,13 +303,11 @@ def test_the_backend_waits_for_a_stalled_primary_until_it_is_replaced(
     primary.process.send_signal(signal.SIGSTOP)
     try:
         replica.client.execute_command("CLUSTER FAILOVER", "TAKEOVER")
-        started_at = time.monotonic()
         if is_repeatable:
             assert backend.get(key) in (b"1", b"2")
         else:
             with pytest.raises(RedisTimeoutError):
                 backend.add_to_chord("a", None)
-        assert time.monotonic() - started_at < app.conf.redis_socket_timeout
     finally:
         primary.process.send_signal(signal.SIGCONT)
 

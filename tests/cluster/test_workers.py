@@ -273,7 +273,7 @@ def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
         "destination": [worker.name],
         "timeout": 10,
     }
-    wait_until(worker.answers_ping, timeout=40)
+    worker.wait_for_ping()
     app.control.add_consumer("news", exchange="news", routing_key="news", **options)
     news = Queue("news", Exchange("news", "fanout"), routing_key="news")
     wait_until(lambda: send("copy", news) or "copy" in log.read(), interval=0.5)

@@ -36,10 +36,10 @@ app.register_task(type("Registered", (app.Task,), {"name": "registered", "run": 
 
 @pytest.mark.parametrize("pool", ["threads", "solo", "asyncio"])
 def test_idle_slots_are_woken_on_macos(start_worker, send, log, pool):
-    worker = start_worker(pool=pool, slots=2, **SETTINGS)
+    worker = start_worker(pool=pool, slots=2, needs_wakeup=True, **SETTINGS)
     for count in (1, 2, 3):
         send("job", countdown=0.1)
-        log.wait(count, timeout=8)  # Sooner than a slot fetches without being woken.
+        log.wait(count)
     assert worker.end() == 0
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.faults.conftest import wait_until_done
-from tests.faults.test_redis import wait_for_ping  # noqa: F401  # A fixture.
 from tests.support.waiting import wait_until
 from tests.worker.test_servers import sentinel  # noqa: F401  # A fixture.
 
@@ -36,37 +35,36 @@ def get_cpu_seconds(worker):
 
 @pytest.mark.parametrize("pool", ["prefork", "eventlet"])
 def test_an_idle_worker_resumes_after_redis_restarts_five_times(
-    broker, start_worker, send, log, wait_for_ping, pool
+    broker, start_worker, send, log, pool
 ):
-    worker = start_worker(pool=pool)
-    wait_for_ping(worker)
+    worker = start_worker(pool=pool, needs_wakeup=True)
     for _ in range(5):
         broker.restart()
-    wait_for_ping(worker)
-    for count in range(1, 6):  # A slot that only polled would need ten seconds for each.
+    worker.wait_for_ping()
+    for count in range(1, 6):
         send("a")
-        log.wait(count, timeout=8)
+        log.wait(count)
 
 
 def test_reconnects_neither_cancel_a_job_nor_change_the_slots_threads_and_processes(
-    app, redis, broker, start_worker, log, wait_for_ping
+    app, redis, broker, start_worker, log
 ):
     worker = start_worker(
         slots=2, project=PROJECT, worker_cancel_long_running_tasks_on_connection_loss=True
     )
     app.send_task("gated", ("a",), ignore_result=True)
     log.wait(1)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
     def count_threads():
         return {pid: len(list(Path(f"/proc/{pid}/task").iterdir())) for pid in worker.processes()}
 
     reconnect(broker, worker)  # By now the sidecar has started its threads.
-    wait_for_ping(worker)
+    worker.wait_for_ping()
     before = count_threads()
     for _ in range(4):
         reconnect(broker, worker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
     wait_until(lambda: count_threads() == before, "no thread or process is added or lost")
     assert len(wait_until(app.control.ping, "the worker answers")) == 1
 
@@ -80,10 +78,9 @@ def test_reconnects_neither_cancel_a_job_nor_change_the_slots_threads_and_proces
 
 
 def test_added_and_cancelled_queues_and_their_ranks_survive_a_reconnect(
-    app, redis, broker, start_worker, send, log, wait_for_ping
+    app, redis, broker, start_worker, send, log
 ):
     worker = start_worker("first,jobs,gone", project=PROJECT, strategies_ranks={"first": 1})
-    wait_for_ping(worker)
     options = {"destination": [worker.name], "reply": True, "timeout": 10}
     inspect = app.control.inspect([worker.name], timeout=10)
 
@@ -100,7 +97,7 @@ def test_added_and_cancelled_queues_and_their_ranks_survive_a_reconnect(
     app.send_task("gated", ("busy",), ignore_result=True)
     log.wait(1)
     reconnect(broker, worker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
     for queue in ("gone", "added", "jobs", "first"):
         send(queue, queue)
     redis.client.set("gate", 1)
@@ -109,13 +106,12 @@ def test_added_and_cancelled_queues_and_their_ranks_survive_a_reconnect(
 
 
 def test_short_timeouts_on_both_sides_make_a_worker_neither_spin_nor_stop(
-    app, start_redis, start_worker, send, log, wait_for_ping
+    app, start_redis, start_worker, send, log
 ):
     """One slot is busy and the other idle, while Redis closes every connection that is idle for a second."""
     broker = start_redis("--timeout", "1")
     app.conf.update(broker_url=broker.url, broker_transport_options={"socket_timeout": 1})
     worker = start_worker(slots=2)
-    wait_for_ping(worker)
     send("long", "jobs", "late", 6)
     log.wait(1)
     cpu_before = get_cpu_seconds(worker)
@@ -129,16 +125,15 @@ def test_short_timeouts_on_both_sides_make_a_worker_neither_spin_nor_stop(
     send("next")
     assert log.wait(3)[2:] == ["next"]
     wait_until_done(broker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
 
 @pytest.mark.parametrize("error", ["MISCONF", "NOAUTH", "NOREPLICAS"])
 def test_jobs_resume_once_redis_stops_replying_with_an_error(
-    app, redis, broker, start_worker, log, wait_for_ping, error
+    app, redis, broker, start_worker, log, error
 ):
     client = broker.client
     worker = start_worker(project=PROJECT)
-    wait_for_ping(worker)
     for name in "ab":
         app.send_task("gated", (name,), ignore_result=True)
     log.wait(1)
@@ -161,11 +156,11 @@ def test_jobs_resume_once_redis_stops_replying_with_an_error(
     client.config_set(*setting)
     assert log.wait(4)[2:] == ["b", "b done"]
     wait_until_done(broker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
 
 def test_a_running_job_ends_once_after_a_manual_sentinel_failover(
-    sentinel, app, redis, start_worker, send, log, wait_for_ping
+    sentinel, app, redis, start_worker, send, log
 ):
     primary, watcher = sentinel
     worker = start_worker(project=PROJECT)
@@ -179,6 +174,6 @@ def test_a_running_job_ends_once_after_a_manual_sentinel_failover(
     wait_until(lambda: primary.client.role()[0] == "slave", "the old primary is demoted", 40)
     send("next")
     assert log.wait(3) == ["running", "running done", "next"]
-    wait_for_ping(worker)
+    worker.wait_for_ping()
     inspect = app.control.inspect([worker.name], timeout=10)
     wait_until(lambda: inspect.active() == {worker.name: []}, "no job is active")

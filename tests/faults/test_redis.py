@@ -14,11 +14,6 @@ from tests.support.project import make_app
 from tests.support.waiting import wait_until
 
 
-def wait_for_ping(worker):
-    """Wait until a worker's remote control has reconnected."""
-    wait_until(worker.answers_ping, f"{worker.name} answers", timeout=40)
-
-
 @pytest.fixture
 def jobs(send, log):
     """Publish short jobs, and check that each one runs exactly once."""
@@ -50,7 +45,7 @@ def test_restarts_of_redis_neither_lose_nor_repeat_a_job(broker, start_worker, j
     jobs.send()
     jobs.wait()
     wait_until_done(broker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
 
 def test_retry_during_a_redis_outage_is_not_lost(app, broker, start_worker, log):
@@ -77,7 +72,7 @@ def test_worker_registers_again_after_redis_loses_its_data(
     log.server.client.set("gate", 1)
     assert log.wait(5) == ["long", "long done", "w0", "m0", "w1"]
     wait_until_done(broker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
 
 def test_worker_waits_while_redis_loads_its_data(app, start_redis, start_worker, jobs):
@@ -93,7 +88,7 @@ def test_worker_waits_while_redis_loads_its_data(app, start_redis, start_worker,
     broker.restart()
     assert float(re.findall(r"DB loaded from [^:]*: ([\d.]+)", broker.log())[-1]) > 1
     jobs.wait()
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
 
 # Unresponsive servers and broken connections
@@ -111,7 +106,7 @@ def test_worker_waits_for_a_frozen_redis(broker, start_worker, jobs, pool):
     jobs.send()
     jobs.wait()
     wait_until_done(broker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
@@ -122,7 +117,7 @@ def test_unresponsive_connections_are_replaced(broker, proxy, start_worker, jobs
     jobs.send()
     jobs.wait()
     wait_until_done(broker)
-    wait_for_ping(worker)
+    worker.wait_for_ping()
 
 
 def test_closed_connections_are_replaced_without_leaking(broker, start_worker, jobs):
@@ -138,7 +133,7 @@ def test_closed_connections_are_replaced_without_leaking(broker, start_worker, j
             broker.client.execute_command("CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes")
         time.sleep(0.5)
     jobs.wait()
-    wait_for_ping(worker)
+    worker.wait_for_ping()
     wait_until(lambda: count_connections() <= before + 1, "no connection is left over")
 
 
@@ -171,7 +166,7 @@ def test_a_worker_survives_reconnecting_to_a_server_that_refuses_writes(
     broker.client.client_kill_filter(_type="pubsub")
     wait_until(lambda: "Trying to reconnect" in worker.log(), "Redis has refused a declaration")
     broker.client.execute_command(*accept.split())
-    wait_for_ping(worker)
+    worker.wait_for_ping()
     send("a")
     assert log.wait(1) == ["a"]
 

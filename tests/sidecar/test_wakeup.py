@@ -138,7 +138,7 @@ def test_one_job_wakes_few_of_many_idle_workers(redis, start_workers):
 def test_worker_polls_a_server_without_client_tracking(app, start_redis, start_worker, send, log):
     broker = start_redis("--rename-command", "CLIENT", "")
     app.conf.broker_url = broker.url
-    start_worker(slots=2)
+    start_worker(slots=2, needs_wakeup=True)
     for n in range(20):
         send(f"{n}")
-        log.wait(n + 1, timeout=5)
+        log.wait(n + 1)

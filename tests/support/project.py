@@ -96,6 +96,11 @@ if "TEST_PROJECT" in os.environ:
     _project = json.loads(os.environ["TEST_PROJECT"])
     app = make_app(**_project)
     app.set_current()
+    if app.conf.get("needs_wakeup"):
+        # An idle slot also fetches every few seconds, which would hide a lost wakeup.
+        from celery_strategies.execution import runner
+
+        runner.MAX_IDLE_WAIT = 3600
 
 
 def write(entry: str) -> None:

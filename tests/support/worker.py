@@ -158,9 +158,9 @@ class Worker:
         self._has_answered = self._has_answered or self._ping() is not False
         return self._has_answered
 
-    def answers_ping(self) -> bool:
-        """Return whether remote control works now, for example after a reconnect."""
-        return bool(self._ping())
+    def wait_for_ping(self) -> None:
+        """Wait until remote control works again after a reconnect."""
+        wait_until(self._ping, f"{self.name} answers", 40)
 
     def _ping(self) -> bool | None:
         """Return whether the worker replies, or None if the broker is unusable."""

@@ -10,7 +10,6 @@ from celery_strategies.admin import collect_snapshot
 from celery_strategies.admin.snapshot import Activity, Stats
 from celery_strategies.web.history import PERIODS, History, Point, Sample, Subject
 from celery_strategies.web.samples import SampleBuilder
-from tests.support.waiting import wait_until
 
 START = 1_000_000_020
 JOBS = Subject("jobs")
@@ -67,16 +66,12 @@ def test_the_time_in_which_the_dashboard_was_down_is_a_gap(record, history):
     assert [point.waiting for point in points] == [0, 0, None, 0, 0]
 
 
-def test_unused_fair_share_goes_to_other_tenants(app, store, send, start_worker, log):
-    start_worker("jobs", slots=9, pool="threads", strategies_fair_share=True)
+def test_unused_fair_share_goes_to_other_tenants(app, store, send, make_worker):
+    worker = make_worker(slots=9, strategies_fair_share=True)
     send("a", "jobs", "work", 600, tenant="small")
     send(" ".join("b" * 12), "jobs", "work", 600, tenant="heavy", weight=3)
     send(" ".join("c" * 12), "jobs", "work", 600, tenant="light")
-    log.wait(9)
-    wait_until(
-        lambda: not collect_snapshot(app, store).get_queue("jobs").unclassified,
-        "all jobs are classified",
-    )
+    worker.drain()
     assert collect_snapshot(app, store).get_queue("jobs").fair_shares == {
         "small": 1,
         "heavy": 6,

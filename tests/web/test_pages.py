@@ -40,10 +40,12 @@ def test_waiting_is_the_figure_of_the_status_command(client, store, send_for_ten
     assert client.read_rows("queues")[0].startswith("jobs no consumer 3 0 0 2 0 0 ")
 
 
-def test_tasks_show_throughput_failure_rate_and_run_time(client, send, start_worker):
-    start_worker("jobs", pool="threads")
+def test_tasks_show_throughput_failure_rate_and_run_time(client, send, make_worker):
+    worker = make_worker()
+    worker.run_sidecar()
     send("a")
     send("b", "jobs", "fail")
+    worker.drain()
     wait_until(lambda: "Failure rate 50.0 %" in client.read(), "both jobs are counted")
     rows = client.read_rows("tasks?sort=-failure rate")
     assert re.match(r"fail [\d.]+/\w+ 100.0 % [\d.]+ m?s <= ", rows[0])

@@ -74,9 +74,9 @@ def test_a_server_without_resp3_is_polled(
             raise
         pytest.skip("Kombu itself cannot connect to this server")
     app.conf.strategies_fair_share = True
-    worker = start_worker(slots=2)
+    worker = start_worker(slots=2, needs_wakeup=True)
     send("a", tenant="acme", countdown=0.5)
-    assert log.wait(1, timeout=8) == ["a"]  # Sooner than a slot fetches without being woken.
+    assert log.wait(1) == ["a"]
     assert worker.name in command("status")
     assert "idle workers must poll" in command("doctor")
     assert "Cannot fetch" not in worker.log()

@@ -95,7 +95,7 @@ def test_a_worker_survives_a_lost_connection_and_requeues_at_a_cold_shutdown(
     for kind in ("normal", "pubsub"):
         redis.client.client_kill_filter(_type=kind, skipme=True)
     worker.wait_for_line("Connected to", count=2)
-    wait_until(worker.answers_ping, timeout=40)
+    worker.wait_for_ping()
     send("next")
     assert log.wait(2) == ["running", "next"]
     worker.end(signal.SIGQUIT)
