@@ -117,8 +117,6 @@ class StrategyConsumerMixin(ConsumerMixin):
     # These names, and those of the hooks below, are private so that they stay out of the way of a program's own.
     _slot: Slot
     _create_delivery: Callable[[Slot, Reservation], Delivery] = KombuDelivery
-    #: The job that is being processed, if any.
-    _delivery: Delivery | None = None
     _should_stop = False
 
     @property
@@ -182,7 +180,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         reservation = slot.fetch(*self._order_queues())
         if reservation is None:
             return False
-        self._delivery = delivery = self._create_delivery(slot, reservation)
+        delivery = self._create_delivery(slot, reservation)
         try:
             if reservation.message is None or reservation.tag == previous_ack:
                 # The job has run. Redis has lost its ack in a failover, or a stock worker has restored the message.
@@ -195,7 +193,6 @@ class StrategyConsumerMixin(ConsumerMixin):
                     delivery.settle(delivery.get_default_outcome())
         finally:
             delivery.close()
-            self._delivery = None
         slot.set_phase(Phase.FINISHED)
         return True
 

@@ -45,7 +45,7 @@ LimitFunction: TypeAlias = Callable[[Sequence[object], Mapping[str, object]], li
 
 
 class Call(NamedTuple):
-    """What a verified message asks for."""
+    """What a message asks for."""
 
     task_name: str
     #: The headers of the message, or with task protocol 1 its body.

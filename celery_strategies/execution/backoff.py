@@ -14,7 +14,7 @@ from celery import Task
 from celery.exceptions import Retry
 
 from celery_strategies.errors import invalid_setting
-from celery_strategies.execution.current import current_delivery
+from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.upstream import task_stack
 
 #: In seconds. A job that asks for a longer delay fails.
@@ -58,7 +58,7 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
         self.limit = limit
         # Task.apply() handles the exceptions that a worker would, so no slot sees one that is raised inside it.
         is_eager = any(task.request.is_eager for task in task_stack.stack)
-        delivery = None if is_eager else current_delivery.get()
+        delivery = None if is_eager else get_current_delivery()
         if delivery is not None and delivery.may_back_off() and self.delay <= MAX_DELAY:
             # Celery acks a job that raises Retry, and autoretry_for lets it pass. That would lose the job unless a
             # slot puts it back.

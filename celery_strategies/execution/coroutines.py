@@ -160,7 +160,8 @@ def wrap_async_task(task: Task) -> None:
         _refuse_coroutine_results(type(task))
         return
     upstream.install_context_storage(task)
-    update_state = task.update_state
+    for name in ("update_state", "replace"):
+        _ignore_once_over(task, name)
 
     @wraps(function)
     def run(*args: object, **kwargs: object) -> object:
@@ -179,20 +180,23 @@ def wrap_async_task(task: Task) -> None:
         finally:
             job.finish()
 
-    @wraps(update_state)
-    def update_state_unless_over(task_id: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Update a state, but do not overwrite the final state of the caller's own job."""
-        job = _current_job.get()
-        if job is not None and job.is_over and task_id in (None, task.request.id):
-            job.log_ignored("update_state()")
-        else:
-            update_state(task_id, *args, **kwargs)
+    vars(task).update({attribute: run, "strategies_async": iscoroutinefunction(function)})
 
-    vars(task).update(
-        {attribute: run},
-        update_state=update_state_unless_over,
-        strategies_async=iscoroutinefunction(function),
-    )
+
+def _ignore_once_over(task: Task, method_name: str) -> None:
+    """Make a method of a task do nothing if a coroutine calls it for its own job, and that job has ended."""
+    method = getattr(task, method_name)
+
+    @wraps(method)
+    def call_unless_over(*args: Any, **kwargs: Any) -> object:
+        job, task_id = _current_job.get(), args[0] if args else kwargs.get("task_id")
+        is_for_other_job = isinstance(task_id, str) and task_id != task.request.id
+        if job is None or not job.is_over or is_for_other_job:
+            return method(*args, **kwargs)
+        job.log_ignored(f"{method_name}()")
+        return asyncio.sleep(0) if iscoroutinefunction(method) else None
+
+    vars(task)[method_name] = call_unless_over
 
 
 def has_async_function(task: Task) -> bool:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Protocol
+from typing import Protocol, TypeVar
+
+from celery.utils.threads import get_ident
 
 from celery_strategies.broker.models import Reservation
+
+T = TypeVar("T")
 
 
 class CurrentDelivery(Protocol):
@@ -19,6 +24,25 @@ class CurrentDelivery(Protocol):
 
 #: Set while Celery's tracer runs. Coroutines, and threads that copy the context, keep it even after the job has ended.
 current_delivery: ContextVar[CurrentDelivery | None] = ContextVar("current_delivery", default=None)
+#: The jobs that are running in this process, oldest first, by the thread or greenlet of their tracer.
+running_deliveries: dict[object, CurrentDelivery] = {}
+
+
+def call_as_current(delivery: CurrentDelivery, function: Callable[[], T]) -> T:
+    """Call a function with a job as the current one."""
+    ident, token = get_ident(), current_delivery.set(delivery)
+    running_deliveries[ident] = delivery
+    try:
+        return function()
+    finally:
+        del running_deliveries[ident]
+        current_delivery.reset(token)
+
+
+def get_current_delivery() -> CurrentDelivery | None:
+    """Return the job in whose code the caller runs, if any."""
+    # A job may run code in an older context than its own, as with an asyncio.Runner that earlier jobs have used.
+    return running_deliveries.get(get_ident()) or current_delivery.get()
 
 
 def fencing_token() -> int | None:
@@ -37,5 +61,5 @@ def fencing_token() -> int | None:
             ledger.post(account, amount, token=fencing_token())
         ```
     """
-    delivery = current_delivery.get()
+    delivery = get_current_delivery()
     return delivery.reservation.fencing_token if delivery else None

@@ -40,7 +40,11 @@ from celery_strategies.consumer.outcomes import (
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution import upstream
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
-from celery_strategies.execution.current import current_delivery
+from celery_strategies.execution.current import (
+    call_as_current,
+    get_current_delivery,
+    running_deliveries,
+)
 from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
@@ -104,13 +108,11 @@ class TaskDelivery(Delivery):
             self.settle(refusal)
             return
         flush_events()
-        _running[self] = None
         try:
             try:
-                result = self.execute(partial(self._trace_as_current, trace))
+                result = self.execute(partial(call_as_current, self, trace))
             finally:
                 self.slot.state.soft_deadline = self.slot.state.hard_deadline = math.inf
-                del _running[self]
         except BaseException as error:
             self._report_escaped(error)
         else:
@@ -144,14 +146,6 @@ class TaskDelivery(Delivery):
     def execute(self, trace: Trace) -> TraceResult | None:
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
         return trace()
-
-    def _trace_as_current(self, trace: Trace) -> TraceResult:
-        """Call the tracer with this job as the current one, in whichever thread or greenlet the pool has chosen."""
-        token = current_delivery.set(self)
-        try:
-            return trace()
-        finally:
-            current_delivery.reset(token)
 
     def publish_retry(self, publish: Callable[[], object]) -> object:
         """Call a blocking function that publishes the job's retry, and return its result."""
@@ -266,13 +260,9 @@ class TaskDelivery(Delivery):
         self.raised = None
 
 
-#: The jobs that are running in this process, oldest first.
-_running: dict[TaskDelivery, None] = {}
-
-
 def find_delivery(task_id: object) -> TaskDelivery | None:
     """Return the current job if it has this id. In a thread without the job's context, search the running jobs."""
-    for delivery in (current_delivery.get(), *reversed(_running.copy())):
+    for delivery in (get_current_delivery(), *reversed(running_deliveries.copy().values())):
         if isinstance(delivery, TaskDelivery) and str(delivery.request.id) == str(task_id):
             return delivery
     return None

@@ -23,7 +23,7 @@ from celery_strategies.consumer.delivery import build_message
 
 
 def verify_body(message: Message) -> Any:
-    """Return a message's decoded body. Until this has succeeded, the message's headers must cause nothing.
+    """Return a message's decoded body. Until this has succeeded, no header may start or fail a task.
 
     With a signing serializer such as Celery's ``auth``, decoding is what checks the signature.
 

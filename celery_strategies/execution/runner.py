@@ -95,11 +95,8 @@ class TaskConsumer(StrategyConsumerMixin):
         self.runner = runner
         self.slot = self._slot = slot
         self._create_delivery = create_delivery
-
-    @property
-    def delivery(self) -> Any:
-        """The job that the slot is processing, or None."""
-        return self._delivery
+        #: The job that the slot is processing, if any. Its class depends on the pool.
+        self.delivery: Any = None
 
     def is_alive(self) -> bool:
         """Return whether the slot may still fetch."""
@@ -126,6 +123,7 @@ class TaskConsumer(StrategyConsumerMixin):
 
     def _process_delivery(self, delivery: TaskDelivery) -> None:
         """Pass a job to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
+        self.delivery = delivery
         delivery.message.accept = self.runner.accept_content
         try:
             self.runner.handle_message(delivery.message)
@@ -134,6 +132,8 @@ class TaskConsumer(StrategyConsumerMixin):
         except Exception as error:
             logger.exception("Cannot handle a message of queue %s", delivery.reservation.queue)
             delivery.settle(delivery.get_error_outcome(error))
+        finally:
+            self.delivery = None
 
     def _apply_command(self, command: ControlCommand) -> None:
         self.runner.apply(command)
@@ -260,7 +260,6 @@ class TaskRunner(Consumer):
 
     def _offer_to_stock_workers(self, task_name: str, message: Message, *_: object) -> None:
         """Return a job to Kombu's list, later. The delay keeps many such jobs from occupying the slots."""
-        verify_body(message)
         delivery = get_task_delivery(message)
         if delivery.is_broadcast_copy:  # Stock workers have received their own copies.
             logger.error(
@@ -352,14 +351,16 @@ class TaskRunner(Consumer):
 
     def on_unknown_task(self, body: object, message: Message, exc: Exception) -> None:
         """Postpone the job of an unregistered task. After the grace period, let Celery reject it as a dead letter."""
+        delivery = get_task_delivery(message)
+        # The body is not verified yet, because perhaps only the workers that know the task can decode it.
+        fields = message.headers if "task" in message.headers else message.payload
+        if outcome := admit(delivery, Call(str(fields["task"]), fields), UNKNOWN_TASK_GATES):
+            delivery.settle(outcome)
+            return
         try:
             verify_body(message)
         except (ContentDisallowed, DecodeError) as error:
             self.on_decode_error(message, error)
-            return
-        delivery, fields = get_task_delivery(message), get_task_fields(message)
-        if outcome := admit(delivery, Call(str(fields["task"]), fields), UNKNOWN_TASK_GATES):
-            delivery.settle(outcome)
         else:
             keep_if_rejected(message, f"unknown task {exc}", FailureCause.NOT_REGISTERED)
             super().on_unknown_task(body, message, exc)

@@ -121,6 +121,7 @@ async def clean_up_late(self: Task) -> None:
         write(f"{current_task.name} {self.request.id}")
         self.update_state(state="PROGRESS")
         self.retry(countdown=0, throw=False)
+        self.replace(blocking.s(0))
         cleaned_up.set()
 
 

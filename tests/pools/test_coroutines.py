@@ -123,7 +123,7 @@ def test_the_cleanup_after_a_hard_limit_sees_its_own_job_and_changes_no_outcome(
     assert project.call("blocking", 0)
     assert log.read() == [f"{PROJECT}.clean_up_late first"]
     assert isinstance(first.result, TimeLimitExceeded)
-    for call in ("update_state()", "retry()"):
+    for call in ("update_state()", "retry()", "replace()"):
         assert f"Ignoring {call} of task {PROJECT}.clean_up_late[first]" in project.worker.log()
 
 

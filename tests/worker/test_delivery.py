@@ -6,6 +6,8 @@ import gc
 import weakref
 from contextvars import copy_context
 
+from celery import Task
+
 from celery_strategies import fencing_token
 from celery_strategies.consumer.outcomes import Finished, Requeued
 from celery_strategies.execution.current import current_delivery
@@ -24,6 +26,35 @@ def test_a_copy_of_the_context_keeps_its_own_job(app, make_worker):
     make_worker("ledger,jobs", strategies_single_active_consumer=["ledger"]).drain()
     assert [each[current_delivery].request.id for each in contexts] == ["ledger", "jobs"]
     assert [each.run(fencing_token) is not None for each in contexts] == [True, False]
+
+
+def test_a_job_that_runs_in_an_older_context_is_still_the_current_one(app, make_worker):
+    """An ``asyncio.Runner`` that several jobs use keeps the context of its first use."""
+    contexts, has_token = [], []
+
+    @app.task(name="reuse", shared=False)
+    def reuse():
+        contexts.append(copy_context())
+        has_token.append(contexts[0].run(fencing_token) is not None)
+
+    for queue in ("jobs", "ledger"):
+        reuse.apply_async(queue=queue)
+    make_worker("jobs,ledger", strategies_single_active_consumer=["ledger"]).drain()
+    assert has_token == [False, True]
+
+
+def test_an_async_task_can_override_update_state(app, make_worker):
+    class Reporting(Task):
+        async def update_state(self, **fields):
+            return fields
+
+    @app.task(name="report", shared=False, base=Reporting, bind=True, ignore_result=False)
+    async def report(self):
+        return await self.update_state(done=1)
+
+    result = report.delay()
+    make_worker().drain()
+    assert result.result == {"done": 1}
 
 
 def test_a_settled_delivery_cannot_end_the_next_job_of_its_slot(app, redis, make_worker):

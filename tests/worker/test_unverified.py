@@ -47,7 +47,12 @@ def forge(task_id, content_type, body, headers):
 
 
 def test_a_forged_message_is_kept_and_nothing_else(app, redis, make_worker, send, log):
-    app.conf.update(signing.SETTINGS, imports=[signing.__name__], task_ignore_result=False)
+    app.conf.update(
+        signing.SETTINGS,
+        strategies_unknown_task_grace=0,
+        imports=[signing.__name__],
+        task_ignore_result=False,
+    )
     for task_id, forgery in FORGERIES.items():
         redis.client.lpush("jobs", forge(task_id, *forgery))
     worker = make_worker()
@@ -60,3 +65,21 @@ def test_a_forged_message_is_kept_and_nothing_else(app, redis, make_worker, send
         assert log.read() == ["honest"]
         assert {job.id for job in jobs.list(failed).jobs} == FORGERIES.keys()
     assert redis.client.keys("celery-task*") == []
+
+
+def test_a_new_task_waits_for_a_worker_that_can_decode_it(app, redis, make_worker):
+    redis.client.lpush("jobs", forge("new", "application/x-new", "?", {"task": "missing"}))
+    make_worker().drain()
+    assert redis.client.zcard("strategies:{jobs}:scheduled") == 1
+    assert not redis.client.exists("strategies:{jobs}:dead")
+
+
+def test_a_task_with_its_own_strategy_is_left_to_decode_its_messages(app, redis, make_worker):
+    @app.task(name="raw", shared=False, Strategy="builtins:print")
+    def raw():
+        pass
+
+    redis.client.lpush("jobs", forge("raw", "application/x-protobuf", "?", {"task": "raw"}))
+    make_worker().drain()
+    assert redis.client.zcard("strategies:{jobs}:scheduled") == 1
+    assert not redis.client.exists("strategies:{jobs}:dead")
