@@ -10,7 +10,6 @@ import pytest
 from celery.exceptions import WorkerLostError
 
 from celery_strategies.admin import Jobs, JobSelector
-from celery_strategies.broker.operations.store import open_store
 from celery_strategies.cluster.stores import open_partitions
 from tests.faults.conftest import get_sidecar_pids, get_worker_keys, wait_until_done
 from tests.support.waiting import wait_until
@@ -73,7 +72,7 @@ def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_ret
     wait_until(lambda: get_dead_letter_reasons(redis), "the job is a dead letter")
     assert get_dead_letter_reasons(redis) == ["2 processes died while they ran it"]
     assert log.wait(3) == ["poison", "poison", "good"]
-    store = open_store(app.connection())
+    store = open_partitions(app.connection()).default
     assert Jobs(app, store).retry(JobSelector(queue="jobs")).changed == 1
     assert log.wait(4)[3:] == ["poison"]
     wait_until_done(redis)

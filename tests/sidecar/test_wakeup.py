@@ -34,7 +34,7 @@ class PlainConsumer(StrategyConsumerMixin):
         return nullcontext()
 
     def run(self):
-        for _ in self.consume(safety_interval=10):
+        for _ in self.consume(safety_interval=3600):
             pass
 
     def _open_delivery(self, delivery):
@@ -100,8 +100,8 @@ def test_no_wake_up_is_ever_lost(redis, start_workers, slots):
         batch_size = rng.choice([1, 1, 1, 2, 5])
         redis.client.lpush("jobs", *[f"{n}"] * batch_size)
         for _ in range(batch_size):
-            # A slot that missed its wakeup would poll only after ten seconds.
-            assert workers.fetched.get(timeout=5) == f"{n}".encode()
+            # A slot that missed its wakeup would sleep for an hour.
+            assert workers.fetched.get(timeout=20) == f"{n}".encode()
         time.sleep(rng.choice([0, 0, 0.0002, 0.001]))
     with pytest.raises(Empty):
         workers.fetched.get(timeout=0.01)
@@ -130,7 +130,7 @@ def test_one_job_wakes_few_of_many_idle_workers(redis, start_workers):
     before = workers.count_fetches()
     for n in range(100):
         redis.client.lpush("jobs", n)
-        workers.fetched.get(timeout=5)
+        workers.fetched.get(timeout=20)
         time.sleep(0.02)
     assert workers.count_fetches() - before < 100 * 12 / 2
 

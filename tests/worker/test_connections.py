@@ -34,7 +34,8 @@ def test_connection_count_matches_the_documentation(
     jobs = " ".join(map(str, range(min(slots, MAX_POOL_SIZE))))
     send(jobs, "jobs", "add", 1)  # Now the producer is connected.
     others = len(redis.client.client_list())
-    start_worker("jobs", *events, pool=pool, slots=slots)
+    worker = start_worker("jobs", *events, pool=pool, slots=slots, wait=False)  # Without the ping.
+    worker.wait_for_line(" ready.")
     send(jobs, "jobs", "add", 1)
     wait_until(lambda: not redis.client.keys("jobs*") and not redis.client.exists("unacked"))
 
@@ -44,3 +45,7 @@ def test_connection_count_matches_the_documentation(
     # The sidecar starts last, and briefly opens an extra connection, so wait for the lasting ones.
     wait_until(lambda: count_opened(min_age=2) >= connections, f"{connections} connections")
     assert count_opened() == connections
+    worker.wait_for_ping()
+    wait_until(lambda: count_opened() <= connections + 2, "a reply has added at most two")
+    worker.close()
+    wait_until(lambda: count_opened() == 0, "all of them were the worker's")
