@@ -11,18 +11,6 @@ from difflib import get_close_matches
 import celery.exceptions
 import click
 
-__all__ = (
-    "FairShareError",
-    "ImproperlyConfigured",
-    "LimitError",
-    "StrategiesError",
-    "UniqueKeyError",
-    "invalid_setting",
-    "suggest_name",
-    "truncate_line",
-    "unsupported_broker",
-)
-
 #: Maximum number of characters of a user's value to include in an error message.
 MAX_QUOTED_LENGTH = 200
 

@@ -35,7 +35,6 @@ from celery_strategies.upstream import patch_task_sender
 if TYPE_CHECKING:
     from celery.worker import WorkController
 
-__all__ = ("add_worker_options", "install")
 
 POOL_ALIAS = "strategies"
 OPTION_GROUP = "Strategies Options"

@@ -42,8 +42,7 @@ from celery_strategies.broker.operations.queries import (
     WorkerRecord,
 )
 from celery_strategies.broker.stats import Stats, get_stats
-from celery_strategies.cluster.errors import CLUSTER_ERRORS
-from celery_strategies.cluster.nodes import Cluster, get_slot
+from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore, get_cluster
 from celery_strategies.errors import truncate_line

@@ -8,7 +8,6 @@ from typing import Literal
 Check = Literal[
     "settings",
     "compatibility",
-    "versions",
     "broker",
     "server",
     "memory",

@@ -13,20 +13,18 @@ from itertools import islice
 from celery import Celery
 
 from celery_strategies.admin.collect import get_consumed_priorities
-from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
 from celery_strategies.admin.operation import Operation, ProgressCallback
 from celery_strategies.admin.search import Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker.models import is_broadcast_queue
-from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.browse import parse_envelope
 from celery_strategies.broker.operations.editing import Edit, StoredMessage
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.cluster.stores import PartitionStore
-from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.errors import StrategiesError
 from celery_strategies.settings import validate_name
 
 ALL_JOBS = JobSelector()
@@ -142,28 +140,6 @@ class Jobs:
             counts[key] += 1
             latest.setdefault(key, job)
         return [FailureGroup(*key, count, latest[key]) for key, count in counts.most_common()]
-
-    def find_unknown_names(self, selector: JobSelector) -> Sequence[str]:
-        """Return a sentence for a selector's task and for its worker if the name is not in use, and may be a typo.
-
-        Args:
-            selector: A selector that matches no job.
-        """
-        workers = [
-            worker
-            for store in self.store.partitions.get_all()
-            for worker in queries.get_workers(store, queries.get_time_ms(store))
-        ]
-        tasks = import_task_names(self.app).union(*(worker.task_names for worker in workers))
-        names = {
-            "task": (None if "*" in (selector.task or "") else selector.task, tasks),
-            "worker": (selector.worker, {worker.info.name for worker in workers}),
-        }
-        return [
-            f"No {kind} is named {name}; {suggest_name(name, known)}"
-            for kind, (name, known) in names.items()
-            if name is not None and name not in known
-        ]
 
     def retry(
         self,

@@ -121,13 +121,7 @@ class Operation:
 
     def _edit_all(self) -> None:
         """Change the selected jobs of all partitions."""
-        last_failures = [
-            {
-                queue: part.reader.get_last_failure_id(queue)
-                for queue in (part.queues if JobState.FAILED in part.states else ())
-            }
-            for part in self.search.parts
-        ]
+        last_failures = [part.get_last_failure_ids() for part in self.search.parts]
         self._plan(self.search.iter_running())
         for part, own_failures in zip(self.search.parts, last_failures, strict=True):
             self._edit_store(part, own_failures)

@@ -14,8 +14,7 @@ from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Partition, Snapshot
 from celery_strategies.broker.models import LimitId
-from celery_strategies.cluster.errors import CLUSTER_ERRORS
-from celery_strategies.cluster.nodes import Address, Cluster, get_slot
+from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Address, Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.cluster.placement import validate_spread_queue
 from celery_strategies.cluster.routes import find_spanning_limits

@@ -195,6 +195,12 @@ class StoreSearch:
                     jobs += self.select(queue, list(group))
         return jobs
 
+    def get_last_failure_ids(self) -> dict[str, str | None]:
+        """Return the entry id of each queue's newest failed job, if the selector includes failed jobs."""
+        if JobState.FAILED not in self.states:
+            return {}
+        return {queue: self.reader.get_last_failure_id(queue) for queue in self.queues}
+
     def iter_failed(self, queue: str) -> Iterator[Job]:
         """Yield the selected failed jobs of a queue, newest first."""
         for batch in self.reader.iter_failed(queue, newest_first=True):

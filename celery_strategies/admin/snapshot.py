@@ -14,7 +14,6 @@ from functools import cached_property
 from typing import NamedTuple
 
 from celery_strategies.broker.models import (
-    STARVATION_SECONDS,
     DeliveryTag,
     LimitId,
     QueueOptions,
@@ -28,6 +27,8 @@ from celery_strategies.errors import StrategiesError, suggest_name
 INDEFINITELY = 9_999_999_999_999
 #: How far back the unused part of a rate counts as demand for more slots.
 UNUSED_RATE_WINDOW_MS = 10_000
+#: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
+STARVATION_SECONDS = 60
 
 
 class JobState(str, Enum):
@@ -341,9 +342,8 @@ class Partition:
     @property
     def counts(self) -> JobCounts:
         """The jobs of all its queues."""
-        return JobCounts.add_up(
-            queue.counts for queue in (self.snapshot.queues.values() if self.snapshot else ())
-        )
+        queues = self.snapshot.queues if self.snapshot else {}
+        return JobCounts.add_up(queue.counts for queue in queues.values())
 
     @property
     def left_behind(self) -> dict[str, int]:
@@ -421,16 +421,10 @@ class Snapshot:
         Args:
             worker: A worker of this snapshot.
         """
-        return self._partitions_by_worker.get(worker.id)
-
-    @cached_property
-    def _partitions_by_worker(self) -> dict[str, str]:
-        """The partition of each worker id."""
-        return {
-            worker.id: name
-            for name, partition in self.partitions.items()
-            for worker in (partition.snapshot.workers if partition.snapshot else ())
-        }
+        for name, partition in self.partitions.items():
+            if partition.snapshot and any(each is worker for each in partition.snapshot.workers):
+                return name
+        return None
 
     def get_queue(self, name: str) -> Queue:
         """Return the queue with this name.
@@ -456,26 +450,25 @@ class Snapshot:
         """
         return list(self.queues.values()) if name is None else [self.get_queue(name)]
 
-    def find_tenants(
-        self, queue_name: str | None = None, search: str | None = None
-    ) -> list[tuple[Queue, Tenant]]:
+    def find_tenants(self, queue_name: str | None = None) -> list[tuple[Queue, Tenant]]:
         """Return tenants with their queues: paused ones first, then those with the most queued and running jobs.
 
         Args:
             queue_name: Include only this queue.
-            search: Include only names that contain this text, ignoring case. An exact match goes first.
         """
         pairs = [
             (queue, tenant)
             for queue in self.select_queues(queue_name)
             if queue.has_tenants
             for tenant in queue.tenants.values()
-            if not search or search.lower() in (tenant.name or "").lower()
         ]
-        pairs.sort(
-            key=lambda pair: (not pair[1].limit.paused_until_ms, -pair[1].backlog - pair[1].running)
+        return sorted(
+            pairs,
+            key=lambda pair: (
+                not pair[1].limit.paused_until_ms,
+                -pair[1].backlog - pair[1].running,
+            ),
         )
-        return sorted(pairs, key=lambda pair: pair[1].name != search) if search else pairs
 
     def get_limits(self, queue: Queue, job_list: JobList) -> list[Limit]:
         """Return the queue, tenant and task limits that are known to apply to the jobs of a list.
@@ -499,16 +492,6 @@ class Snapshot:
             job_list: One of the queue's Kombu lists or subqueues.
         """
         return min(limit.get_capacity(self.now_ms) for limit in self.get_limits(queue, job_list))
-
-    def get_state(self, queue: Queue, job_list: JobList) -> JobState:
-        """Return the state of the jobs in a list.
-
-        Args:
-            queue: A queue of this snapshot.
-            job_list: One of the queue's Kombu lists or subqueues.
-        """
-        paused = [limit.id for limit in self.get_limits(queue, job_list) if limit.paused_until_ms]
-        return get_queued_state(queue.name, job_list, paused)
 
     def get_active_limits(self) -> list[Limit]:
         """Return the task limits in use and the active queue and tenant limits: pauses first, then by backlog."""

@@ -14,12 +14,12 @@ from typing import Any, Protocol, TypeAlias
 
 from hiredis import pack_command
 from redis.connection import AbstractConnection as AbstractConnection
+from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import OutOfMemoryError as OutOfMemoryError
 from redis.exceptions import ReadOnlyError as ReadOnlyError
 from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream
-from celery_strategies.broker.errors import REDIRECT_DELAY, RedirectError, RefusedError
 from celery_strategies.system import wait_readable
 
 Argument: TypeAlias = str | bytes | int | float
@@ -37,6 +37,18 @@ class Connector(Protocol):
 
     def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
         """Return a new, open redis-py connection whose socket operations time out after *timeout* seconds."""
+
+
+#: Seconds between two attempts after a :class:`RedirectError`. The delay does not grow.
+REDIRECT_DELAY = 0.05
+
+
+class RefusedError(RedisConnectionError):
+    """The command has not run, because its hash slot has no working primary. It is safe to resend."""
+
+
+class RedirectError(RefusedError):
+    """The command has not run, because its hash slot has moved, or is moving."""
 
 
 class ConnectionLost(ConnectionError):  # noqa: N818  # Named like Kombu's and Celery's errors.

@@ -29,8 +29,3 @@ def store_first_state(backend: Any, key: bytes, state: bytes | str, ttl: int) ->
 def forbids_scripts(error: ResponseError) -> bool:
     """Return whether an error of :func:`store_first_state` is permanent, because of an ACL or a proxy."""
     return isinstance(error, NoPermissionError) or "unknown command" in str(error).lower()
-
-
-def read_available(backend: Any, keys: list[bytes]) -> list[bytes]:
-    """Return the states that a cluster's backend can read at once, among some keys."""
-    return backend.client.get_available(keys)

@@ -9,14 +9,22 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from typing import Literal
 
 from kombu.utils import json as kombu_json
+from redis.exceptions import NoScriptError
 
-from celery_strategies.broker.client import PAGE_SIZE
-from celery_strategies.broker.connection import Reply, ResponseError
+from celery_strategies.broker.connection import (
+    Argument,
+    Command,
+    RedisConnection,
+    Reply,
+    ResponseError,
+)
 from celery_strategies.broker.constants import UNREGISTER_BATCH_SIZE
-from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
 from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
     DeliveryTag,
     Envelope,
     Failure,
@@ -25,6 +33,7 @@ from celery_strategies.broker.models import (
     JobProgress,
     LimitId,
     LockState,
+    PendingWork,
     Placement,
     QueueOptions,
     QueueSpec,
@@ -36,16 +45,24 @@ from celery_strategies.broker.models import (
     SubqueueId,
     TaskLimit,
     WorkerInfo,
+    decode_envelope,
     get_broadcast_queue,
+    parse_scheduled_entry,
     serialize_rule,
 )
-from celery_strategies.broker.queue_operations import QueueOperations
+from celery_strategies.broker.scripts import load_script
+from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 
 logger = logging.getLogger(__name__)
 
+#: The number of members of a sorted set that one call reads or writes.
+PAGE_SIZE = 100
+#: The number of elements that one step of a scan reads.
+SCAN_SIZE = 1000
 
-class Store(QueueOperations):
+
+class Store:
     """Run operations over one Redis connection.
 
     Any method may raise ``ConnectionLost``, or ``ResponseError`` if Redis refuses the call. The scripts are safe to
@@ -58,6 +75,55 @@ class Store(QueueOperations):
 
     #: Precedes the Pub/Sub channels of events, if the key prefix does not.
     event_prefix: str | None = None
+
+    def __init__(self, connection: RedisConnection, names: KombuNames = DEFAULT_NAMES) -> None:
+        self.connection = connection
+        self.keys = Keys(names)
+
+    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
+        """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
+        script = load_script(name, self.keys.names)
+        argv = ["" if argument is None else argument for argument in arguments]
+        rest = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *argv)
+        try:
+            return self.connection.execute("EVALSHA", script.sha1, *rest)
+        except NoScriptError:
+            return self.connection.execute("EVAL", script.source, *rest)
+
+    def close(self) -> None:
+        """Disconnect. The next call reconnects."""
+        self.connection.close()
+
+    def describe_error(self, error: Exception, queues: Iterable[QueueSpec]) -> str:
+        """Return a readable cause of a failed call. For WRONGTYPE, find the offending key among those of *queues*."""
+        if "WRONGTYPE" in str(error):
+            expected_types = dict.fromkeys(self.keys.kombu_lists(queues), "list")
+            expected_types |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
+            for key, expected in expected_types.items():
+                actual = self.connection.execute("TYPE", key).decode()
+                if actual not in (expected, "none"):
+                    return f"the key {key} is a {actual}, not a {expected}: rename or delete it"
+        return str(error).rstrip(".")
+
+    def scan_items(
+        self, command: Literal["HSCAN", "ZSCAN"], key: str
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the (field, value) pairs of a hash, or the (member, score) pairs of a sorted set. Pairs may repeat."""
+        cursor = b"0"
+        while True:
+            cursor, flat = self.connection.execute(command, key, cursor, "COUNT", SCAN_SIZE)
+            yield from zip(flat[::2], flat[1::2], strict=True)
+            if cursor == b"0":
+                return
+
+    def _read_sorted_set(self, key: str) -> list[bytes]:
+        """Return the members of a sorted set in order, reading a page at a time. The result is not a snapshot."""
+        members: list[bytes] = []
+        while page := self.connection.execute(
+            "ZRANGE", key, len(members), len(members) + PAGE_SIZE - 1
+        ):
+            members += page
+        return members
 
     # Reservations
 
@@ -394,11 +460,6 @@ class Store(QueueOperations):
         while reply := run_batch(None):
             yield RecoveredJobs(*reply[:2])
 
-    def get_reservations(self, worker_id: str) -> list[ReservationRecord]:
-        """Return the reservations of one worker."""
-        fields = self.scan_items("HSCAN", self.keys.worker(worker_id))
-        return [ReservationRecord.parse(value) for field, value in fields if field.isdigit()]
-
     def _get_delivery_tags(self, worker_id: str) -> set[DeliveryTag]:
         """Return the tags of a worker's reservations. The scripts report a key or a field that is invalid."""
         tags = set()
@@ -450,6 +511,104 @@ class Store(QueueOperations):
         key = self.keys.kombu_list(get_broadcast_queue(worker_id).name)
         self.connection.execute("LPUSH", key, message)
 
+    # Queues and limits
+
+    def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
+        """Change the rule of a task limit, unless an operator has overridden it."""
+        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
+
+    def override_limit(
+        self, limit: LimitId, rule: LimitRule | None, worker_id: str | None = None
+    ) -> None:
+        """Set a rule that takes precedence over code and settings. None clears the override.
+
+        Clearing restores no stored rule: a task limit has none until a slot next acquires it. For a queue or its
+        tenants, the jobs that are already running are counted at once: those of all workers, or of *worker_id*.
+        """
+        encoded = json.dumps(serialize_rule(rule or LimitRule()))
+        self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
+        if limit.queue is not None:
+            if worker_id is None:
+                self.reconcile_running()
+            else:
+                sum(self.refresh_reservations_in_batches(worker_id))
+            if limit.scope == "tenants":
+                self.unblock_tenants(limit.queue)
+
+    def unblock_tenants(self, queue: str) -> None:
+        """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
+        for _ in self.unblock_tenants_in_batches(queue):
+            pass
+
+    def unblock_tenants_in_batches(self, queue: str) -> Iterator[None]:
+        """Do the work of :meth:`unblock_tenants`, yielding between the batches."""
+        for priority in ALL_PRIORITIES:
+            cursor = b"0"
+            while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
+                yield
+
+    def get_scheduled(self, queue: str) -> list[Envelope]:
+        """Return the messages that wait for their ETA, earliest first."""
+        entries = self._read_sorted_set(self.keys.scheduled(queue))
+        return [decode_envelope(parse_scheduled_entry(entry)[1]) for entry in entries]
+
+    def get_backlog(self, queue: QueueSpec) -> int:
+        """Return the number of waiting, throttled and paused jobs in a queue."""
+        counts = self.connection.pipeline(
+            ("HGET", self.keys.state(queue.name), "size"),
+            *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
+        )
+        # The scripts report a key of the wrong type.
+        return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
+
+    def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
+        """Run ``refresh_reservations.lua`` for a worker, yielding the number of corrections in each batch."""
+        return self._run_with_cursor("refresh_reservations", worker_id)
+
+    def prune_running_in_batches(self, interval_ms: int = 0) -> Iterator[int]:
+        """Stop counting jobs without a reservation toward limits, unless any worker did so in the last *interval_ms*.
+
+        Yields:
+            The number of such jobs in each batch.
+        """
+        return self._run_with_cursor("prune_running", interval_ms)
+
+    def reconcile_running(self) -> int:
+        """Do now, for all workers, what their sidecars do periodically. Return the number of corrections."""
+        worker_ids = {member.decode() for member, _ in self.scan_items("ZSCAN", self.keys.workers)}
+        corrections = sum(sum(self.refresh_reservations_in_batches(each)) for each in worker_ids)
+        return corrections + sum(self.prune_running_in_batches())
+
+    def _run_with_cursor(self, script: str, argument: Argument) -> Iterator[int]:
+        """Repeat a script that returns a cursor and a count until the cursor is 0, and yield the counts."""
+        cursor = b"0"
+        while True:
+            cursor, count = self.run_script(script, argument, cursor)
+            yield count
+            if cursor == b"0":
+                return
+
+    def find_pending_work(
+        self, queues: Sequence[QueueSpec], with_tenants: Sequence[QueueSpec]
+    ) -> PendingWork:
+        """Check a worker's queues in one round trip. *with_tenants* are those of them whose jobs are classified."""
+        commands = _build_work_checks(self.keys.names, tuple(queues), tuple(with_tenants))
+        counts = self.connection.pipeline(*commands)
+        for count in counts:
+            if isinstance(count, ResponseError):
+                raise count
+        return PendingWork(*map(bool, counts))
+
+    def find_queues_with_messages(self, queues: Sequence[QueueSpec]) -> list[QueueSpec]:
+        """Return those queues that have messages in Kombu's lists."""
+        commands = [("EXISTS", *self.keys.kombu_lists([queue])) for queue in queues]
+        counts = self.connection.pipeline(*commands)
+        return [queue for queue, count in zip(queues, counts, strict=True) if count]
+
+    def has_stock_reservations(self) -> bool:
+        """Return whether Kombu's index has a message whose visibility timeout has begun. Ours begin in the future."""
+        return bool(self.connection.execute("ZCOUNT", self.keys.unacked_index, "-inf", time.time()))
+
     # Periodic maintenance
 
     def promote_scheduled(self, queues: Iterable[str]) -> int | None:
@@ -460,15 +619,15 @@ class Store(QueueOperations):
         """
         return self.run_script("promote_scheduled", time.time() * 1000, *queues)
 
-    def maintain_queues(self, queues: Sequence[QueueSpec]) -> dict[str, float]:
+    def maintain_queues(self, queues: Sequence[QueueSpec]) -> int:
         """Take checkpoints of the counters, apply the retention of failed jobs, and observe each queue's next job.
 
         Returns:
-            For the first queues, as far as the call got: the seconds for which the next job has been the same.
+            How many of the queues, counted from the first, are done.
         """
-        _, arguments = _encode_queues(self.keys.names, tuple(queues))
-        stalled_ms = self.run_script("maintain_queues", *arguments)
-        return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
+        return self.run_script(
+            "maintain_queues", *_encode_queues(self.keys.names, tuple(queues))[1]
+        )
 
     def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 250) -> int | None:
         """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
@@ -496,3 +655,18 @@ def _log_dead_letter(reply: int | list[bytes]) -> None:
             "A job of queue %s became a dead letter: %s. See `celery strategies jobs list --state failed`",
             *(queue, reason),
         )
+
+
+@lru_cache(maxsize=16)
+def _build_work_checks(
+    names: KombuNames, queues: tuple[QueueSpec, ...], with_tenants: tuple[QueueSpec, ...]
+) -> list[Command]:
+    """Return one ``EXISTS`` for each field of ``PendingWork``."""
+    keys = Keys(names)
+    groups = (
+        [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))],
+        [keys.unreported(name) for name, _ in queues],
+        [keys.subqueues(name, each) for name, priorities in queues for each in priorities],
+        keys.kombu_lists(with_tenants),
+    )
+    return [("EXISTS", *(group or [keys.nothing])) for group in groups]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
 from functools import partial, wraps
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import click
 
@@ -80,20 +80,14 @@ class Operation(Protocol):
 
     def __call__(
         self,
+        jobs: Jobs,
+        /,
         selector: JobSelector,
         *,
         dry_run: bool = ...,
         on_progress: ProgressCallback | None = ...,
     ) -> OperationResult:
         """Run the operation."""
-
-
-class RunOptions(NamedTuple):
-    """The options of every command that changes jobs."""
-
-    dry_run: bool
-    force: bool
-    as_json: bool
 
 
 def selector_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -117,7 +111,7 @@ def selector_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def operation_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the selector, and the fields of :class:`RunOptions`, to a command."""
+    """Add the selector, and the options of :func:`_run`, to a command."""
     dry_run_option = click.option("--dry-run", is_flag=True, help="Only count the jobs.")
     return selector_options(dry_run_option(force_option(json_option(click.pass_obj(command)))))
 
@@ -146,7 +140,6 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
     """List jobs: running, then queued and scheduled, then failed."""
     with _open_jobs(context) as api, show_progress("Searching the queues"):
         page = api.list(selector, limit=max_rows or None)
-        hints = [] if page.jobs else api.find_unknown_names(selector)
     if as_json:
         rows = [_serialize_job(job) for job in page.jobs]
         notes = {
@@ -158,8 +151,7 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
         headers = ("id", "task", "queue", "tenant", "state", "age", "")
         print_table(headers, [_format_row(job, page.now_ms) for job in page.jobs])
     else:
-        for line in ("No job matches.", *hints):
-            print_line(line)
+        click.echo("No job matches.")
     if page.has_more:
         click.echo("More jobs match: -n 0 prints all.")
     if page.may_be_incomplete:
@@ -260,23 +252,14 @@ def errors(context: CLIContext, selector: JobSelector, max_rows: int, as_json: b
 @operation_options
 def retry(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Give failed jobs one more attempt, at the back of their queues."""
-    with _open_jobs(context) as api:
-        _run(api, selector, api.retry, "Retry {}?", "retried", RunOptions(**options))
+    _run(context, selector, Jobs.retry, "Retry {}?", "retried", **options)
 
 
 @jobs.command("run-now", epilog=format_example("jobs run-now --task proj.remind"))
 @operation_options
 def run_now(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Run scheduled jobs without waiting for their ETA."""
-    with _open_jobs(context) as api:
-        _run(
-            api,
-            selector,
-            api.run_now,
-            "Run {} now?",
-            "made due",
-            RunOptions(**options),
-        )
+    _run(context, selector, Jobs.run_now, "Run {} now?", "made due", **options)
 
 
 @jobs.command(epilog=format_example("jobs move --task proj.export --to reports"))
@@ -290,29 +273,26 @@ def move(
 
     On a cluster, a job stays in its partition. It is skipped unless the other queue is mapped to that partition.
     """
-    with _open_jobs(context) as api:
-        operation = partial(api.move, to=to, create=create)
-        _run(
-            api, selector, operation, f"Move {{}} to {to}?", f"moved to {to}", RunOptions(**options)
-        )
+    operation = partial(Jobs.move, to=to, create=create)
+    _run(context, selector, operation, f"Move {{}} to {to}?", f"moved to {to}", **options)
 
 
 @jobs.command(epilog=format_example("jobs delete --task proj.reindex --state waiting"))
 @operation_options
 def delete(context: CLIContext, selector: JobSelector, **options: bool) -> None:
     """Delete jobs, including failed ones. Running jobs stay."""
-    with _open_jobs(context) as api:
-        question = "Delete {}? This cannot be undone."
-        _run(api, selector, api.delete, question, "deleted", RunOptions(**options))
+    _run(context, selector, Jobs.delete, "Delete {}? This cannot be undone.", "deleted", **options)
 
 
 def _run(
-    api: Jobs,
+    context: CLIContext,
     selector: JobSelector,
     operation: Operation,
     question: str,
     verb: str,
-    options: RunOptions,
+    dry_run: bool,
+    force: bool,
+    as_json: bool,
 ) -> None:
     """Count the jobs, ask for confirmation, run an operation, and print the result.
 
@@ -320,25 +300,23 @@ def _run(
         StrategiesError: A job that was given by its id was not changed.
     """
     result = None
-    if options.dry_run or not options.force:
-        with show_progress("Counting the jobs"):
-            result = operation(selector, dry_run=True)
-    if result is None or (result.changed and not options.dry_run):
-        if result is not None:
-            click.confirm(
-                question.replace("{}", format_count(result.changed), 1), abort=True, err=True
-            )
-        with show_progress_bar(result.changed if result else None) as on_progress:
-            result = operation(selector, on_progress=on_progress)
-    if options.as_json:
-        print_json({**vars(result), "dry_run": options.dry_run})
+    with _open_jobs(context) as api:
+        if dry_run or not force:
+            with show_progress("Counting the jobs"):
+                result = operation(api, selector, dry_run=True)
+        if result is None or (result.changed and not dry_run):
+            if result is not None:
+                question = question.replace("{}", format_count(result.changed), 1)
+                click.confirm(question, abort=True, err=True)
+            with show_progress_bar(result.changed if result else None) as on_progress:
+                result = operation(api, selector, on_progress=on_progress)
+    if as_json:
+        print_json({**vars(result), "dry_run": dry_run})
     else:
-        print_line(f"{format_count(result.changed)} {'would be ' if options.dry_run else ''}{verb}")
+        print_line(f"{format_count(result.changed)} {'would be ' if dry_run else ''}{verb}")
         for reason, count in result.skipped.items():
             print_line(f"{format_count(count)} skipped: {reason}")
-        if not (result.changed or result.skipped):
-            for hint in api.find_unknown_names(selector):
-                print_line(hint)
+
     if result.unchanged_ids:
         ids = truncate_line(" ".join(result.unchanged_ids))
         raise StrategiesError(f"not {verb}: {ids}. See `celery strategies jobs show`")

@@ -18,7 +18,6 @@ from celery.backends import redis as celery_redis
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.url import maybe_sanitize_url
 
-from celery_strategies.broker.results import read_available
 from celery_strategies.cluster.clients import RoutingClient, skipping_unavailable
 from celery_strategies.cluster.nodes import Cluster
 from celery_strategies.cluster.partitions import CLUSTER_SCHEMES
@@ -47,7 +46,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
         if started_at < self._next_poll:
             return
         # The caller may be waiting for a result on a shard that works, so the others must not raise.
-        for value in read_available(self.backend, list(self.subscribed_to)):
+        for value in self.backend.client.get_available(list(self.subscribed_to)):
             meta = self.backend.decode_result(value)
             if meta["status"] in states.READY_STATES:
                 self.on_state_change(meta, None)

@@ -13,9 +13,8 @@ from typing import Any, TypeVar
 import redis
 from redis import exceptions
 
-from celery_strategies.broker.errors import RefusedError
-from celery_strategies.cluster.errors import ClusterUnreachableError
-from celery_strategies.cluster.nodes import Address, Cluster, get_slot
+from celery_strategies.broker.connection import RefusedError
+from celery_strategies.cluster.nodes import Address, Cluster, ClusterUnreachableError, get_slot
 
 T = TypeVar("T")
 

@@ -14,8 +14,7 @@ from kombu.utils.encoding import bytes_to_str
 from redis import exceptions
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
-from celery_strategies.broker.errors import RedirectError, RefusedError
-from celery_strategies.cluster.errors import CLUSTER_ERRORS, ClusterUnreachableError, get_error_code
+from celery_strategies.broker.connection import RedirectError, RefusedError
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 
 #: Seconds for which a refused command is resent. With the default ``cluster-node-timeout``, a failover takes up to 25.
@@ -26,6 +25,31 @@ DEFAULT_SOCKET_TIMEOUT, DEFAULT_CONNECT_TIMEOUT = 10, 2
 DISCOVERY_INTERVAL = 0.5
 #: Seconds between two checks whether a primary that does not answer has been replaced.
 STALL_CHECK_INTERVAL = 1
+
+
+class ClusterUnreachableError(exceptions.ConnectionError):
+    """No node has answered."""
+
+
+#: What looking up a shard may raise while nodes are down.
+CLUSTER_ERRORS = (RefusedError, ClusterUnreachableError)
+
+
+#: redis-py removes the code from the message of these errors. Version 5 knows only some of them.
+_ERROR_CODES = (
+    (exceptions.MovedError, "MOVED"),  # Before its base class.
+    (exceptions.AskError, "ASK"),
+    (exceptions.TryAgainError, "TRYAGAIN"),
+    (exceptions.ClusterDownError, "CLUSTERDOWN"),
+    (exceptions.ReadOnlyError, "READONLY"),
+    (exceptions.BusyLoadingError, "LOADING"),
+)
+
+
+def get_error_code(error: exceptions.RedisError) -> str:
+    """Return the first word of an error reply."""
+    known = (code for error_class, code in _ERROR_CODES if isinstance(error, error_class))
+    return next(known, None) or str(error).partition(" ")[0]
 
 
 class Address(NamedTuple):

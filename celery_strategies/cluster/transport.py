@@ -22,7 +22,7 @@ from celery import Task
 from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
-from celery_strategies.broker.errors import REDIRECT_DELAY, RefusedError
+from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.cluster import routes
 from celery_strategies.cluster.clients import RetryingClient

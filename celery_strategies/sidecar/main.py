@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import pickle
 import signal
 import sys
 import time
+from collections.abc import Hashable, Iterator
 from contextlib import nullcontext
 
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.models import HeartbeatReply
+from celery_strategies.broker.models import HeartbeatReply, QueueSpec
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
 from celery_strategies.ipc.reports import LogReport, ReportWriter
-from celery_strategies.sidecar.batches import BatchRunner
-from celery_strategies.sidecar.classifier import Classifier
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.heartbeat import Heartbeat
-from celery_strategies.sidecar.maintainer import Maintainer
-from celery_strategies.sidecar.promoter import Promoter
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
 from celery_strategies.system import open_exit_notifier
 
 #: In seconds.
-RECONNECT_DELAY = 0.2
+RECONNECT_DELAY, MAINTENANCE_INTERVAL = 0.2, 10
+#: A worker with many queues maintains them less often, but takes a checkpoint of each within 30 s.
+SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES = 0.1, 28
+#: Queues for each call of ``maintain_queues``.
+MAINTENANCE_BATCH_SIZE = 25
 
 
 class Sidecar:
@@ -36,21 +38,29 @@ class Sidecar:
         self.context = context
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
-        self.promoter = Promoter(context)
-        self.classifier = Classifier(context)
         self.recoverer = Recoverer(context)
-        self.maintainer = Maintainer(context)
-        self.batches = BatchRunner()
+        self._promote_at = 0.0
+        self._maintained_at = -math.inf
+        #: The queues that may have unclassified messages.
+        self._unclassified: list[QueueSpec] = []
+        #: Unfinished long operations. Each is a generator that makes a bounded number of calls for each step.
+        self._operations: dict[Hashable, Iterator[None]] = {}
         self._interrupt_fds = [context.sidecar_wakeup.reader]
         # Without a notifier, the sidecar notices the main process's exit at the next heartbeat.
         if (notifier := open_exit_notifier(context.info.pid)) is not None:
             self._interrupt_fds.append(notifier)
 
     @property
+    def has_unfinished_work(self) -> bool:
+        """Whether a batch is left. Long work runs one batch for each turn, so that it delays no heartbeat."""
+        return bool(self._unclassified or self._operations)
+
+    @property
     def next_run(self) -> float:
         """When the next duty is due."""
-        duties = (self.heartbeat, self.promoter, self.classifier, self.batches, self.waker)
-        return min(duty.next_run for duty in duties)
+        if self.has_unfinished_work:
+            return 0.0
+        return min(self.heartbeat.next_run, self._promote_at, self.waker.next_run)
 
     def run(self) -> None:
         """Run until the worker stops, reconnecting as needed. If the main process died, recover its jobs."""
@@ -90,18 +100,52 @@ class Sidecar:
             self._start_requested_work(reply)
             self._start_periodic_work(now, reply)
             self._poll()
-        self.promoter.run_if_due(now)
-        self.classifier.run_if_due()
-        self.batches.run_if_due()
+        if now >= self._promote_at:
+            self._promote(now)
+        self._classify()
+        self._advance_operation()
         self.waker.run_if_due(now)
         self.context.reports.flush()
 
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
         """Start the work whose interval has passed."""
         if reply.needs_refresh or self.recoverer.is_due(now, reply.interval):
-            self.batches.add("repair", self.recoverer.run_periodic_repairs(now, reply.interval))
-        if self.maintainer.is_due(now):
-            self.batches.add("maintain", self.maintainer.run())
+            self._operations.setdefault(
+                "repair", self.recoverer.run_periodic_repairs(now, reply.interval)
+            )
+        for_queues = min(len(self.context.queue_names) * SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES)
+        if now >= self._maintained_at + max(MAINTENANCE_INTERVAL, for_queues):
+            self._operations.setdefault("maintain", self._maintain())
+
+    def _promote(self, now: float) -> None:
+        """Promote the scheduled and throttled jobs that are due, and plan the next run."""
+        delay_ms = self.context.store.promote_scheduled(self.context.queue_names)
+        self._promote_at = math.inf if delay_ms is None else now + delay_ms / 1000
+
+    def _classify(self) -> None:
+        """Sort one batch of each backlog by tenant. A fetch classifies only a few messages, and busy slots none."""
+        store, worker_id = self.context.store, self.context.worker_id
+        self._unclassified = [
+            each for each in self._unclassified if store.classify(worker_id, each)
+        ]
+
+    def _maintain(self) -> Iterator[None]:
+        """Call ``maintain_queues`` once for each of the worker's queues, yielding between the batches."""
+        pending = list(self.context.control_log.queues)
+        if pending:  # A starting worker has none yet.
+            self._maintained_at = time.monotonic()
+        while pending:
+            del pending[: self.context.store.maintain_queues(pending[:MAINTENANCE_BATCH_SIZE])]
+            yield
+
+    def _advance_operation(self) -> None:
+        """Run one step of the next operation. One that raises is dropped; a later heartbeat asks for it again."""
+        if self._operations:
+            key = next(iter(self._operations))
+            operation = self._operations.pop(key)
+            for _ in operation:
+                self._operations[key] = operation
+                break
 
     def _poll(self) -> None:
         """Look for work that no wakeup announces, and pass it to a slot or to the duty that does it."""
@@ -113,25 +157,25 @@ class Sidecar:
         if self.heartbeat.can_fetch and (work.has_classified_jobs or work.has_unreported_failures):
             context.slot_wakeup.notify()
         if work.has_timers:
-            self.promoter.run_soon()  # The worker that scheduled a job may be gone.
+            self._promote_at = 0.0  # The worker that scheduled a job may be gone.
         if work.has_unclassified_jobs:
-            self.classifier.find_pending_queues()
+            self._unclassified = context.store.find_queues_with_messages(context.tenant_queues)
 
     def _start_requested_work(self, reply: HeartbeatReply) -> None:
         """Start to recover the dead workers, and to re-evaluate the changed queues, that a heartbeat has named."""
         for worker_id, name in reply.stale_workers.items():
-            self.batches.add(
+            self._operations.setdefault(
                 ("recover", worker_id), self.recoverer.recover_stale_worker(worker_id, name)
             )
         for queue in reply.queues_to_unblock:
-            self.batches.add(
+            self._operations.setdefault(
                 ("unblock", queue), self.context.store.unblock_tenants_in_batches(queue)
             )
 
     def _wait(self) -> None:
         """Sleep until a duty is due, a tracked key changes, a slot sends a notification, or the worker exits.
 
-        A changed key then wakes a slot. A notification makes the promoter due, and plans when tracking resumes.
+        A changed key then wakes a slot. A notification makes promotion due, and plans when tracking resumes.
         """
         timeout, listen = self.next_run - time.monotonic(), self.waker.is_listening
         if self.context.connection.wait_for_invalidation(
@@ -141,7 +185,7 @@ class Sidecar:
         if self.context.sidecar_wakeup.drain(4096):
             # A slot has become idle, has scheduled or throttled a job, or could not call Redis.
             self.heartbeat.on_notification()
-            self.promoter.run_soon()
+            self._promote_at = 0.0
             self.waker.on_slot_idle()
 
     def _on_redis_error(self, error: Exception) -> None:

@@ -25,7 +25,7 @@ RESTART_INTERVAL = 1
 #: Seconds after which a sidecar that does not exit, because Redis is not responding, is killed.
 EXIT_TIMEOUT = 2
 #: Like ``python -m``, but searches the working directory last: a project's ``email.py`` must not hide the library.
-PROGRAM = "import sys; sys.path.sort(key=lambda path: not path); import celery_strategies.sidecar.__main__"
+PROGRAM = "import sys; sys.path.sort(key=lambda p: not p); from celery_strategies.sidecar.main import main; main()"
 
 
 class SidecarProcess:

@@ -15,10 +15,10 @@ from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
 
 from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
+from celery_strategies.errors import invalid_setting
 from celery_strategies.publishing.tenant import call_resolver
 from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
 from celery_strategies.settings import Settings
-from celery_strategies.topics.topics import matches_topic, validate_pattern
 from celery_strategies.upstream import has_queue_selection
 
 if TYPE_CHECKING:
@@ -190,3 +190,33 @@ class DeclareSubscriptions(bootsteps.StartStopStep):
     def start(self, consumer: Consumer) -> None:
         """Save the subscriptions of the worker's handlers."""
         EventBus(consumer.app).declare()
+
+
+def matches_topic(pattern: str, topic: str) -> bool:
+    """Return whether a pattern matches a topic. Kombu's matcher deviates from AMQP: its ``a.#`` does not match ``a``.
+
+    Args:
+        pattern: Dot-separated words, where ``*`` matches one word and ``#`` zero or more.
+        topic: Dot-separated words.
+    """
+    words = topic.split(".")
+    # Track every position in the topic that the pattern can have reached, to avoid backtracking.
+    positions = {0}
+    for part in pattern.split("."):
+        if part == "#":
+            positions = {end for start in positions for end in range(start, len(words) + 1)}
+        else:
+            positions = {i + 1 for i in positions if i < len(words) and part in ("*", words[i])}
+    return len(words) in positions
+
+
+def validate_pattern(pattern: str) -> None:
+    """Check the syntax of a topic pattern.
+
+    Raises:
+        ImproperlyConfigured: A word is empty or mixes a wildcard with other characters.
+    """
+    for part in pattern.split("."):
+        if not part or (part not in ("*", "#") and set(part) & {"*", "#"}):
+            requirement = "must be words, * or # separated by dots, such as 'orders.*'"
+            raise invalid_setting("pattern", pattern, requirement)

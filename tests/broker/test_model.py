@@ -78,7 +78,7 @@ pytestmark = [pytest.mark.medium, pytest.mark.timeout(120 + 10 * len(SEEDS))]
 @pytest.fixture
 def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     store = SimulatedStore(fleet.store.connection)
-    monkeypatch.setattr("celery_strategies.broker.client.load_script", load_script_with_clock)
+    monkeypatch.setattr("celery_strategies.broker.store.load_script", load_script_with_clock)
     monkeypatch.setattr(store_module, "time", store)
     monkeypatch.setattr(
         browse, "SCAN_BATCH_SIZE", 2

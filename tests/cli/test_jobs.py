@@ -32,9 +32,7 @@ def get_audit_log(command):
     ]
 
 
-def test_an_unknown_name_is_pointed_out_when_no_job_matches(command, failed):
-    assert "No task is named wrok; did you mean work?" in command("jobs delete --task wrok -f")
-    assert "No worker is named web; did you mean web1?" in command("jobs list --worker web")
+def test_an_empty_list_says_that_no_job_matches(command, failed):
     assert command("jobs list --task add") == "No job matches.\n"
 
 

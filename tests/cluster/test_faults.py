@@ -19,8 +19,7 @@ from redis import Redis
 from redis.client import Pipeline
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from celery_strategies.broker.connection import ConnectFailed
-from celery_strategies.broker.errors import RefusedError
+from celery_strategies.broker.connection import ConnectFailed, RefusedError
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.cluster.stores import open_partitions
 from tests.broker.fleet import build_message, get_name

@@ -76,32 +76,6 @@ support.close_database()
     assert run_django(start, DATABASES={"default": database}).stdout == expected
 
 
-def test_async_tasks_replace_a_broken_database_connection() -> None:
-    restart = """
-import asyncio
-from asgiref.sync import sync_to_async
-from celery import shared_task
-from celery.signals import task_prerun
-from django.db import connection
-
-@shared_task
-async def count(): ...
-
-def break_connection():
-    connection.ensure_connection()
-    connection.errors_occurred, connection.is_usable = True, lambda: False
-    connection.close = lambda: print("closed")
-
-async def run():
-    await sync_to_async(break_connection)()
-    task_prerun.send(count, task=count)
-    await sync_to_async(print)("next query")
-
-asyncio.run(run())
-"""
-    assert run_django(restart).stdout == "closed\nnext query\n"
-
-
 def test_system_check_warns_if_the_app_is_not_loaded() -> None:
     unload = "import celery._state as state; state._tls.current_app = state.default_app = None"
     check = "from django.core.management import call_command; call_command('check')"

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 import os
-import time
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
@@ -169,7 +168,7 @@ class InProcessWorker:
         with patch(f"{Sidecar.__module__}.open_exit_notifier", return_value=None):
             sidecar = Sidecar(self._sidecar_context)
         sidecar.run_duties()
-        while min(sidecar.classifier.next_run, sidecar.batches.next_run) <= time.monotonic():
+        while sidecar.has_unfinished_work:
             sidecar.run_duties()
 
     def drain(self) -> None:

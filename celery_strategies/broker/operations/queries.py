@@ -30,6 +30,11 @@ from celery_strategies.settings import LimitRule
 
 #: Seconds to spend on scanning for Kombu's bindings, since the database may have millions of other keys.
 BINDING_SCAN_TIMEOUT = 0.25
+#: The fields of a limit's hash that operators see.
+LIMIT_FIELDS = (
+    *LimitRule._fields,
+    *("workers", "next_start", "paused_until", "override", "backoff_until", "total_cost"),
+)
 
 
 class WorkerRecord(NamedTuple):
@@ -434,54 +439,40 @@ def get_limits(
         limit_ids: Task limits, or the queue and tenant limits of one queue.
         options: That queue's options, which supply the rules that are not overridden.
     """
-    fields = (
-        "concurrency",
-        "interval_ms",
-        "burst",
-        "workers",
-        "next_start",
-        "paused_until",
-        "override",
-        "backoff_until",
-        "total_cost",
+    hashes = execute_batched(
+        store, [("HMGET", store.keys.limit(each), *LIMIT_FIELDS) for each in limit_ids]
     )
-    replies = execute_batched(
-        store, [("HMGET", store.keys.limit(limit_id), *fields) for limit_id in limit_ids]
+    return {
+        limit_id: _parse_limit(limit_id, values, options)
+        for limit_id, values in zip(limit_ids, hashes, strict=True)
+    }
+
+
+def _parse_limit(
+    limit_id: LimitId, values: Sequence[bytes | None], options: QueueOptions | None
+) -> LimitRecord:
+    """Return the state of a limit from the values of its ``LIMIT_FIELDS``."""
+    state = {name: float(value) for name, value in zip(LIMIT_FIELDS, values, strict=True) if value}
+    concurrency, interval_ms, burst = map(state.get, LimitRule._fields)
+    if options and concurrency is None and interval_ms is None:
+        concurrency, interval_ms, burst = _get_configured_rule(limit_id, options) or LimitRule()
+    if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
+        concurrency = 1 if concurrency is None else min(concurrency, 1)
+    rule = LimitRule(
+        concurrency=None if concurrency is None else int(concurrency),
+        # Celery's rate_limit is per worker.
+        interval_ms=(interval_ms or 0) / (state.get("workers") or 1),
+        burst=int(burst or 1),
     )
-    records = {}
-    for limit_id, reply in zip(limit_ids, replies, strict=True):
-        (
-            concurrency,
-            interval_ms,
-            burst,
-            workers,
-            next_start,
-            paused_until,
-            override,
-            backoff_until,
-            total_cost,
-        ) = (None if value is None else float(value) for value in reply)
-        if options and concurrency is None and interval_ms is None:
-            concurrency, interval_ms, burst = _get_configured_rule(limit_id, options) or LimitRule()
-        if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
-            concurrency = 1 if concurrency is None else min(concurrency, 1)
-        rule = LimitRule(
-            concurrency=None if concurrency is None else int(concurrency),
-            interval_ms=(interval_ms or 0) / (workers or 1),  # Celery's rate_limit is per worker.
-            burst=int(burst or 1),
-        )
-        available_at_ms = max(
-            (next_start or 0) - rule.interval_ms * (rule.burst - 1), backoff_until or -math.inf
-        )
-        records[limit_id] = LimitRecord(
-            rule,
-            available_at_ms,
-            int(paused_until or 0),
-            bool(override),
-            int(backoff_until or 0),
-            total_cost,
-        )
-    return records
+    rate_allows_at = state.get("next_start", 0) - rule.interval_ms * (rule.burst - 1)
+    return LimitRecord(
+        rule,
+        max(rate_allows_at, state.get("backoff_until") or -math.inf),
+        int(state.get("paused_until", 0)),
+        bool(state.get("override")),
+        int(state.get("backoff_until", 0)),
+        state.get("total_cost"),
+    )
 
 
 def _get_configured_rule(limit_id: LimitId, options: QueueOptions) -> LimitRule | None:
