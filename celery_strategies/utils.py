@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeGuard
 
 
 @contextmanager
@@ -17,3 +17,8 @@ def override_item(mapping: MutableMapping[str, Any], key: str, value: object) ->
     finally:
         mapping.pop(key, None)
         mapping.update(previous)
+
+
+def is_number(value: object) -> TypeGuard[float]:
+    """Return whether a value is an integer or a float, and not a boolean."""
+    return isinstance(value, int | float) and not isinstance(value, bool)

@@ -15,7 +15,7 @@ from prometheus_client.utils import floatToGoString
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
-from celery_strategies.admin.snapshot import JobState, Latency, Partition, Queue, Snapshot
+from celery_strategies.admin.snapshot import JobState, Partition, Queue, Snapshot
 from celery_strategies.broker.stats import RUNTIME_BOUNDS, OutcomeKind
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 
@@ -175,7 +175,7 @@ class MetricsCollector(Collector):
         oldest_ms = min((job.started_at_ms for job in queue.running_jobs), default=snapshot.now_ms)
         yield "longest_run_seconds", (queue.name,), (snapshot.now_ms - oldest_ms) / 1000
         yield "consumers", (queue.name,), len(queue.consumers)
-        if queue.latency is not None and queue.latency != Latency(0, is_lower_bound=True):
+        if queue.latency is not None and queue.latency.is_known:
             yield "latency_seconds", (queue.name,), queue.latency.seconds
         yield "starving", (queue.name,), bool(snapshot.get_starving_behind(queue))
         yield "failed_not_run", (queue.name,), queue.failed_not_run

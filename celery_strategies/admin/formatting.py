@@ -45,7 +45,7 @@ def format_percentile(bound: float | None) -> str:
 
 def format_latency(latency: Latency | None) -> str:
     """Format a queue latency, such as ``3.2 s`` or ``>= 21 min``."""
-    if latency is None or (latency.is_lower_bound and not latency.seconds):
+    if latency is None or not latency.is_known:
         return UNKNOWN
     return (">= " if latency.is_lower_bound else "") + format_duration(latency.seconds)
 

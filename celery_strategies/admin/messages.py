@@ -16,6 +16,7 @@ from celery_strategies.broker.models import (
     Envelope,
 )
 from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_HEADER
+from celery_strategies.utils import is_number
 
 
 class MessageSummary(NamedTuple):
@@ -37,7 +38,7 @@ class MessageSummary(NamedTuple):
     def get_tenant(self, header: str | None) -> str | None:
         """Return the tenant or group in a header, as ``read_headers`` in ``lua/lib/messages.lua`` does."""
         value = self.headers.get(header) if header else None
-        if isinstance(value, int | float) and not isinstance(value, bool):
+        if is_number(value):
             return format(value, ".0f") if abs(value) <= sys.float_info.max else "inf"
         if isinstance(value, str) and "\0" not in value and "\n" not in value:
             return value or None

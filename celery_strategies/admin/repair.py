@@ -5,7 +5,7 @@ from __future__ import annotations
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.formatting import format_count
-from celery_strategies.broker.operations import audit, maintenance
+from celery_strategies.broker.operations import audit, diagnostics
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import truncate_line
@@ -40,7 +40,7 @@ def repair_indexes(
 def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:
     """Do the work of :func:`repair_indexes` for one partition, or for a single server."""
     problems = []
-    for queue, unindexed in sorted(maintenance.find_unindexed_subqueues(store).items()):
+    for queue, unindexed in sorted(diagnostics.find_unindexed_subqueues(store).items()):
         batches = chunks(iter(unindexed), REINDEX_BATCH_SIZE)
         if count := sum(
             store.reindex_subqueues(queue, batch, dry_run=dry_run) for batch in batches
@@ -51,9 +51,9 @@ def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:
         if not dry_run and (difference := store.reconcile_size(queue)):
             problems.append(f"{queue}: job counter off by {difference:,}")
 
-    if worker_ids := maintenance.find_unregistered_workers(store):
+    if worker_ids := diagnostics.find_unregistered_workers(store):
         problems.append(f"{format_count(len(worker_ids), 'worker')} missing from the registry")
     if not dry_run:
         for worker_id in worker_ids:
-            maintenance.register_as_expired(store, worker_id)
+            diagnostics.register_as_expired(store, worker_id)
     return problems

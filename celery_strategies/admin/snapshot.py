@@ -62,6 +62,11 @@ class Latency(NamedTuple):
     #: True if the producer has not recorded the time, so that it is only known since when the job has been next.
     is_lower_bound: bool = False
 
+    @property
+    def is_known(self) -> bool:
+        """False for a lower bound of 0, which says nothing."""
+        return bool(self.seconds) or not self.is_lower_bound
+
 
 @dataclass(frozen=True)
 class Activity:

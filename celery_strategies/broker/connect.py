@@ -204,7 +204,7 @@ class Broker:
     def fetch_credentials(self) -> Credentials:
         """Return the current credentials of the selected server. Raise whatever its provider raises."""
         server = self.servers[self.server_index].clone()
-        options = upstream.open_offline_channel(server, EventBuffer()).pool.connection_kwargs
+        options = EventBuffer().open_channel(server).pool.connection_kwargs
         if provider := options.get("credential_provider"):
             *username, password = provider.get_credentials()
             return Credentials(username[0] if username else None, password)

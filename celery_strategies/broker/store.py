@@ -486,13 +486,8 @@ class Store:
             queues: The *ttl* begins when the last job that is now scheduled in these queues is due.
         """
         for start in range(0, len(task_ids), PAGE_SIZE):
-            self.run_script(
-                "add_revoked",
-                ttl,
-                max_records,
-                json.dumps(queues),
-                *map(str, task_ids[start : start + PAGE_SIZE]),
-            )
+            page = map(str, task_ids[start : start + PAGE_SIZE])
+            self.run_script("add_revoked", ttl, max_records, json.dumps(queues), *page)
 
     def prune_and_get_revoked(self, ttl: int, max_records: int) -> list[str]:
         """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""

@@ -16,6 +16,7 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from celery_strategies.broker.connection import RedirectError, RefusedError
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
+from celery_strategies.utils import is_number
 
 #: Seconds for which a refused command is resent. With the default ``cluster-node-timeout``, a failover takes up to 25.
 DEFAULT_FAILOVER_TIMEOUT = 30
@@ -253,7 +254,7 @@ def _random_slot() -> int:
 def parse_failover_timeout(options: Mapping[str, Any], setting: str) -> float:
     """Return the transport option ``failover_timeout``. Raise ImproperlyConfigured if it is invalid."""
     value = options.get("failover_timeout", DEFAULT_FAILOVER_TIMEOUT)
-    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
+    if not is_number(value) or not value >= 0:
         rule = "must be a number of seconds"
         raise invalid_setting(f"{setting}['failover_timeout']", value, rule)
     return value

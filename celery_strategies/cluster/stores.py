@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from kombu import Connection
 
-from celery_strategies.broker import upstream
 from celery_strategies.broker.connect import (
     EVENT_PREFIX_OPTION,
     REPLY_TIMEOUT,
@@ -60,7 +59,7 @@ def get_routing_broker(broker: Broker) -> Broker:
 def get_cluster(connection: Connection) -> Cluster:
     """Return the cluster of a Kombu connection that has a cluster's URL scheme, without connecting."""
     [server] = split_failover_list(connection, get_confining_options(connection))
-    return upstream.open_offline_channel(server, EventBuffer()).cluster
+    return EventBuffer().open_channel(server).cluster
 
 
 class PartitionStore(OperatorStore):

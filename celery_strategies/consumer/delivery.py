@@ -143,7 +143,7 @@ class Delivery:
         else:
             self.slot.call_with_retry(lambda store: self._write(store, outcome))
             if isinstance(outcome, (Scheduled, Throttled, BackedOff)):
-                self.context.sidecar_wakeup.notify()  # The promoter may have to run earlier.
+                self.context.sidecar_wakeup.notify()  # It may have to promote the job earlier.
         self.outcome = outcome
 
     def _write(self, store: Store, outcome: Outcome) -> None:

@@ -13,7 +13,6 @@ from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
-from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_repr, safe_str
 
@@ -26,7 +25,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.consumer.delivery import build_message
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.requests import is_hybrid, verify_body
+from celery_strategies.execution.requests import to_protocol_2, verify_body
 from celery_strategies.upstream import stores_results
 
 #: In characters.
@@ -167,12 +166,9 @@ def _build_request(app: Celery, raw_message: bytes) -> Context | None:
     try:
         message = build_message(decode_envelope(raw_message), None)
         message.accept = prepare_accept_content(app.conf.accept_content)
-        body, headers = verify_body(message), message.headers
-        if "task" not in headers:
-            body, headers, _, _ = proto1_to_proto2(message, body)
-        elif is_hybrid(message):
-            body, headers, _, _ = hybrid_to_proto2(message, body)
-        args, kwargs, embed = body
+        verify_body(message)
+        body, headers, is_decoded, _ = to_protocol_2(message)
+        args, kwargs, embed = body if is_decoded else message.payload
         fields = {
             **headers,
             # A signature covers only the body, so no header may name other tasks.

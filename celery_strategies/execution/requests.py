@@ -52,6 +52,15 @@ def get_task_fields(message: Message) -> Mapping[str, Any]:
     return {**message.payload, **message.headers} if is_hybrid(message) else message.headers
 
 
+def to_protocol_2(message: Message) -> tuple[Any, Any, bool, bool]:
+    """Return the ``body``, ``headers``, ``decoded`` and ``utc`` of a request, for a message in any task protocol."""
+    if "task" not in message.headers:
+        return proto1_to_proto2(message, message.payload)
+    if is_hybrid(message):
+        return hybrid_to_proto2(message, message.payload)
+    return message.body, message.headers, False, True
+
+
 class DetachedJob:
     """A Celery request outside any slot. The request's ack or reject is recorded here and not sent to Redis.
 
@@ -76,11 +85,7 @@ class DetachedJob:
         self.failure: RaisedError | None = None
         message = build_message(envelope, self)
         message.accept = prepare_accept_content(app.conf.accept_content)
-        body, headers, decoded, utc = message.body, message.headers, False, True
-        if "task" not in headers:
-            body, headers, decoded, utc = proto1_to_proto2(message, message.decode())
-        elif is_hybrid(message):
-            body, headers, decoded, utc = hybrid_to_proto2(message, message.payload)
+        body, headers, decoded, utc = to_protocol_2(message)
         task = app.tasks[headers["task"]]
         self.request: Request = symbol_by_name(task.Request)(
             message,

@@ -40,6 +40,7 @@ from celery_strategies.publishing.declarations import Target, build_decorator, g
 from celery_strategies.publishing.sender import DUE_AT_PROPERTY
 from celery_strategies.settings import read_settings
 from celery_strategies.upstream import stores_results
+from celery_strategies.utils import is_number
 
 if TYPE_CHECKING:
     from celery.worker.request import Request
@@ -135,11 +136,7 @@ def debounce(
 def _parse_wait(setting: str, value: object) -> float:
     """Convert a duration to milliseconds."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    if (
-        isinstance(seconds, bool)
-        or not isinstance(seconds, int | float)
-        or not 0 < seconds <= MAX_WAIT
-    ):
+    if not is_number(seconds) or not 0 < seconds <= MAX_WAIT:
         raise invalid_setting(
             setting, value, "must be a number of seconds above 0, and at most a year"
         )

@@ -27,6 +27,7 @@ from celery_strategies.settings.models import (
     LimitSettings,
 )
 from celery_strategies.strategies import STRATEGIES
+from celery_strategies.utils import is_number
 
 Validator: TypeAlias = Callable[[str, object], object]
 
@@ -119,11 +120,7 @@ def _validate_integer(setting: str, value: object, minimum: int, maximum: float 
 
 def _validate_seconds(setting: str, value: object, minimum: float, maximum: float) -> float:
     """Require a duration in seconds within inclusive bounds."""
-    if (
-        isinstance(value, int | float)
-        and not isinstance(value, bool)
-        and minimum <= value <= maximum
-    ):
+    if is_number(value) and minimum <= value <= maximum:
         return float(value)
     requirement = f"must be a number of seconds from {minimum} to {maximum}"
     raise invalid_setting(setting, value, requirement)

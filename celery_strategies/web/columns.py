@@ -37,9 +37,7 @@ DEFINITIONS = {
 
 def _get_seconds(latency: Latency | None) -> float | None:
     """Return a latency's seconds, or None if ``format_latency`` shows it as unknown."""
-    if latency is None or (latency.is_lower_bound and not latency.seconds):
-        return None
-    return latency.seconds
+    return latency.seconds if latency and latency.is_known else None
 
 
 QUEUE_COLUMNS: list[Column[Queue]] = [

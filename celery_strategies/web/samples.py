@@ -43,8 +43,7 @@ class SampleBuilder:
         previous, self._partitions = self._readings if is_comparable else {}, partitions
         readings, samples = _read(snapshot), {}
         for subject, (waiting, running, latency, activity) in readings.items():
-            is_known = latency is not None and (latency.seconds or not latency.is_lower_bound)
-            age = latency.seconds if latency and is_known else None
+            age = latency.seconds if latency and latency.is_known else None
             sample = Sample(waiting, running, age, follows_gap=subject not in previous)
             # A queue that appears brings its old counts into the totals of the broker and of tasks.
             if subject in previous and (subject.queue or self._queues == snapshot.queues.keys()):

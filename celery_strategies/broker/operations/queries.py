@@ -189,16 +189,13 @@ def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[Work
                 info=info,
                 last_heartbeat_ms=int(lease_expiry_ms - lease_ms),
                 is_alive=now_ms < lease_expiry_ms,
-                reservations=_parse_reservations(fields.items()),
+                reservations=[
+                    ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()
+                ],
                 task_names=_parse_task_names(fields.get(b"tasks", b"[]")),
             )
         )
     return workers
-
-
-def _parse_reservations(fields: Iterable[tuple[bytes, bytes]]) -> list[ReservationRecord]:
-    """Return the reservations among the fields of a worker's hash."""
-    return [ReservationRecord.parse(value) for field, value in fields if field.isdigit()]
 
 
 @lru_cache(maxsize=16)
