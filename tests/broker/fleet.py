@@ -27,8 +27,8 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.editing import Edit, QueueEditor
-from celery_strategies.broker.operations.store import open_store
 from celery_strategies.broker.store import Store
+from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.strategies import Strategy
 from tests.support.redis_server import RedisServer
 
@@ -121,7 +121,7 @@ class Fleet:
 
     def __init__(self, redis: RedisServer) -> None:
         self.redis = redis
-        self.store = open_store(Connection(redis.url))
+        self.store = open_partitions(Connection(redis.url)).default
         self.client = redis.client
         self._numbers = itertools.count()
         self._published: Counter[str] = Counter()
