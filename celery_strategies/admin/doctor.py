@@ -6,6 +6,7 @@ import json
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
+import celery
 import kombu
 from celery import Celery
 
@@ -17,7 +18,7 @@ from celery_strategies.admin.partitions import check_partition_health, check_par
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
-from celery_strategies.broker.models import QueueOptions
+from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
 from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
@@ -25,6 +26,16 @@ from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
 from celery_strategies.worker.differences import find_differences
+
+#: The package, the first version without the bug, and the bug. Stock workers have these bugs too.
+KNOWN_BUGS = (
+    (
+        celery,
+        (5, 5),
+        "has no soft shutdown, and can stop answering remote control after a reconnect",
+    ),
+    (kombu, (5, 7), "does not notice a silent remote control connection, so revokes can be missed"),
+)
 
 
 def run_checks(app: Celery) -> Iterator[Finding]:
@@ -47,6 +58,7 @@ def run_checks(app: Celery) -> Iterator[Finding]:
         )
     for difference in find_differences(app, settings):
         yield Finding("compatibility", *difference, is_error=False)
+    yield from _check_versions()
     try:
         with connect(app) as store:
             if store.partitions.map is None:
@@ -70,6 +82,19 @@ def run_checks(app: Celery) -> Iterator[Finding]:
             yield from check_jobs(snapshot)
     except (StrategiesError, ImproperlyConfigured) as error:
         yield Finding("broker", str(error), "check broker_url and the server")
+
+
+def _check_versions() -> Iterator[Finding]:
+    """Recommend newer versions of Celery and Kombu, where the installed ones have a bug that affects workers."""
+    for package, fixed_in, problem in KNOWN_BUGS:
+        if package.VERSION[:2] < fixed_in:
+            name, version = package.__name__, ".".join(map(str, fixed_in))
+            yield Finding(
+                "versions",
+                f"{name} {package.__version__} {problem}",
+                f"upgrade to {name} {version}",
+                is_error=False,
+            )
 
 
 def _check_store(store: PartitionStore) -> Iterator[Finding]:
@@ -216,8 +241,7 @@ def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
                 f"{queue.name} is starving: no job has started for {format_duration(queue.stalled_seconds)}, "
                 f"because the priority strategy serves {', '.join(preferred)} first"
             )
-            hint = f"Start a worker with -Q {queue.name}, add slots, or use --strategy round_robin"
-            yield Finding("starvation", message, hint)
+            yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
         if queue.counts.failed:
             message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
             if queue.failed_not_run:

@@ -8,6 +8,7 @@ from typing import Literal
 Check = Literal[
     "settings",
     "compatibility",
+    "versions",
     "broker",
     "server",
     "memory",

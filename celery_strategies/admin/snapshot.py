@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from celery_strategies.broker.models import (
+    STARVATION_SECONDS,
     DeliveryTag,
     LimitId,
     QueueOptions,
@@ -27,8 +28,6 @@ from celery_strategies.errors import StrategiesError, suggest_name
 INDEFINITELY = 9_999_999_999_999
 #: How far back the unused part of a rate counts as demand for more slots.
 UNUSED_RATE_WINDOW_MS = 10_000
-#: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
-STARVATION_SECONDS = 60
 
 
 class JobState(str, Enum):

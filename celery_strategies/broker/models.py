@@ -35,6 +35,9 @@ from celery_strategies.settings import (
 #: Every priority that Kombu supports, highest first.
 ALL_PRIORITIES = tuple(range(LAST_PRIORITY + 1))
 _PAUSE_PREFIX = "pause of "
+#: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
+STARVATION_SECONDS = 60
+STARVATION_REMEDY = "Start a worker with -Q {queue}, add slots, or use --strategy round_robin"
 
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]

@@ -449,7 +449,8 @@ class Store:
             return self.run_script("unregister", *arguments)
 
         # The script would read and sort all reservations for each batch. Only the last batch is left to it.
-        oldest_first = sorted(self._get_delivery_tags(worker_id), key=lambda tag: tag.fetched_at_us)
+        tags = {reservation.tag for reservation in self.get_reservations(worker_id)}
+        oldest_first = sorted(tags, key=lambda tag: tag.fetched_at_us)
         while len(oldest_first) > UNREGISTER_BATCH_SIZE:
             if not (reply := run_batch(oldest_first[-UNREGISTER_BATCH_SIZE:])):
                 return
@@ -460,15 +461,15 @@ class Store:
         while reply := run_batch(None):
             yield RecoveredJobs(*reply[:2])
 
-    def _get_delivery_tags(self, worker_id: str) -> set[DeliveryTag]:
-        """Return the tags of a worker's reservations. The scripts report a key or a field that is invalid."""
-        tags = set()
+    def get_reservations(self, worker_id: str) -> set[ReservationRecord]:
+        """Return a worker's reservations. The scripts report a key or a field that is invalid."""
+        records = set()
         with suppress(ResponseError):
             for field, value in self.scan_items("HSCAN", self.keys.worker(worker_id)):
                 if field.isdigit():
                     with suppress(ValueError, KeyError, TypeError):
-                        tags.add(ReservationRecord.parse(value).tag)
-        return tags
+                        records.add(ReservationRecord.parse(value))
+        return records
 
     def release_locks(self, worker_id: str, queues: Iterable[str]) -> list[str]:
         """Release a worker's single active consumer locks, and return the queues whose lock it held."""
@@ -614,15 +615,15 @@ class Store:
         """
         return self.run_script("promote_scheduled", time.time() * 1000, *queues)
 
-    def maintain_queues(self, queues: Sequence[QueueSpec]) -> int:
+    def maintain_queues(self, queues: Sequence[QueueSpec]) -> dict[str, float]:
         """Take checkpoints of the counters, apply the retention of failed jobs, and observe each queue's next job.
 
         Returns:
-            How many of the queues, counted from the first, are done.
+            For the first queues, as far as the call got: the seconds for which the next job has been the same.
         """
-        return self.run_script(
-            "maintain_queues", *_encode_queues(self.keys.names, tuple(queues))[1]
-        )
+        _, arguments = _encode_queues(self.keys.names, tuple(queues))
+        stalled_ms = self.run_script("maintain_queues", *arguments)
+        return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
 
     def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 250) -> int | None:
         """Move a batch of new messages from Kombu's lists to their tenants' subqueues.

@@ -13,7 +13,12 @@ from collections.abc import Hashable, Iterator
 from contextlib import nullcontext
 
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.models import HeartbeatReply, QueueSpec
+from celery_strategies.broker.models import (
+    STARVATION_REMEDY,
+    STARVATION_SECONDS,
+    HeartbeatReply,
+    QueueSpec,
+)
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
 from celery_strategies.ipc.reports import LogReport, ReportWriter
 from celery_strategies.sidecar.context import SidecarContext
@@ -22,8 +27,10 @@ from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.waker import Waker
 from celery_strategies.system import open_exit_notifier
 
+logger = logging.getLogger(__name__)
+
 #: In seconds.
-RECONNECT_DELAY, MAINTENANCE_INTERVAL = 0.2, 10
+RECONNECT_DELAY, MAINTENANCE_INTERVAL, STARVATION_LOG_INTERVAL = 0.2, 10, 600
 #: A worker with many queues maintains them less often, but takes a checkpoint of each within 30 s.
 SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES = 0.1, 28
 #: Queues for each call of ``maintain_queues``.
@@ -41,6 +48,7 @@ class Sidecar:
         self.recoverer = Recoverer(context)
         self._promote_at = 0.0
         self._maintained_at = -math.inf
+        self._next_starvation_log: dict[str, float] = {}
         #: The queues that may have unclassified messages.
         self._unclassified: list[QueueSpec] = []
         #: Unfinished long operations. Each is a generator that makes a bounded number of calls for each step.
@@ -135,8 +143,26 @@ class Sidecar:
         if pending:  # A starting worker has none yet.
             self._maintained_at = time.monotonic()
         while pending:
-            del pending[: self.context.store.maintain_queues(pending[:MAINTENANCE_BATCH_SIZE])]
+            stalled_seconds = self.context.store.maintain_queues(pending[:MAINTENANCE_BATCH_SIZE])
+            del pending[: len(stalled_seconds)]
+            for queue, seconds in stalled_seconds.items():
+                if seconds >= STARVATION_SECONDS and self.context.info.strategy == "priority":
+                    self._warn_if_starving(queue, seconds)
             yield
+
+    def _warn_if_starving(self, queue: str, seconds: float) -> None:
+        """Log a stalled queue if all of this worker's slots are busy, and some with queues of a better rank."""
+        context, names, now = self.context, self.context.queue_names, time.monotonic()
+        if queue not in names or now < self._next_starvation_log.get(queue, 0):
+            return
+        busy = {job.queue for job in context.store.get_reservations(context.worker_id)}
+        preferred = [name for name in names[: names.index(queue)] if name in busy]
+        if preferred and not context.table.has_idle_slot():
+            self._next_starvation_log[queue] = now + STARVATION_LOG_INTERVAL
+            logger.warning(
+                "Queue %s is starving: no job has started for %d s, because the priority strategy serves %s first. %s",
+                *(queue, seconds, ", ".join(preferred), STARVATION_REMEDY.format(queue=queue)),
+            )
 
     def _advance_operation(self) -> None:
         """Run one step of the next operation. One that raises is dropped; a later heartbeat asks for it again."""

@@ -235,3 +235,14 @@ def test_remote_control_is_audited_once_for_all_workers(jobs, make_worker):
         ("remote control", "limit", {"queue": "jobs", "to": 2}),
         *[("remote control", "revoke", {"task_id": "a"})] * 2,
     ]
+
+
+def test_a_worker_logs_a_starving_queue(clock, send, make_worker, caplog):
+    send("urgent", "alerts", "work", 600)
+    send("a")
+    worker = make_worker("alerts,jobs", strategies_stale_after=120)
+    worker.drain()
+    assert "starving" not in caplog.text
+    clock.advance(61)
+    worker.run_sidecar()
+    assert "serves alerts first. Start a worker with -Q jobs" in caplog.text

@@ -1,7 +1,8 @@
 -- Do the periodic work for some queues: take a checkpoint of the counters, drop failed jobs that exceed the retention,
 -- and note since when each queue's next job has been the same.
 -- ARGV: prefix, then for each queue: name, priorities (digits)
--- Returns: how many queues are done. The call stops at the first one whose failed jobs it cannot trim completely.
+-- Returns: for each queue that is done, in order, for how many milliseconds its next job has not changed. The first
+--   queue whose failed jobs could not be trimmed completely, and those after it, are missing.
 -- Safe to repeat: the call only records the current state.
 local budget = require('budget')
 local clock = require('clock')
@@ -50,25 +51,27 @@ local function peek(queue, priorities)
   end
 end
 
--- Record a queue's next job, and since when it has been the next.
+-- Record a queue's next job, and return for how many milliseconds it has been the next.
 local function observe_next_job(queue, priorities)
   local state, message = keys.state(queue), peek(queue, priorities)
   if not message then
     call('HDEL', state, 'next_job', 'next_job_since')
-    return
+    return 0
   end
   budget.spend(message)
   local fingerprint = redis.sha1hex(message:sub(-constants.FINGERPRINT_BYTES))
   local previous, since = unpack(call('HMGET', state, 'next_job', 'next_job_since'))
-  if previous ~= fingerprint or (tonumber(since) or math.huge) > clock.now_ms then
-    call('HSET', state, 'next_job', fingerprint, 'next_job_since', clock.now_ms)
+  if previous == fingerprint and (tonumber(since) or math.huge) <= clock.now_ms then
+    return clock.now_ms - since
   end
+  call('HSET', state, 'next_job', fingerprint, 'next_job_since', clock.now_ms)
+  return 0
 end
 
 for _, pauses in ipairs({ keys.paused_tasks, keys.overrides }) do
   call('ZREMRANGEBYSCORE', pauses, '-inf', clock.now_ms)
 end
-local done = 0
+local stalled_ms = {}
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]
   if not budget.has_remaining() or not dead_letters.trim(queue) then
@@ -79,7 +82,6 @@ for i = 2, #ARGV, 2 do
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
   end
   call('ZREMRANGEBYSCORE', keys.unique_keys(queue), '-inf', clock.now_ms)
-  observe_next_job(queue, ARGV[i + 1])
-  done = done + 1
+  table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end
-return done
+return stalled_ms
