@@ -68,6 +68,8 @@ def pytest_itemcollected(item: pytest.Function) -> None:
     is_variant = parameters.get("stock") or parameters.get("pool", "prefork") != "prefork"
     if is_variant and item.get_closest_marker("e2e"):
         item.add_marker("slow")
+        if parameters.get("pool") == "eventlet":  # It shares nearly all of its code with gevent.
+            item.add_marker("exhaustive")
 
 
 def get_parameters(item: pytest.Function) -> dict[str, Any]:

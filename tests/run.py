@@ -21,7 +21,11 @@ def main() -> None:
     subset = parser.add_mutually_exclusive_group()
     subset.add_argument("--fast", action="store_true", help="also skip the e2e and medium tests")
     subset.add_argument("--all", action="store_true", help="include the slow and system tests")
-    subset.add_argument("--slow", action="store_true", help="run only the slow and system tests")
+    subset.add_argument(
+        "--slow",
+        action="store_true",
+        help="run only the slow and system tests that are not exhaustive",
+    )
     options, arguments = parser.parse_known_args()
     environment.activate("test")
     os.chdir(environment.ROOT)
@@ -33,7 +37,7 @@ def main() -> None:
     if options.fast:
         defaults += ["-m", "not (slow or system or e2e or medium)"]
     elif options.slow:
-        defaults += ["-m", "slow or system"]
+        defaults += ["-m", "(slow or system) and not exhaustive"]
     elif not (options.all or has_paths):
         defaults += ["-m", "not (slow or system)"]
     os.execv(sys.executable, [sys.executable, "-m", "pytest", *defaults, *arguments])

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.compatibility.base import StockComparison
 
 
+@pytest.mark.exhaustive
 class TestEventlet(StockComparison):
     pool = "eventlet"

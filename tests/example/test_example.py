@@ -51,6 +51,7 @@ def test_example_runs_every_job_on_a_changing_cluster():
     assert "A:30 B:30 C:30" in output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.system
 @pytest.mark.timeout(400)
 def test_example_runs_in_a_fresh_clone_without_redis_or_conda(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -166,13 +167,16 @@ class Worker:
         """Return whether the worker replies, or None if the broker is unusable."""
         # A ping that is sent too early costs the whole timeout, but a busy machine needs a long one.
         timeout, self._ping_timeout = self._ping_timeout, min(2 * self._ping_timeout, 2)
+        names = re.findall(r"(\S+) ready\.\n", self.log())[
+            -1:
+        ]  # An option may have changed the name.
         with Celery(set_as_current=False) as app:
             app.conf.update(self._settings)
             try:
                 with app.connection_for_read() as connection:
                     connection.ensure_connection(max_retries=0)
                     mailbox = Mailbox(app.conf.control_exchange, "fanout", connection)
-                    return bool(mailbox.call([self.name], "ping", timeout=timeout))
+                    return bool(mailbox.call(names, "ping", timeout=timeout))
             except (OperationalError, RedisError):
                 return None
 

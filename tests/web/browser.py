@@ -18,7 +18,7 @@ from selenium.webdriver.remote.webelement import WebElement
 
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
-from tests.support.worker import project_environment
+from tests.support.worker import STARTUP_TIMEOUT, project_environment
 
 OPTIONS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
@@ -80,7 +80,7 @@ class DashboardServer:
                 stderr=log,
             )
         try:
-            wait_until(self.is_ready, "the page is served")
+            wait_until(self.is_ready, "the page is served", STARTUP_TIMEOUT)
         except AssertionError:
             self.close()
             raise
