@@ -42,6 +42,10 @@ def test_batch_raises_the_same_errors_as_delay(app: Celery, redis: RedisServer) 
 
 @pytest.mark.medium
 def test_unreachable_redis_raises_operational_error(app: Celery) -> None:
-    app.conf.update(broker_url="redis://127.0.0.1:1/0", task_publish_retry=False)
+    app.conf.update(
+        broker_url="redis://127.0.0.1:1/0",
+        task_publish_retry=False,
+        broker_transport_options={"max_retries": 0},
+    )
     with pytest.raises(OperationalError):
         asyncio.run(publish(app.tasks["work"].s("a")))
