@@ -21,6 +21,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
 from celery_strategies.ipc.reports import LogReport, ReportWriter
+from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
@@ -46,7 +47,8 @@ class Sidecar:
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
         self.recoverer = Recoverer(context)
-        self._promote_at = 0.0
+        self._promote_at = self._poll_at = 0.0
+        self._fetch_count = 0
         self._maintained_at = -math.inf
         self._next_starvation_log: dict[str, float] = {}
         #: The queues that may have unclassified messages.
@@ -68,7 +70,7 @@ class Sidecar:
         """When the next duty is due."""
         if self.has_unfinished_work:
             return 0.0
-        return min(self.heartbeat.next_run, self._promote_at, self.waker.next_run)
+        return min(self.heartbeat.next_run, self._poll_at, self._promote_at, self.waker.next_run)
 
     def run(self) -> None:
         """Run until the worker stops, reconnecting as needed. If the main process died, recover its jobs."""
@@ -107,7 +109,9 @@ class Sidecar:
             self.waker.on_heartbeat(reply)
             self._start_requested_work(reply)
             self._start_periodic_work(now, reply)
-            self._poll()
+            self._poll(now)
+        elif now >= self._poll_at:
+            self._poll(now, only_after_fetch=True)
         if now >= self._promote_at:
             self._promote(now)
         self._classify()
@@ -173,9 +177,16 @@ class Sidecar:
                 self._operations[key] = operation
                 break
 
-    def _poll(self) -> None:
-        """Look for work that no wakeup announces, and pass it to a slot or to the duty that does it."""
+    def _poll(self, now: float, *, only_after_fetch: bool = False) -> None:
+        """Look for work that no wakeup announces, and pass it to a slot or to the duty that does it.
+
+        A fetch can make such work, for example by using up a rate. So a busy worker also polls between rare heartbeats.
+        """
         context = self.context
+        self._poll_at = now + MIN_HEARTBEAT_INTERVAL
+        previous, self._fetch_count = self._fetch_count, context.table.count_fetches()
+        if only_after_fetch and self._fetch_count == previous:
+            return
         work = context.store.find_pending_work(context.control_log.queues, context.tenant_queues)
         if work.has_unreported_failures:
             context.table.worker.has_unreported_failures = True

@@ -174,6 +174,22 @@ def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
     assert find_stale() == ["frequent"]
 
 
+def test_a_worker_with_rare_heartbeats_gets_time_for_one_after_a_step_of_the_clock(
+    fleet: Fleet, clock
+):
+    def find_stale(seconds: int) -> set[str]:
+        stale = set()
+        for _ in range(2 * seconds):
+            clock.advance(0.5)
+            stale.update(fleet.heartbeat("observer", stale_after=5).stale_workers)
+        return stale
+
+    fleet.heartbeat("rare", stale_after=40, heartbeat_interval=10)
+    clock.advance(600)
+    assert "rare" not in find_stale(10)
+    assert "rare" in find_stale(2)
+
+
 def test_a_heartbeat_asks_for_a_refresh_after_a_duration_and_after_a_new_limit(fleet: Fleet):
     info = WorkerInfo("worker", queues=("jobs",))
     fleet.declare(info, FAIR)

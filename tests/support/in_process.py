@@ -162,11 +162,14 @@ class InProcessWorker:
             if self._jobs[slot].dead:
                 del self._jobs[slot]
 
+    def create_sidecar(self) -> Sidecar:
+        """Return a new sidecar for this worker. All of its duties are due."""
+        with patch(f"{Sidecar.__module__}.open_exit_notifier", return_value=None):
+            return Sidecar(self._sidecar_context)
+
     def run_sidecar(self) -> None:
         """Run each duty of the sidecar to its end: heartbeat, promote, classify, recover and maintain."""
-        # All duties of a new sidecar are due.
-        with patch(f"{Sidecar.__module__}.open_exit_notifier", return_value=None):
-            sidecar = Sidecar(self._sidecar_context)
+        sidecar = self.create_sidecar()
         sidecar.run_duties()
         while sidecar.has_unfinished_work:
             sidecar.run_duties()

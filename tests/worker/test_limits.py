@@ -105,3 +105,27 @@ def test_limit_is_enforced_while_threads_apply_control_commands(app, send, start
     entries = log.wait(200)
     # Each job finishes before the next one starts.
     assert [f"{entry} done" for entry in entries[::2]] == entries[1::2]
+
+
+def test_a_busy_worker_with_rare_heartbeats_still_promotes_throttled_jobs(
+    clock, make_worker, send, log, monkeypatch
+):
+    monkeypatch.setattr("time.monotonic", clock.time)
+    monkeypatch.setattr("random.uniform", max)  # The first interval is a random part of the others.
+    worker = make_worker(
+        "jobs,bulk",
+        strategies_heartbeat_interval=10,
+        strategies_stale_after=40,
+        strategies_fair_share=True,
+        strategies_limits={"tenants": {"acme": {"rate": "2/s"}}},
+    )
+    sidecar = worker.create_sidecar()
+    sidecar.run_duties()
+    send("a " * 5, tenant="acme")
+    send("bulk " * 20, "bulk")
+    for _ in range(5):
+        worker.step()
+        worker.step()
+        clock.advance(0.5)
+        sidecar.run_duties()
+    assert log.read() == ["a", "bulk"] * 5

@@ -88,7 +88,11 @@ end
 local function find_stale_workers(interval_ms)
   local stale, latest = {}, now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
   for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
-    stale[id] = workers.get_info(id).name or id
+    -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
+    local its_interval_ms = tonumber(call('HGET', keys.worker(id), 'interval_ms')) or 0
+    if now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
+      stale[id] = workers.get_info(id).name or id
+    end
   end
   return stale
 end
