@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from celery_strategies.broker.connection import Argument, ConnectionLost, RedisConnection, Reply
 from celery_strategies.broker.keys import KombuNames
+from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.scripts import Script, load_script
-from celery_strategies.broker.store import Store
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = """
@@ -71,7 +71,7 @@ def load_script_with_clock(name: str, kombu_names: KombuNames) -> Script:
     return Script(source, hashlib.sha1(source.encode()).hexdigest())
 
 
-class SimulatedStore(Store):
+class SimulatedStore(OperatorStore):
     """A store for the scripts of :func:`load_script_with_clock`. Each call takes one microsecond."""
 
     def __init__(self, connection: RedisConnection) -> None:
