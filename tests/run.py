@@ -30,7 +30,11 @@ def main() -> None:
     environment.activate("test")
     os.chdir(environment.ROOT)
 
-    has_paths = any(Path(argument.partition("::")[0]).exists() for argument in arguments)
+    # An option's value may be a path too, as in `--junitxml report.xml`.
+    paths = [Path(argument.partition("::")[0]).resolve() for argument in arguments]
+    has_paths = any(
+        path.exists() and path.is_relative_to(environment.ROOT / "tests") for path in paths
+    )
     # The slow tests mostly wait, for leases and timeouts. The others keep a CPU busy for about half of their time.
     processes = min((4 if options.slow or options.all else 2) * len(os.sched_getaffinity(0)), 16)
     defaults = [] if has_paths else ["-n", str(processes)]

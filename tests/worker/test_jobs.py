@@ -72,7 +72,7 @@ def test_scheduled_job_runs_when_due_without_blocking_others(send, log, command)
     send("later", countdown=3600)
     send("soon", countdown=0.1)
     assert log.wait(1) == ["soon"]
-    assert command("jobs run-now -f") == "1 job made due\n"
+    assert command("jobs run-now -f").strip() == "1 job made due"
     assert log.wait(2) == ["soon", "later"]
 
 
