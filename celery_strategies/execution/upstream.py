@@ -1,9 +1,13 @@
-"""The private names of Celery and billiard that jobs need. ``tests/worker/test_upstream.py`` pins each one."""
+"""The private names of Celery, Kombu and billiard that jobs need.
+
+``tests/worker/test_upstream.py`` and ``tests/pools/test_green.py`` pin them.
+"""
 
 from __future__ import annotations
 
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -17,6 +21,7 @@ from celery.app import trace
 from celery.worker.consumer import Consumer
 from celery.worker.consumer import consumer as consumer_module
 from celery.worker.request import Request
+from kombu.utils import functional
 
 from celery_strategies.upstream import task_stack
 
@@ -143,6 +148,14 @@ def look_up_tracer_late() -> None:
     module: Any = consumer_module
     if module.build_tracer.__module__ == trace.__name__:
         module.build_tracer = build_tracer
+
+
+def use_patched_sleep() -> None:
+    """Make Kombu's wait between two connection attempts let other greenlets run.
+
+    gevent imports Kombu by accident while it patches the process, so Kombu gets the original ``time.sleep``.
+    """
+    vars(functional)["sleep"] = time.sleep
 
 
 def renew_property_locks() -> None:

@@ -115,6 +115,7 @@ class GreenPool(CancellablePool):
 
     def on_start(self) -> None:
         """Start the slots, and run Celery's shutdown signal handlers in greenlets, since the hub must not block."""
+        upstream.use_patched_sleep()
         super().on_start()
         for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
             signal.signal(signum, partial(self.spawn_n, signal.getsignal(signum)))
