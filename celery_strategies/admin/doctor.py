@@ -23,6 +23,7 @@ from celery_strategies.broker.operations import diagnostics
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.consumer.queues import validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
 from celery_strategies.worker.differences import find_differences
@@ -56,6 +57,10 @@ def run_checks(app: Celery) -> Iterator[Finding]:
         yield Finding(
             "settings", f"cannot import the task modules: {error!r}", "correct the import"
         )
+    try:
+        validate_strategy(app.amqp.queues.values(), settings)
+    except ImproperlyConfigured as invalid:
+        yield Finding("settings", invalid.message, "correct the strategy")
     for difference in find_differences(app, settings):
         yield Finding("compatibility", *difference, is_error=False)
     yield from _check_versions()

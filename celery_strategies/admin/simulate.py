@@ -60,6 +60,6 @@ def _describe_choice(
     skipped = order[: order.index(queue)]
     if skipped:
         return f"{', '.join(skipped)} {'is' if len(skipped) == 1 else 'are'} empty"
-    if callable(strategy):
-        return "first in the strategy's order"
-    return "next in turn" if strategy == "round_robin" else "first in the list"
+    if strategy == "priority":
+        return "first in the list"
+    return "next in turn" if strategy == "round_robin" else "first in the strategy's order"

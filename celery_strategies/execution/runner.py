@@ -6,7 +6,7 @@
     TaskConsumer._process_delivery
       Celery's task handler          finds the task
         TaskRunner._admit            verifies the body, and applies the gates of admission.py
-          Celery's strategy          builds the request, and sends task_received
+          Task.Strategy              builds the request, and sends task_received
             TaskRunner.apply_async
               TaskDelivery.run       acks early
                 Celery's tracer      runs the task, and stores its result

@@ -31,6 +31,11 @@ def test_an_invalid_setting_is_reported(doctor, app):
     assert doctor()["settings"].startswith("strategies_strategy = 'fastest': must be one of")
 
 
+def test_a_strategy_with_which_no_worker_would_start_is_reported(doctor, app):
+    app.conf.strategies_strategy = lambda queues: []
+    assert "must return each of the queues" in doctor()["settings"]
+
+
 def test_a_queue_without_consumers_is_reported(doctor, send, start_worker):
     start_worker("stock", stock=True)
     send("a", "stock")
