@@ -49,18 +49,7 @@ def run_checks(app: Celery) -> Iterator[Finding]:
         Each problem found. An unusable broker is a finding, not an exception.
     """
     settings, errors = read_settings(app.conf)
-    for invalid in errors:
-        yield Finding("settings", invalid.message, "correct the setting")
-    try:
-        app.loader.import_default_modules()
-    except Exception as error:  # From the user's modules. The other checks do not need them.
-        yield Finding(
-            "settings", f"cannot import the task modules: {error!r}", "correct the import"
-        )
-    try:
-        validate_strategy(app.amqp.queues.values(), settings)
-    except ImproperlyConfigured as invalid:
-        yield Finding("settings", invalid.message, "correct the strategy")
+    yield from _check_app(app, settings, errors)
     for difference in find_differences(app, settings):
         yield Finding("compatibility", *difference, is_error=False)
     yield from _check_versions()
@@ -87,6 +76,24 @@ def run_checks(app: Celery) -> Iterator[Finding]:
             yield from check_jobs(snapshot)
     except (StrategiesError, ImproperlyConfigured) as error:
         yield Finding("broker", str(error), "check broker_url and the server")
+
+
+def _check_app(
+    app: Celery, settings: Settings, errors: list[ImproperlyConfigured]
+) -> Iterator[Finding]:
+    """Report the errors in the settings, and what else would keep a worker from starting."""
+    for invalid in errors:
+        yield Finding("settings", invalid.message, "correct the setting")
+    try:
+        app.loader.import_default_modules()
+    except Exception as error:  # From the user's modules. The other checks do not need them.
+        yield Finding(
+            "settings", f"cannot import the task modules: {error!r}", "correct the import"
+        )
+    try:
+        validate_strategy(app.amqp.queues.values(), settings)
+    except ImproperlyConfigured as invalid:
+        yield Finding("settings", invalid.message, "correct the strategy")
 
 
 def _check_versions() -> Iterator[Finding]:

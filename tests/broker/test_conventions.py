@@ -79,3 +79,9 @@ def test_the_architecture_page_describes_every_key():
 )
 def test_parsing_reverses_encoding(value):
     assert type(value).parse(value.encode()) == value
+
+
+def test_a_script_cannot_use_a_constant_that_has_no_literal(monkeypatch):
+    monkeypatch.setattr("celery_strategies.broker.constants.LOCK_TTL_MS", [2000])
+    with pytest.raises(TypeError, match=r"cannot use the value \[2000\]"):
+        load_script.__wrapped__("fetch")

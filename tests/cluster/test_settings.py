@@ -11,9 +11,13 @@ from kombu.common import Broadcast
 from celery_strategies import ImproperlyConfigured, limit
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.cluster.partitions import PartitionMap, get_partition_map
-from celery_strategies.cluster.placement import place_worker, validate_placement
+from celery_strategies.cluster.placement import (
+    place_worker,
+    validate_placement,
+    validate_stock_worker,
+)
 from celery_strategies.cluster.routes import find_spanning_limits, get_task_queue
-from celery_strategies.settings import load_settings
+from celery_strategies.settings import Settings, load_settings
 
 MAPPING = {"reports": "a", "exports": "a", "jobs": ["b", "a"]}
 
@@ -149,3 +153,14 @@ def test_a_wrong_url_or_option_stops_a_worker(redis, start_worker, url, options,
     assert message in worker.log()
     assert "Traceback" not in worker.log()
     assert "secret" not in worker.log()
+
+
+def test_a_stock_worker_refuses_a_partition_that_it_cannot_read():
+    with pytest.raises(ImproperlyConfigured, match="'a': needs -P strategies"):
+        validate_stock_worker(Settings(partition="a"))
+
+
+def test_a_worker_with_only_broadcast_queues_serves_the_default_partition():
+    options = {"partitions": {"all": "a"}}
+    connection = Connection("redis-cluster://127.0.0.1:1", transport_options=options)
+    assert place_worker(Settings(), connection, [Broadcast("all")]).partition == "default"

@@ -311,3 +311,12 @@ def test_the_mixin_consumes_a_partition_and_kombu_s_own_consumer_says_that_it_ca
             connection.Consumer([Queue("jobs")]).consume()
     Consumer().run()
     assert bodies == ["hello"]
+
+
+def test_kombu_reads_only_the_queues_of_the_default_partition(cluster):
+    with Connection(cluster.url, transport_options={"partitions": {"far": "a"}}) as connection:
+        channel = connection.default_channel
+        connection.Producer().publish("body", routing_key="near")
+        assert channel.basic_get("near", no_ack=True).payload == "body"
+        with pytest.raises(ImproperlyConfigured, match="queue far is in partition a"):
+            channel.basic_get("far")

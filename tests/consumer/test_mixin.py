@@ -12,6 +12,8 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from celery_strategies import ImproperlyConfigured
+from celery_strategies.broker.models import RequeueReason
+from celery_strategies.broker.store import Store
 from tests.consumer.program import Program
 from tests.support.in_process import ContextWithoutSidecar
 from tests.support.waiting import wait_until
@@ -231,3 +233,18 @@ def test_a_dead_letter_is_kept_after_it_has_been_reported(redis, publish, start_
     wait_until(lambda: redis.client.xlen("strategies:{a}:dead"), "a dead letter")
     wait_until(lambda: not redis.client.exists("strategies:{a}:unreported"), "it is reported")
     assert redis.client.xlen("strategies:{a}:dead") == 1
+
+
+def test_without_acks_a_message_is_not_handled_once_the_lease_is_lost(
+    redis, publish, run_program, log, monkeypatch
+):
+    def lose_lease_and_ack(store, tag, ack_early=Store.ack_early):
+        store.requeue(tag, RequeueReason.NOT_STARTED)  # As another worker's recovery would.
+        monkeypatch.setattr(Store, "ack_early", ack_early)
+        return ack_early(store, tag)
+
+    monkeypatch.setattr(Store, "ack_early", lose_lease_and_ack)
+    publish("a", "1")
+    run_program(no_ack=True)
+    assert log.read() == ["a:1"]
+    assert is_drained(redis)

@@ -126,6 +126,15 @@ def test_closed_connections_are_replaced_without_leaking(broker, start_worker, j
     def count_connections():
         return broker.client.info("clients")["connected_clients"]
 
+    def have_all_slots_fetched():
+        [key] = broker.client.keys("strategies:worker:*")
+        return all(broker.client.hexists(key, f"{slot}:call_number") for slot in range(3))
+
+    # The main process answers a ping before the three slots and the sidecar have connected.
+    wait_until(have_all_slots_fetched, "the slots are connected")
+    wait_until(
+        lambda: broker.client.info("clients")["tracking_clients"], "the sidecar is connected"
+    )
     before = count_connections()
     for _ in range(10):
         jobs.send(5)

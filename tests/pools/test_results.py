@@ -6,10 +6,12 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
+from celery.exceptions import BackendStoreError
 
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.results import patch_store_result
@@ -91,3 +93,17 @@ def test_an_expiry_that_is_no_number_is_accepted_as_by_celery(app, redis):
     backend.expires = timedelta(hours=1)
     backend.mark_as_done("id", 1)
     assert 3500 < redis.client.ttl("celery-task-meta-id") <= 3600
+
+
+def test_a_result_that_is_too_large_raises_celerys_error(app):
+    backend = patch_store_result(RedisBackend(app=app, url=app.conf.result_backend))
+    backend._MAX_STR_VALUE_SIZE = 100
+    with pytest.raises(BackendStoreError, match="too large"):
+        backend.store_result("id", "x" * 100, "SUCCESS")
+
+
+def test_a_method_that_a_library_has_wrapped_is_not_bypassed(app):
+    backend = patch_store_result(RedisBackend(app=app, url=app.conf.result_backend))
+    backend.set = wrapper = Mock(wraps=backend.set, __wrapped__=backend.set)
+    backend.store_result("id", 1, "SUCCESS")
+    assert wrapper.call_count == 1

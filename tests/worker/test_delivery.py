@@ -6,9 +6,11 @@ import gc
 import weakref
 from contextvars import copy_context
 
-from celery import Task
+import pytest
+from celery import Task, signals
+from celery.exceptions import Retry
 
-from celery_strategies import fencing_token
+from celery_strategies import Backoff, fencing_token, limit
 from celery_strategies.consumer.outcomes import Finished, Requeued
 from celery_strategies.execution.current import current_delivery
 from tests.support.waiting import sleep
@@ -95,3 +97,70 @@ def test_a_finished_job_is_freed_without_the_garbage_collector(app, make_worker)
         assert references[0]() is None
     finally:
         gc.enable()
+
+
+def test_a_job_does_not_start_if_the_lease_was_lost_after_its_fetch(make_worker, send, log):
+    worker = make_worker()
+
+    def lose_lease(**_):
+        signals.task_received.disconnect(lose_lease)
+        worker.context.store.unregister(worker.context.worker_id, progress={})
+
+    signals.task_received.connect(lose_lease)
+    send("a")
+    worker.step()
+    assert log.read() == []
+    worker.drain()
+    assert log.read() == ["a"]
+
+
+def test_a_job_that_runs_out_of_memory_is_delivered_again(app, make_worker):
+    attempts = []
+
+    @app.task(name="greedy", shared=False, acks_late=True, bind=True)
+    def greedy(self):
+        attempts.append(self.request.delivery_info["redelivered"])
+        if len(attempts) == 1:
+            raise MemoryError
+
+    greedy.delay()
+    make_worker().drain()
+    assert attempts == [False, True]
+
+
+class RetryingBackoff(Backoff, Retry):
+    """An app's own subclass, which is a ``Retry`` already."""
+
+
+@pytest.mark.parametrize(
+    ("error", "name", "others_run"),
+    [
+        (Backoff, "crm", ["mail"]),
+        (RetryingBackoff, "mail", ["crm"]),
+        (Backoff, "unknown", ["crm", "mail"]),
+    ],
+)
+def test_a_backoff_suspends_the_limit_that_it_names_or_else_its_task(
+    app, make_worker, caplog, error, name, others_run
+):
+    ran = []
+
+    @app.task(name="both", shared=False)
+    @limit(to=5, name="crm")
+    @limit(to=5, name="mail")
+    def both():
+        ran.append("both")
+        raise error(60, limit=name)
+
+    both.delay()
+    for own in ("crm", "mail"):
+
+        @app.task(name=own, shared=False, bind=True)
+        @limit(to=5, name=own)
+        def single(self):
+            ran.append(self.name)
+
+        single.delay()
+    make_worker().drain()
+    assert ran == ["both", *others_run]
+    assert ("has no limit unknown to back off" in caplog.text) == (name == "unknown")

@@ -244,5 +244,7 @@ def test_a_worker_logs_a_starving_queue(clock, send, make_worker, caplog):
     worker.drain()
     assert "starving" not in caplog.text
     clock.advance(61)
-    worker.run_sidecar()
-    assert "serves alerts first. Start a worker with -Q jobs" in caplog.text
+    sidecar = worker.create_sidecar()
+    for _ in range(2):
+        list(sidecar._maintain())
+    assert caplog.text.count("serves alerts first. Start a worker with -Q jobs") == 1

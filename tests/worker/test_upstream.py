@@ -17,6 +17,7 @@ from kombu.mixins import ConsumerMixin
 
 from celery_strategies.execution import upstream
 from celery_strategies.upstream import task_stack
+from celery_strategies.worker.upstream import ReentrantMutex
 
 
 def test_the_users_function_is_found_with_and_without_autoretry(app):
@@ -114,3 +115,12 @@ def test_a_request_can_be_recorded_as_revoked_without_a_revoke():
     source = inspect.getsource(Request._announce_revoked)
     assert "(self, reason, terminated, signum, expired)" in source
     assert "self.acknowledge()" in source
+
+
+def test_closing_an_event_dispatcher_does_not_release_a_reentrant_mutex(app):
+    with app.connection_for_write() as connection:
+        dispatcher = app.events.Dispatcher(connection)
+        dispatcher.mutex = mutex = ReentrantMutex()
+        with mutex, mutex:
+            assert not mutex.locked()
+            dispatcher.close()
