@@ -14,7 +14,10 @@ from tests.support.redis_server import RedisServer
 
 
 @pytest.fixture
-def fleet(redis: RedisServer) -> Iterator[Fleet]:
+def fleet(request: pytest.FixtureRequest, redis: RedisServer) -> Iterator[Fleet]:
+    """Workers without processes. The time stands still, so that no lock or lease ends on a busy machine."""
+    if not request.node.get_closest_marker("real_time") and "set_clock" not in request.fixturenames:
+        request.getfixturevalue("clock")
     fleet = Fleet(redis)
     yield fleet
     fleet.close()

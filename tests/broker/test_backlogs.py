@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet, build_message
 
@@ -17,6 +19,7 @@ def test_a_tenant_at_its_cap_does_not_hide_the_job_behind_its_backlog(fleet: Fle
     assert fleet.fetch(2) == "b1 ."
 
 
+@pytest.mark.real_time
 def test_a_fetch_runs_as_many_commands_with_a_large_backlog_as_with_a_small_one(fleet: Fleet):
     def count_commands(backlog: int) -> int:
         """Serve 50 tenants that are queued behind the backlog of another."""

@@ -118,6 +118,7 @@ def test_tenants_run_as_soon_as_the_default_tenant_limit_is_raised(fleet: Fleet)
     assert fleet.fetch(3) == "a3 b3 ."
 
 
+@pytest.mark.real_time
 def test_a_pause_ends_by_itself(fleet: Fleet) -> None:
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*1 b*1")
@@ -129,6 +130,7 @@ def test_a_pause_ends_by_itself(fleet: Fleet) -> None:
     assert fleet.fetch() == "a1"
 
 
+@pytest.mark.real_time
 def test_a_queue_can_be_paused(fleet: Fleet) -> None:
     fleet.publish("a*2")
     fleet.store.pause("jobs", None, 9e12)

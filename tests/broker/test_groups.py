@@ -53,6 +53,7 @@ def test_a_retry_is_not_overtaken_behind_a_large_unclassified_backlog(groups: Fl
     assert [first.fetch() for _ in range(3)] == ["a1 at last", "a2", "a3"]
 
 
+@pytest.mark.real_time
 def test_a_group_waits_until_its_retry_is_due(groups: Fleet) -> None:
     groups.publish("a*2 b*2")
     first, other = groups.slot(), groups.slot()

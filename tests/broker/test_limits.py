@@ -198,6 +198,7 @@ def test_an_unused_limit_expires(fleet: Fleet) -> None:
     assert not fleet.client.exists("strategies:blocked_queues:task:crm", "strategies:running")
 
 
+@pytest.mark.real_time
 def test_celerys_rate_limit_is_that_of_all_workers_together(fleet: Fleet) -> None:
     """Two workers that consume the queue start twice as many as one."""
     hourly = TaskLimit("rate of task", LimitRule(interval_ms=3_600_000), per_worker=True)

@@ -167,6 +167,7 @@ def test_a_settlement_takes_effect_once(fleet: Fleet, settlement: str, tenants: 
     assert fleet.client.xlen("strategies:{jobs}:dead") == (settlement == "dead letter")
 
 
+@pytest.mark.real_time
 def test_a_scheduled_message_is_promoted_when_it_is_due(fleet: Fleet) -> None:
     fleet.publish("a*2", priority=3)
     slot = fleet.slot()
@@ -255,6 +256,7 @@ def test_scripts_are_loaded_again_after_a_flush(fleet: Fleet) -> None:
     assert slot.fetch() == "a2"
 
 
+@pytest.mark.real_time
 def test_unacked_records_have_kombus_format(fleet: Fleet) -> None:
     fleet.publish("a*1", 'q/"x"')
     slot = fleet.slot('q/"x"')

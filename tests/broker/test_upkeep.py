@@ -63,6 +63,7 @@ def test_workers_that_come_and_go_do_not_make_their_equals_register_again(fleet:
     assert heartbeat("resident", 2) == usual
 
 
+@pytest.mark.real_time
 def test_a_standby_learns_that_the_preferred_worker_has_come_frozen_returned_and_stopped(
     fleet: Fleet,
 ):
@@ -107,6 +108,7 @@ def test_a_backward_step_of_the_clock_shortens_the_leases_of_a_large_fleet(fleet
     assert max(scores) - min(scores) < 30_000
 
 
+@pytest.mark.real_time
 def test_recovery_is_linear_in_the_jobs_and_keeps_their_order(fleet: Fleet):
     def recover(count: int) -> int:
         fleet.client.flushall()
@@ -158,6 +160,7 @@ def test_empty_queues_are_checked_in_groups_that_hide_no_job(fleet: Fleet, strat
     assert slot.fetch() == f"{used[-1]}:1"
 
 
+@pytest.mark.real_time
 def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
     def find_stale() -> list[str]:
         return list(fleet.heartbeat("rare", stale_after=600, heartbeat_interval=10).stale_workers)
@@ -190,6 +193,7 @@ def test_a_worker_with_rare_heartbeats_gets_time_for_one_after_a_step_of_the_clo
     assert "rare" in find_stale(2)
 
 
+@pytest.mark.real_time
 def test_a_heartbeat_asks_for_a_refresh_after_a_duration_and_after_a_new_limit(fleet: Fleet):
     info = WorkerInfo("worker", queues=("jobs",))
     fleet.declare(info, FAIR)

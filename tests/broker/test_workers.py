@@ -18,6 +18,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
+@pytest.mark.real_time
 def test_a_dead_workers_messages_are_next_in_their_order(fleet: Fleet, tenants: bool) -> None:
     if tenants:
         fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(4)))
@@ -46,6 +47,7 @@ def test_a_worker_with_many_slots_is_unregistered_in_batches_that_keep_the_order
     assert fleet.drain().split() == names
 
 
+@pytest.mark.real_time
 def test_a_worker_is_stale_only_after_its_own_lease(fleet: Fleet) -> None:
     fleet.heartbeat("long lease", stale_after=60)
     fleet.heartbeat("short lease", stale_after=2)
@@ -130,6 +132,7 @@ def test_a_queue_with_one_consumer_runs_one_job_at_a_time_in_order(fleet: Fleet)
     assert other.held.fencing_token > first
 
 
+@pytest.mark.real_time
 def test_a_lock_expires_unless_it_is_renewed(fleet: Fleet) -> None:
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     fleet.publish("a*3")
@@ -156,6 +159,7 @@ def test_a_queue_is_left_to_living_workers_of_higher_priority(fleet: Fleet) -> N
     assert low.fetch() == "a2"
 
 
+@pytest.mark.real_time
 def test_a_standby_polls_every_third_interval(fleet: Fleet) -> None:
     fleet.heartbeat("high", consumer_priority=1, queues=["jobs"])
     fleet.heartbeat("low", queues=["jobs"], polling_interval=0.02)
