@@ -41,6 +41,9 @@ from tests.broker.simulated_store import SimulatedStore, load_script_with_clock
 from tests.broker.simulation import PRIORITIES, Simulation, Worker
 from tests.broker.test_groups import GROUPS
 
+#: The simulation replaces the time itself.
+pytestmark = pytest.mark.real_time
+
 T = TypeVar("T")
 
 FIRST_SEED, _, END_SEED = os.environ.get("MODEL_SEEDS", "0:32").partition(":")
