@@ -41,9 +41,6 @@ from tests.broker.simulated_store import SimulatedStore, load_script_with_clock
 from tests.broker.simulation import PRIORITIES, Simulation, Worker
 from tests.broker.test_groups import GROUPS
 
-#: The simulation replaces the time itself.
-pytestmark = pytest.mark.real_time
-
 T = TypeVar("T")
 
 FIRST_SEED, _, END_SEED = os.environ.get("MODEL_SEEDS", "0:32").partition(":")
@@ -75,7 +72,8 @@ PERMANENT_FIELDS = (
     r"|evictable_bytes"
 )
 
-pytestmark = [pytest.mark.medium, pytest.mark.timeout(120 + 10 * len(SEEDS))]
+#: The simulation replaces the time itself.
+pytestmark = [pytest.mark.medium, pytest.mark.real_time, pytest.mark.timeout(120 + 10 * len(SEEDS))]
 
 
 @pytest.fixture
