@@ -154,7 +154,9 @@ class TaskDelivery(Delivery):
         return result
 
     def may_back_off(self) -> bool:
-        """Return whether the job has been backing off for less than its task's ``max_backoff``."""
+        """Return whether the job is unsettled, and has been backing off for less than its task's ``max_backoff``."""
+        if self.outcome is not None:
+            return False
         since = self.envelope["properties"].get(BACKOFF_SINCE_PROPERTY)
         max_backoff = get_max_backoff(self.request.task)
         return not isinstance(since, float) or time.time() - since < max_backoff

@@ -164,3 +164,16 @@ def test_a_backoff_suspends_the_limit_that_it_names_or_else_its_task(
     make_worker().drain()
     assert ran == ["both", *others_run]
     assert ("has no limit unknown to back off" in caplog.text) == (name == "unknown")
+
+
+def test_a_job_that_has_ended_grants_no_backoff(app, make_worker):
+    """Its ``max_backoff`` would never be reached, because it is a later job that backs off."""
+    contexts = []
+
+    @app.task(name="remember", shared=False)
+    def remember():
+        contexts.append(copy_context())
+
+    remember.delay()
+    make_worker().drain()
+    assert not isinstance(contexts[0].run(Backoff, 1), Retry)
