@@ -40,7 +40,7 @@ LIFESPAN_EXIT_TIMEOUT = 5
 #: Seconds for which a task may block the event loop before a warning is logged.
 BLOCKING_THRESHOLD = 0.5
 
-_current_job: ContextVar[CoroutineJob | None] = ContextVar("current_job", default=None)
+_current_coroutine: ContextVar[CoroutineJob | None] = ContextVar("current_coroutine", default=None)
 
 
 class CoroutineJob:
@@ -72,7 +72,7 @@ class CoroutineJob:
 
     async def _run(self) -> object:
         """Await the coroutine, turning the exceptions that would stop the event loop into a cancellation."""
-        _current_job.set(self)
+        _current_coroutine.set(self)
         try:
             if django.is_active():
                 return await django.run_with_own_connections(self._coroutine)
@@ -113,7 +113,7 @@ class CoroutineJob:
 
 def defer_retry(publish: Callable[[], object]) -> bool:
     """Inside a job's coroutine, leave *publish* to the slot and return True. Publishing would block the event loop."""
-    job = _current_job.get()
+    job = _current_coroutine.get()
     if job is not None and job.is_over:
         job.log_ignored("retry()")
     elif job is not None:
@@ -189,7 +189,7 @@ def _ignore_once_over(task: Task, method_name: str) -> None:
 
     @wraps(method)
     def call_unless_over(*args: Any, **kwargs: Any) -> object:
-        job, task_id = _current_job.get(), args[0] if args else kwargs.get("task_id")
+        job, task_id = _current_coroutine.get(), args[0] if args else kwargs.get("task_id")
         is_for_other_job = isinstance(task_id, str) and task_id != task.request.id
         if job is None or not job.is_over or is_for_other_job:
             return method(*args, **kwargs)

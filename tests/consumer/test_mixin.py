@@ -248,3 +248,16 @@ def test_without_acks_a_message_is_not_handled_once_the_lease_is_lost(
     run_program(no_ack=True)
     assert log.read() == ["a:1"]
     assert is_drained(redis)
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [lambda self, queues: reversed(queues), staticmethod(reversed)],
+    ids=["method", "static method"],
+)
+def test_a_program_can_define_its_own_strategy(publish, run_program, log, monkeypatch, strategy):
+    monkeypatch.setattr(Program, "strategy", strategy, raising=False)
+    publish("a", "1 2")
+    publish("b", "1")
+    run_program()
+    assert log.read() == ["b:1", "a:1", "a:2"]
