@@ -21,7 +21,6 @@ def call_redis_slowly(panel):
 @app.task(name="tidy")
 def tidy():
     try:
-        # Not write(), because the destructor of its Redis client would swallow the exception.
         Path("started").touch()
         while True:  # Python would not handle a signal that arrives just before a long sleep.
             time.sleep(0.05)
@@ -32,7 +31,8 @@ def tidy():
 @app.task(name="slow_to_cancel", ignore_result=False, on_retry=lambda *_: time.sleep(2))
 def slow_to_cancel():
     write("start")
-    time.sleep(100)
+    while True:
+        time.sleep(0.05)
 
 
 @app.task(name="retry_once", bind=True, acks_late=True)

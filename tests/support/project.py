@@ -96,6 +96,8 @@ if "TEST_PROJECT" in os.environ:
     _project = json.loads(os.environ["TEST_PROJECT"])
     app = make_app(**_project)
     app.set_current()
+    # One client for good: a destructor that runs inside a task swallows what a signal handler raises at that moment.
+    _log_client = redis.Redis.from_url(_project["log_url"])
     if app.conf.get("needs_wakeup"):
         # An idle slot also fetches every few seconds, which would hide a lost wakeup.
         from celery_strategies.execution import runner
@@ -105,4 +107,4 @@ if "TEST_PROJECT" in os.environ:
 
 def write(entry: str) -> None:
     """Write to the log from a task outside of this module."""
-    redis.Redis.from_url(_project["log_url"]).rpush(LOG, entry)
+    _log_client.rpush(LOG, entry)
