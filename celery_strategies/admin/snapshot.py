@@ -22,6 +22,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.stats import Stats as Stats
+from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 from celery_strategies.errors import StrategiesError, suggest_name
 
 #: The end time of a pause that lasts until it is resumed.
@@ -233,6 +234,8 @@ class Tenant:
     limit: Limit
     #: None if unknown.
     latency: Latency | None = None
+    #: The tenant's part of ``Queue.usage``. None if it has none, or is not among the heaviest tenants.
+    usage: Usage | None = None
 
     @property
     def backlog(self) -> int:
@@ -279,6 +282,9 @@ class Queue:
     latency: Latency | None = None
     #: For at least how many seconds the next job has been the same, although its limits let it start.
     stalled_seconds: float = 0
+    #: In the last five minutes or so, or in the period that was passed to ``collect_snapshot``.
+    usage: UsageByTenant = field(default_factory=UsageByTenant)
+    usage_counters: UsageCounters = field(default_factory=UsageCounters)
 
     @property
     def has_tenants(self) -> bool:

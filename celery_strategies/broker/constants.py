@@ -51,6 +51,8 @@ LOCK_TTL_MS = 2000
 CHECKPOINT_INTERVAL_MS, WINDOW_MS = 30_000, 300_000
 #: Longer task names are cut in the counters, so that a stats entry fits into the slot table.
 MAX_TASK_NAME_BYTES = 200
+#: Longer tenant names are cut in the figures of usage, whose size must be bounded.
+MAX_TENANT_NAME_BYTES = 200
 #: The defaults of ``Retention``. The age is in seconds.
 RETENTION_MAX_JOBS, RETENTION_MAX_BYTES, RETENTION_MAX_AGE = 10_000, 50_000_000, 30 * 86_400
 

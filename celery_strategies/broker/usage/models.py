@@ -1,0 +1,198 @@
+"""The figures of usage, and their sums. This module does no I/O."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
+
+#: The upper bounds of the waiting time buckets, in seconds: ten for each power of ten, from 1 ms to 92 days. Each is
+#: at most a third above the one before.
+WAIT_BOUNDS = (
+    *(
+        float(f"{digits}e{exponent}")
+        for exponent in range(-3, 7)
+        for digits in (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
+    ),
+    math.inf,
+)
+#: The period of a snapshot's usage unless the caller chooses another, and the longest period, in seconds.
+DEFAULT_PERIOD, MAX_PERIOD = 300, 86_400
+
+
+def shorten_name(tenant: str | None) -> str | None:
+    """Return the name under which a tenant's usage is kept: its first 200 bytes."""
+    if tenant is None:
+        return None
+    return tenant.encode(errors="replace")[:MAX_TENANT_NAME_BYTES].decode(errors="replace")
+
+
+@dataclass
+class Usage:
+    """What some jobs have used of the workers, and how long they have waited.
+
+    Attributes:
+        slot_seconds: For how long the jobs have occupied slots, including the jobs that are still running.
+        starts: Attempts that have started. A job that is only scheduled, throttled or discarded has not started.
+        failures: Attempts after which the job was not retried, and jobs that no worker could run.
+        wait_total: The sum of the known waiting times, in seconds. A job waits from its publication until it starts.
+            If it has an ETA, a countdown or a debounce, it waits only from the end of that delay.
+        wait_buckets: The number of starts by the index of their waiting time in ``WAIT_BOUNDS``. A start is missing
+            if its message does not say when it was published.
+    """
+
+    slot_seconds: float = 0
+    starts: int = 0
+    failures: int = 0
+    wait_total: float = 0
+    wait_buckets: Counter[int] = field(default_factory=Counter)
+
+    @classmethod
+    def add_up(cls, parts: Iterable[Usage]) -> Usage:
+        """Return the total of several tenants, periods or queues."""
+        total = cls()
+        for part in parts:
+            total.add(part)
+        return total
+
+    def add(self, other: Usage) -> None:
+        """Add another usage to this one."""
+        self.slot_seconds += other.slot_seconds
+        self.starts += other.starts
+        self.failures += other.failures
+        self.wait_total += other.wait_total
+        for bucket, count in other.wait_buckets.items():
+            self.wait_buckets[bucket] += count
+
+    def add_start(self, wait: float | None) -> None:
+        """Count a start after *wait* seconds. None means that the waiting time is unknown."""
+        self.starts += 1
+        if wait is not None:
+            self.wait_total += wait
+            self.wait_buckets[bisect_left(WAIT_BOUNDS, wait)] += 1
+
+    @property
+    def mean_wait(self) -> float | None:
+        """In seconds. None if no waiting time is known."""
+        measured = self.wait_buckets.total()
+        return self.wait_total / measured if measured else None
+
+    @property
+    def p50_wait(self) -> float | None:
+        """The median waiting time in seconds. None if no waiting time is known."""
+        return self.get_wait_quantile(0.5)
+
+    @property
+    def p95_wait(self) -> float | None:
+        """The seconds within which 95 % of the jobs have started. None if no waiting time is known."""
+        return self.get_wait_quantile(0.95)
+
+    def get_wait_quantile(self, fraction: float) -> float | None:
+        """Return a quantile of the waiting times in seconds, or None if no waiting time is known.
+
+        The result is interpolated within its bucket, as by Prometheus's ``histogram_quantile``. So it is off by less
+        than a third, or by a millisecond, and by a few percent if the waiting times vary.
+
+        Args:
+            fraction: Between 0 and 1, such as 0.99 for the 99th percentile.
+        """
+        remaining = fraction * self.wait_buckets.total()
+        for bucket, count in sorted((+self.wait_buckets).items()):
+            if remaining <= count:
+                lower, upper = WAIT_BOUNDS[bucket - 1] if bucket else 0, WAIT_BOUNDS[bucket]
+                return lower if upper == math.inf else lower + (upper - lower) * remaining / count
+            remaining -= count
+        return None
+
+
+@dataclass(frozen=True)
+class UsageByTenant:
+    """The usage of one queue in one period. The heaviest tenants are kept by name, and the others are summed.
+
+    The total is exact. With many tenants, a part of a named tenant's usage can be in ``others``, from moments in which
+    it was not among the heaviest.
+    """
+
+    #: Unix times in milliseconds, by the Redis clock.
+    start_ms: int = 0
+    end_ms: int = 0
+    #: Heaviest first. None stands for the jobs without a tenant, and so for all jobs of a queue without tenants.
+    tenants: dict[str | None, Usage] = field(default_factory=dict)
+    others: Usage = field(default_factory=Usage)
+
+    @classmethod
+    def add_up(cls, parts: Iterable[UsageByTenant]) -> UsageByTenant:
+        """Return the total of several periods, partitions or queues, from the earliest start to the latest end."""
+        parts = list(parts)
+        periods = [part for part in parts if part.end_ms > part.start_ms] or parts
+        return cls(
+            min((part.start_ms for part in periods), default=0),
+            max((part.end_ms for part in periods), default=0),
+            add_up_by_name(part.tenants for part in parts),
+            Usage.add_up(part.others for part in parts),
+        )
+
+    @cached_property
+    def total(self) -> Usage:
+        """The usage of all tenants."""
+        return Usage.add_up([*self.tenants.values(), self.others])
+
+    @property
+    def seconds(self) -> float:
+        """The length of the period."""
+        return (self.end_ms - self.start_ms) / 1000
+
+    def get_mean_slots(self, usage: Usage) -> float:
+        """Return how many slots a part of this usage has occupied on average. 90 slot-seconds in a minute are 1.5."""
+        return usage.slot_seconds / self.seconds if self.seconds > 0 else 0
+
+    def get_share(self, usage: Usage) -> float:
+        """Return a part of this usage as a fraction of all its slot-seconds, or 0 if there are none."""
+        return usage.slot_seconds / self.total.slot_seconds if self.total.slot_seconds else 0
+
+    def keep_heaviest(self, count: int) -> UsageByTenant:
+        """Return the same usage with at most *count* tenants by name."""
+        ranked = list(add_up_by_name([self.tenants]).items())
+        others = Usage.add_up([self.others, *(usage for _, usage in ranked[count:])])
+        return replace(self, tenants=dict(ranked[:count]), others=others)
+
+
+@dataclass(frozen=True)
+class UsageCounters:
+    """The usage of one queue since its counters were created, for monitoring systems that compute rates.
+
+    No figure ever decreases while it exists. A tenant's counters start from 0 when the tenant becomes one of the
+    heaviest, and disappear when a heavier tenant takes its place. They are not added to ``others`` then, which would
+    look like a burst of usage. So the increases of ``tenants`` and ``others`` add up to the increase of ``total``,
+    but their values may add up to less.
+    """
+
+    total: Usage = field(default_factory=Usage)
+    #: None stands for the jobs without a tenant.
+    tenants: dict[str | None, Usage] = field(default_factory=dict)
+    #: What tenants have used while they had no counters of their own.
+    others: Usage = field(default_factory=Usage)
+
+    @classmethod
+    def add_up(cls, parts: Iterable[UsageCounters]) -> UsageCounters:
+        """Return the total of several partitions. A tenant's sum decreases if one of them drops its counters."""
+        parts = list(parts)
+        return cls(
+            Usage.add_up(part.total for part in parts),
+            add_up_by_name(part.tenants for part in parts),
+            Usage.add_up(part.others for part in parts),
+        )
+
+
+def add_up_by_name(parts: Iterable[Mapping[str | None, Usage]]) -> dict[str | None, Usage]:
+    """Return the total of each tenant, heaviest first."""
+    totals = defaultdict[str | None, Usage](Usage)
+    for part in parts:
+        for name, usage in part.items():
+            totals[name].add(usage)
+    return dict(sorted(totals.items(), key=lambda item: (-item[1].slot_seconds, item[0] or "")))
