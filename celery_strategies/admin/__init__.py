@@ -34,6 +34,7 @@ from celery_strategies.admin.simulate import simulate_strategy
 from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.operations.audit import Actor, AuditEntry, iter_audit_log
+from celery_strategies.settings import LimitRule
 
 __all__ = [
     "Actor",
@@ -50,6 +51,7 @@ __all__ = [
     "JobSelector",
     "JobState",
     "Jobs",
+    "LimitRule",
     "OperationResult",
     "Reason",
     "Retention",

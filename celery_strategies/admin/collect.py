@@ -181,6 +181,15 @@ def _build_tasks(
     }
 
 
+def _count_slots(workers: Iterable[WorkerRecord]) -> Counter[str | None]:
+    """Return the number of slots that serve each queue, as ``lua/lib/slots.lua`` counts them."""
+    by_priority = defaultdict[str, Counter[int]](Counter)
+    for info in (worker.info for worker in workers if not worker.info.stopping):
+        for queue in info.queues:
+            by_priority[queue][info.consumer_priority] += info.slots
+    return Counter({queue: slots[max(slots)] for queue, slots in by_priority.items()})
+
+
 def _build_activity(totals: Stats, recent: Stats, window_seconds: float | None) -> Activity:
     """Return counts with their rate. Without a window, the recent figures are unknown."""
     if window_seconds is None:
@@ -287,6 +296,7 @@ class _Collector:
         self.worker_records = queries.get_workers(store, self.now_ms)
         workers = map(_build_worker, self.worker_records)
         self.workers = sorted(workers, key=lambda worker: worker.name)
+        self.slots = _count_slots(self.worker_records)
         self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
         self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
         self.backlog_by_limit = Counter[LimitId]()
@@ -419,7 +429,8 @@ class _Collector:
         return Limit(
             id=limit_id,
             name=format_limit_name(limit_id),
-            concurrency=record.rule.concurrency,
+            concurrency=record.rule.get_concurrency(self.slots[limit_id.queue]),
+            percent=record.rule.percent,
             interval_ms=record.rule.interval_ms,
             burst=record.rule.burst,
             available_at_ms=record.available_at_ms,

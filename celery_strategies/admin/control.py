@@ -10,7 +10,7 @@ from celery import Celery
 
 from celery_strategies.admin.collect import collect_snapshot, get_own_priorities
 from celery_strategies.admin.connection import import_task_names
-from celery_strategies.admin.formatting import format_rate
+from celery_strategies.admin.formatting import format_percent, format_rate
 from celery_strategies.admin.jobs import Jobs
 from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
@@ -23,7 +23,13 @@ from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names
-from celery_strategies.settings import ALL_TENANTS, LimitRule, load_settings, validate_name
+from celery_strategies.settings import (
+    ALL_TENANTS,
+    LimitRule,
+    load_settings,
+    validate_name,
+    validate_task_rule,
+)
 
 TASK_HINT = (
     "For a task, use `pause --task {task}`, `limit --name {task}` or `jobs delete --task {task}`"
@@ -202,10 +208,12 @@ class Control:
         Args:
             queue: The queue name.
             tenant: A tenant name, ``"*"`` for each tenant without its own limit, or None for the whole queue.
-            rule: The new rule. None restores the configured one.
+            rule: The new rule, such as ``LimitRule(concurrency=5)`` or ``LimitRule(percent=75)``. None restores the
+                configured one.
 
         Raises:
-            ImproperlyConfigured: The queue is spread over several partitions.
+            ImproperlyConfigured: The queue is spread over several partitions, and the rule is not just a percentage.
+            ValueError: The rule's concurrency or percentage is invalid.
         """
         self.get_queue(queue, None if tenant == ALL_TENANTS else tenant)
         self._override_limit(LimitId.for_selection(queue, tenant), rule)
@@ -220,7 +228,9 @@ class Control:
 
         Raises:
             StrategiesError: The limit is not in use, and no task of the app declares it.
+            ImproperlyConfigured: The rule has a percentage.
         """
+        validate_task_rule("limit", rule or LimitRule())
         known = {
             limit.name for limit in self.snapshot.task_limits.values() if not limit.id.paused_task
         }
@@ -235,9 +245,10 @@ class Control:
 
     def _override_limit(self, limit: LimitId, rule: LimitRule | None) -> None:
         """Set or clear an override, unless the rule would apply separately in several partitions."""
+        _validate_concurrency(rule or LimitRule())
         if rule is not None and self.store.partitions.map is not None:
             import_task_names(self.app)  # The routes of the tasks decide.
-            validate_override(self.app, self.store.partitions.map, limit)
+            validate_override(self.app, self.store.partitions.map, limit, rule)
         for store in self._get_stores(limit.queue):
             store.override_limit(limit, rule)
 
@@ -332,9 +343,18 @@ class Control:
         audit.add_entry(self.store, self.actor, action, details)
 
 
+def _validate_concurrency(rule: LimitRule) -> None:
+    """Raise ValueError for a concurrency or a percentage that the scripts would ignore."""
+    if not isinstance(rule.concurrency, int | None):
+        raise ValueError("concurrency must be an integer. For a share of the slots, set percent")
+    if rule.percent is not None and (rule.concurrency is not None or not 0 < rule.percent <= 100):
+        raise ValueError("percent must be above 0 and at most 100, and excludes concurrency")
+
+
 def _describe_rule(rule: LimitRule | None) -> dict[str, object]:
     """Return a limit's rule for the audit log."""
     if rule is None:
         return {"reset": True}
     burst = rule.burst if rule.interval_ms else None
-    return {"to": rule.concurrency, "rate": format_rate(rule.interval_ms), "burst": burst}
+    to = rule.concurrency if rule.percent is None else format_percent(rule.percent)
+    return {"to": to, "rate": format_rate(rule.interval_ms), "burst": burst}

@@ -8,6 +8,7 @@ from enum import Enum
 
 from celery_strategies.admin.formatting import (
     format_age,
+    format_concurrency,
     format_count,
     format_duration,
     format_pause,
@@ -257,7 +258,7 @@ class _Explainer:
         for limit in self.limits:
             if limit.concurrency is not None and len(limit.running_jobs) >= limit.concurrency:
                 jobs = self._describe_jobs(limit.running_jobs)
-                yield f"{limit.name} is at its concurrency limit of {limit.concurrency}: {jobs}"
+                yield f"{limit.name} is at its concurrency limit of {format_concurrency(limit)}: {jobs}"
             elif limit.backoff_until_ms:
                 delay = format_duration((limit.backoff_until_ms - self.snapshot.now_ms) / 1000)
                 yield f"{limit.name} is suspended for {delay}, because a job has raised Backoff"

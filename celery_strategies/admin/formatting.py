@@ -79,6 +79,18 @@ def format_rate(interval_ms: float) -> str | None:
     return f"{count:.0f}/d" if count >= 1 and count.is_integer() else f"{1000 / interval_ms:g}/s"
 
 
+def format_percent(percent: float) -> str:
+    """Format the percentage of a limit as users write it, such as ``75%``."""
+    return f"{percent:g}%"
+
+
+def format_concurrency(limit: Limit) -> str | None:
+    """Format a limit's concurrency, such as ``5``, or ``3 (75%)`` for a percent limit. Return None if it has none."""
+    if limit.percent is not None:
+        return f"{limit.concurrency:,} ({format_percent(limit.percent)})"
+    return None if limit.concurrency is None else f"{limit.concurrency:,}"
+
+
 def format_pause(until_ms: int) -> str:
     """Describe a pause that ends at a Unix time in milliseconds, in the local time zone."""
     if until_ms >= INDEFINITELY:

@@ -98,8 +98,11 @@ def _merge_tenants(parts: list[Tenant]) -> Tenant:
 def _merge_limits(parts: list[Limit]) -> Limit:
     """Add up one limit. The rule is that of the first partition that has one, and a pause in any partition counts."""
     costs = [part.total_cost for part in parts if part.total_cost is not None]
+    first = next((part for part in parts if part.concurrency or part.interval_ms), parts[0])
+    shares = [part.concurrency or 0 for part in parts if part.percent is not None]
     return replace(
-        next((part for part in parts if part.concurrency or part.interval_ms), parts[0]),
+        first,
+        concurrency=first.concurrency if first.percent is None else sum(shares),
         paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
         backoff_until_ms=max(part.backoff_until_ms or 0 for part in parts) or None,
         total_cost=sum(costs) if costs else None,

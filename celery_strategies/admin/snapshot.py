@@ -175,7 +175,7 @@ class Limit:
     id: LimitId
     #: For display, such as ``crm`` or ``acme in reports``.
     name: str
-    #: The maximum number of running jobs, or None for unlimited.
+    #: The maximum number of running jobs, or None for unlimited. For a percent limit, its current value.
     concurrency: int | None
     #: The time between two starts, or 0 if there is no rate.
     interval_ms: float
@@ -193,6 +193,8 @@ class Limit:
     #: The queued jobs that the limit applies to. Throttled jobs count only for their task limit.
     backlog: int
     running_jobs: list[RunningJob]
+    #: The percentage of the queue's slots from which the concurrency follows, if it is not a fixed number.
+    percent: float | None = None
 
     @property
     def is_active(self) -> bool:
@@ -211,12 +213,15 @@ class Limit:
         """Return how many additional slots could be kept busy under this limit.
 
         Unlike :meth:`get_capacity`, this ignores the jobs of dead workers, which a new worker would recover, and
-        includes the starts that the rate has recently allowed but no slot has used.
+        includes the starts that the rate has recently allowed but no slot has used. It also ignores a percentage,
+        which allows more jobs with every slot that is added.
         """
         unused_ms = min(now_ms - self.available_at_ms, UNUSED_RATE_WINDOW_MS)
         unused_starts = int(unused_ms / self.interval_ms) if self.interval_ms else 0
         live_jobs = [job for job in self.running_jobs if job.worker_is_alive]
         relaxed = replace(self, running_jobs=live_jobs, burst=max(self.burst, unused_starts))
+        if self.percent is not None:
+            relaxed = replace(relaxed, concurrency=None)
         return relaxed.get_capacity(now_ms)
 
 

@@ -6,6 +6,7 @@ A script writes ``constants.LOCK_TTL_MS``, and ``scripts.py`` puts the value in 
 from __future__ import annotations
 
 from celery_strategies.settings.models import MAX_PRIORITY_LEVELS, MIN_HEARTBEAT_INTERVAL
+from celery_strategies.settings.models import ROUNDING_TOLERANCE as ROUNDING_TOLERANCE
 
 # Identifiers
 

@@ -60,6 +60,11 @@ def _describe_target(queue: str | None, tenant: str | None, task: str | None) ->
     return f"queue {queue}" if tenant is None else f"tenant {tenant} in {queue}"
 
 
+def _convert_concurrency(text: str) -> int | str:
+    """Return a number as an integer. A percentage is validated with the rest of the rule."""
+    return text if "%" in text else int(click.INT(text))
+
+
 task_option = click.option(
     "--task", metavar="NAME", help="A task in all queues, instead of a queue."
 )
@@ -134,7 +139,12 @@ def weight(context: CLIContext, queue: str, tenant: str, weight: float | None, r
 @click.argument("queue", required=False)
 @optional_tenant_argument
 @click.option("--name", metavar="NAME", help="Override a task limit. `limits` lists the names.")
-@click.option("--to", type=int, metavar="N", help="Maximum number of concurrent jobs.")
+@click.option(
+    "--to",
+    metavar="N",
+    type=_convert_concurrency,
+    help="Maximum number of concurrent jobs, or a share of the slots such as 75%.",
+)
 @click.option("--rate", metavar="RATE", help="Maximum start rate, such as 10/s, 100/m or 5/h.")
 @click.option("--burst", type=int, metavar="N", help="Jobs that the rate lets start at once.")
 @reset_option
@@ -156,7 +166,7 @@ def limit(
         raise click.UsageError("specify either a queue or a task limit with --name")
     if reset == any(value is not None for value in options.values()):
         raise click.UsageError("specify either a limit (--to, --rate) or --reset")
-    rule = None if reset else parse_limit_rule("limit", options)
+    rule = None if reset else parse_limit_rule("limit", options, is_for_task=queue is None)
     with _open_control(context.app, queue, None if tenant == ALL_TENANTS else tenant) as control:
         if queue is not None:
             control.set_limit(queue, tenant, rule)

@@ -22,6 +22,7 @@ from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
     format_audit_details,
+    format_concurrency,
     format_count,
     format_fraction,
     format_latency,
@@ -234,7 +235,7 @@ def _print_tenants(queue: Queue, max_rows: int) -> None:
             tenant.running,
             format_latency(tenant.latency),
             f"{tenant.weight:g}",
-            tenant.limit.concurrency,
+            format_concurrency(tenant.limit),
             format_pause(tenant.limit.paused_until_ms) if tenant.limit.paused_until_ms else None,
         )
         for tenant in queue.tenants.values()
@@ -269,7 +270,7 @@ def limits(context: CLIContext, max_rows: int, as_json: bool) -> None:
         rows = [
             (
                 limit.name,
-                limit.concurrency,
+                format_concurrency(limit),
                 format_rate(limit.interval_ms),
                 len(limit.running_jobs),
                 limit.backlog,

@@ -78,7 +78,7 @@ class ControlStore:
         partitions = self._partitions
         if rule is not None:
             try:
-                validate_override(app, partitions.map, limit)
+                validate_override(app, partitions.map, limit, rule)
             except ImproperlyConfigured as error:
                 return nok(str(error))
         stores = partitions.get_mapped(limit.queue) if limit.queue else partitions.get_all()

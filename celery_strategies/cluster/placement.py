@@ -23,7 +23,11 @@ from celery_strategies.cluster.partitions import (
     PartitionMap,
     get_partition_map,
 )
-from celery_strategies.cluster.routes import describe_foreign_limits, find_spanning_limits
+from celery_strategies.cluster.routes import (
+    can_span_partitions,
+    describe_foreign_limits,
+    find_spanning_limits,
+)
 from celery_strategies.cluster.stores import get_confining_options, open_partitions
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings import Settings, WorkerPlacement
@@ -159,11 +163,12 @@ def validate_spread_queue(queue: Queue, settings: Settings, partition_map: Parti
         partition_map.get_partitions(queue.name),
         build_queue_options(queue, settings),
     )
+    tenant_rules = filter(None, [*options.tenant_limits.values(), options.tenant_default_limit])
     features = {
         "a single active consumer": options.single_active,
         "groups": options.ordered,
-        "a limit": options.queue_limit,
-        "tenant limits": options.tenant_limits or options.tenant_default_limit,
+        "a limit": options.queue_limit and not can_span_partitions(options.queue_limit),
+        "tenant limits": not all(map(can_span_partitions, tenant_rules)),
     }
     for feature, is_used in features.items():
         if is_used and len(partitions) > 1:

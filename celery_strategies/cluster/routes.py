@@ -80,9 +80,16 @@ def validate_unique_call(task: Task, queue: str, partition_map: PartitionMap) ->
         )
 
 
-def validate_override(app: Celery, partition_map: PartitionMap | None, limit: LimitId) -> None:
+def can_span_partitions(rule: LimitRule) -> bool:
+    """Return whether a rule is only a percentage. A share of each partition's slots is that share of all slots."""
+    return rule.percent is not None and not rule.interval_ms
+
+
+def validate_override(
+    app: Celery, partition_map: PartitionMap | None, limit: LimitId, rule: LimitRule
+) -> None:
     """Raise ImproperlyConfigured if an operator's rule for a limit would apply separately in several partitions."""
-    if partition_map is None:
+    if partition_map is None or can_span_partitions(rule):
         return
     if limit.queue is not None:
         partitions = partition_map.get_partitions(limit.queue)

@@ -63,7 +63,7 @@ def limit(
     A task can have several limits, but only one without a ``name``.
 
     Args:
-        to: The maximum number of running jobs.
+        to: The maximum number of running jobs. Only the limit of a queue or a tenant can be a percentage.
         rate: The maximum rate of job starts, such as ``"10/s"``, ``"100/m"``, ``"500/h"``,
             ``"1000/d"`` or ``"100/10s"``.
         burst: The number of jobs that may start together after an idle period. Defaults to 1.
@@ -214,7 +214,7 @@ def _build_decorator(
         name = None if name is None else validate_name(name)
     except ValueError as error:
         raise invalid_setting(f"{decorator_name}: name", name, str(error)) from None
-    rule = parse_limit_rule(decorator_name, options)
+    rule = parse_limit_rule(decorator_name, options, is_for_task=True)
     if cost is not None and not rule.interval_ms:
         raise invalid_setting(f"{decorator_name}: cost", cost, "requires a rate")
     if cost is not None and not callable(cost) and not _is_valid_cost(cost):

@@ -17,9 +17,11 @@ from celery_strategies.settings.models import (
     WorkerPlacement,
 )
 from celery_strategies.settings.validators import (
+    parse_concurrency,
     parse_limit_rule,
     validate_name,
     validate_partition_name,
+    validate_task_rule,
 )
 
 __all__ = (
@@ -33,8 +35,10 @@ __all__ = (
     "Settings",
     "WorkerPlacement",
     "load_settings",
+    "parse_concurrency",
     "parse_limit_rule",
     "read_settings",
     "validate_name",
     "validate_partition_name",
+    "validate_task_rule",
 )

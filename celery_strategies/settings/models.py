@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
@@ -42,6 +43,8 @@ MAX_PRIORITY_LEVELS = 10
 ALL_TENANTS = "*"
 #: In seconds. It is also the default.
 MIN_HEARTBEAT_INTERVAL = 0.5
+#: Added before rounding down, because floating-point arithmetic makes 32.3% of 1,000 slots slightly less than 323.
+ROUNDING_TOLERANCE = 1e-9
 
 
 class LimitRule(NamedTuple):
@@ -51,11 +54,26 @@ class LimitRule(NamedTuple):
         concurrency: Maximum number of running jobs, or None for no concurrency limit.
         interval_ms: Average milliseconds between job starts, or 0 for no rate limit.
         burst: Number of jobs that may start together after an idle period.
+        percent: In place of ``concurrency``, the percentage of the queue's slots that may run jobs, above 0 and up
+            to 100. Only for a queue or a tenant.
     """
 
     concurrency: int | None = None
     interval_ms: float = 0
     burst: int = 1
+    percent: float | None = None
+
+    def get_concurrency(self, slots: int) -> int | None:
+        """Return the maximum number of running jobs in a queue with so many slots, or None if there is none.
+
+        A percentage is rounded down, but allows at least one job.
+
+        Args:
+            slots: The number of slots that serve the queue.
+        """
+        if self.percent is None:
+            return self.concurrency
+        return max(1, math.floor(slots * self.percent / 100 + ROUNDING_TOLERANCE))
 
 
 @dataclass(frozen=True)

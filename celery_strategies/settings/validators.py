@@ -37,6 +37,7 @@ MAX_NAME_BYTES = 512
 #: A custom header with one of these names would alter the task or be dropped on retry.
 RESERVED_HEADERS = {*vars(Context), "argsrepr", "compression", "kwargsrepr", "lang", "meth", "task"}
 
+CONCURRENCY_RULE = "an integer of at least 1, or a percentage up to 100 such as '75%'"
 RATE_UNITS_MS = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
@@ -75,12 +76,39 @@ def validate_partition_name(setting: str, name: object) -> str:
     return name
 
 
-def parse_limit_rule(setting: str, options: Mapping[str, object]) -> LimitRule:
+def parse_concurrency(value: object) -> LimitRule:
+    """Parse a number of jobs such as ``5``, or a percentage of a queue's slots such as ``"75%"``.
+
+    Raises:
+        ValueError: The value is neither. The message is ``CONCURRENCY_RULE``.
+    """
+    if isinstance(value, int) and not isinstance(value, bool) and value >= 1:
+        return LimitRule(concurrency=int(value))
+    match = isinstance(value, str) and re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?)%", value)
+    if match and 0 < float(match[1]) <= 100:
+        return LimitRule(percent=float(match[1]))
+    raise ValueError(CONCURRENCY_RULE)
+
+
+def validate_task_rule(setting: str, rule: LimitRule) -> None:
+    """Raise ImproperlyConfigured if the rule of a task limit has a percentage."""
+    if rule.percent is not None:
+        requirement = (
+            "must be an integer for a task, whose limit spans all queues. For a percentage of the slots, "
+            "route the task to a queue of its own and limit that queue"
+        )
+        raise invalid_setting(f"{setting}: to", f"{rule.percent:g}%", requirement)
+
+
+def parse_limit_rule(
+    setting: str, options: Mapping[str, object], *, is_for_task: bool = False
+) -> LimitRule:
     """Parse limit options such as ``{"to": 5, "rate": "100/m", "burst": 10}``.
 
     Args:
         setting: The source of the options, used as the prefix of error messages.
         options: Any of ``to``, ``rate`` and ``burst``. A value of None counts as missing.
+        is_for_task: Whether the rule is that of a task limit, for which ``to`` cannot be a percentage.
 
     Returns:
         The rule, with the rate converted to an interval in milliseconds.
@@ -89,8 +117,15 @@ def parse_limit_rule(setting: str, options: Mapping[str, object]) -> LimitRule:
         ImproperlyConfigured: An option is invalid, or both ``to`` and ``rate`` are missing.
     """
     to, rate, burst = options.get("to"), options.get("rate"), options.get("burst")
-    rule = LimitRule(
-        concurrency=None if to is None else _validate_integer(f"{setting}: to", to, minimum=1),
+    if is_for_task and to is not None and not str(to).endswith("%"):
+        _validate_integer(f"{setting}: to", to, minimum=1)
+    try:
+        rule = LimitRule() if to is None else parse_concurrency(to)
+    except ValueError as error:
+        raise invalid_setting(f"{setting}: to", to, f"must be {error}") from None
+    if is_for_task:
+        validate_task_rule(setting, rule)
+    rule = rule._replace(
         interval_ms=0 if rate is None else _parse_interval_ms(f"{setting}: rate", rate),
         burst=1 if burst is None else _validate_integer(f"{setting}: burst", burst, minimum=1),
     )
@@ -238,7 +273,8 @@ def _parse_limit_section(setting: str, section: object, kind: str) -> dict[str, 
             requirement = "must be a dict such as {'to': 5, 'rate': '100/m'}"
             raise invalid_setting(entry, options, requirement)
         _reject_unknown_keys(entry, options, ("to", "rate", "burst"))
-        rules[_validate_entry_name(setting, name, kind)] = parse_limit_rule(entry, options)
+        rule = parse_limit_rule(entry, options, is_for_task=kind == "task")
+        rules[_validate_entry_name(setting, name, kind)] = rule
     return rules
 
 

@@ -51,7 +51,9 @@ FLEET_COMMANDS = (
 )
 
 
-@control_command(signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N] [rate=N/s] [burst=N]")
+@control_command(
+    signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N|N%] [rate=N/s] [burst=N]"
+)
 def limit(
     panel: AttributeDict,
     name: str | None = None,
@@ -61,7 +63,7 @@ def limit(
 ) -> Mapping[str, object]:
     """Override the limit of a task, a queue or a tenant for all workers. Without a rule, clear the override."""
     try:
-        override = parse_limit_rule("limit", rule) if rule else None
+        override = parse_limit_rule("limit", rule, is_for_task=not queue) if rule else None
     except ImproperlyConfigured as error:
         return nok(str(error))
     if queue:

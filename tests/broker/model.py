@@ -130,6 +130,8 @@ class Model:
         self.jobs: dict[str, Job] = {}
         self.limits = defaultdict[LimitId, Limit](Limit)
         self.locks = defaultdict[str, Lock](Lock)
+        #: The number of slots that serve each queue.
+        self.slots = 0
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
 
@@ -238,7 +240,7 @@ class Model:
             or options.tenant_default_limit
         )
         if rule and options.ordered and rule.concurrency != 0:
-            return rule._replace(concurrency=1)
+            return rule._replace(concurrency=1, percent=None)
         return rule
 
     def _get_next_start(self, limit: LimitId, rule: LimitRule) -> float:
@@ -296,6 +298,8 @@ class Model:
         if self._get_next_start(limit, rule) - rule.interval_ms * (rule.burst - 1) > self.now:
             return False
         running = sum(limit in job.acquired for job in self.jobs.values())
+        if rule.percent:
+            return running == 0 or 100 * (running + 1) <= rule.percent * self.slots
         return rule.concurrency is None or running < rule.concurrency
 
     def acquire(self, job: Job, limit: LimitId, cost: float | None = None) -> None:

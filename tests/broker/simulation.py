@@ -58,6 +58,8 @@ class Worker:
     id: str
     strategy: Strategy = "priority"
     is_standby: bool = False
+    #: What the worker reports. It may fetch with more slots, as while its pool shrinks.
+    slots: int = 2
     #: By slot.
     deliveries: dict[int, Delivery] = field(default_factory=dict)
     last_fetches: dict[int, Callable[[], object]] = field(default_factory=dict)
@@ -382,9 +384,13 @@ class Simulation:
 
     def send_heartbeats(self) -> None:
         options = self.model.options
+        self.model.slots = sum(worker.slots for worker in self.workers if not worker.is_standby)
         for worker in self.workers:
             info = WorkerInfo(
-                worker.id, queues=tuple(options), consumer_priority=-worker.is_standby
+                worker.id,
+                queues=tuple(options),
+                consumer_priority=-worker.is_standby,
+                slots=worker.slots,
             )
             renew = self.random.random() < 0.3
             self.store.loses_next_reply = self.random.random() < 0.2

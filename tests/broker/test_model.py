@@ -52,6 +52,9 @@ TENANTS = (None, "a", "b", "c")
 DELAYS_MS = (10, 300, 1000, 5000)
 RULES = (LimitRule(1), LimitRule(2), LimitRule(None, 400), LimitRule(2, 3000, burst=3))
 ONE, TWO, RATE, BURST = map(TaskLimit, ("one", "two", "rate", "burst"), RULES)
+#: The rules that only queues and tenants can have.
+PERCENT_RULES = (LimitRule(percent=50), LimitRule(percent=75), LimitRule(None, 400, percent=34))
+QUEUE_RULES = (*RULES, *PERCENT_RULES)
 TIMED = TaskLimit("timed", LimitRule(1), duration_ms=200)
 PER_WORKER = TaskLimit("per worker", LimitRule(None, 2000), per_worker=True)
 TASKS = [(), (), (ONE, TWO), (TWO, ONE), (RATE, ONE)]
@@ -69,7 +72,7 @@ MARKERS = [
 PERMANENT_KEYS = r"queues|overrides|\{\w+\}:(state|wakeup|dead|evictable)"
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
-    r"|evictable_bytes"
+    r"|evictable_bytes|slots"
 )
 
 #: The simulation replaces the time itself.
@@ -96,13 +99,13 @@ def draw_options(random: Random) -> QueueOptions:
     """Return any combination of queue options that the settings can produce."""
     options = random.choice([QueueOptions(), FAIR, GROUPS])
     if options is FAIR and random.random() < 0.6:
-        named, default = {"a": random.choice(RULES)}, random.choice([None, *RULES])
+        named, default = {"a": random.choice(QUEUE_RULES)}, random.choice([None, *QUEUE_RULES])
         options = replace(options, tenant_limits=named, tenant_default_limit=default)
     return replace(
         options,
         share_by_time=bool(options.tenant_header) and random.random() < 0.3,
         single_active=random.random() < 0.3,
-        queue_limit=random.choice(RULES) if random.random() < 0.2 else None,
+        queue_limit=random.choice(QUEUE_RULES) if random.random() < 0.2 else None,
     )
 
 
@@ -126,6 +129,7 @@ class RandomRun(Simulation):
     def run(self) -> None:
         optional: dict[Callable[[], None], float] = {
             self.restart_worker: 3,
+            self.resize_pool: 4,
             self.repeat_calls: 3,
             self.override_limit: 3,
             self.pause_or_resume: 3,
@@ -237,6 +241,12 @@ class RandomRun(Simulation):
         self.stop(worker, crashed=crashed, lease_expires=crashed and self.chance(0.4))
         self.wait(1)
 
+    def resize_pool(self) -> None:
+        worker = self.random.choice(self.workers)
+        worker.slots = self.random.randint(0, 2 * SLOTS)
+        self.log("resize", worker.id, worker.slots)
+        self.send_heartbeats()
+
     def repeat_calls(self) -> None:
         """Deliver calls again that a broken connection has delayed."""
         self.log("repeat calls")
@@ -252,7 +262,8 @@ class RandomRun(Simulation):
         if (task := choice(self.tasks)) and self.chance(0.4):
             limit = LimitId.for_task(choice(task).name)
         is_cleared = self.model.limits[limit].override and self.chance(0.7)
-        self.set_override(limit, None if is_cleared else choice([LimitRule(0), *RULES]))
+        rules = QUEUE_RULES if limit.queue else RULES
+        self.set_override(limit, None if is_cleared else choice([LimitRule(0), *rules]))
 
     def set_override(self, limit: LimitId, rule: LimitRule | None) -> None:
         self.log("override", limit, rule)

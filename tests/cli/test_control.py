@@ -112,7 +112,10 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
         ),
         ("limit --name wrk --to 3", "Error: unknown task limit wrk; did you mean work?\n"),
         ("limit --name crm[acme] --to 3", "Error: unknown task limit crm[acme]; available: work\n"),
-        ("limit jobs --to 0", "Error: limit: to = 0: must be an integer of at least 1\n"),
+        (
+            "limit jobs --to 0",
+            "Error: limit: to = 0: must be an integer of at least 1, or a percentage up to 100 such as '75%'\n",
+        ),
     ],
 )
 def test_an_unknown_name_is_rejected(app, command, line, output):

@@ -1,5 +1,5 @@
 -- Change the rule of a limit, also for jobs that already wait. For the scope 'tenants', call unblock_tenants.lua next.
--- ARGV: prefix, limit id, rule (JSON: {concurrency, interval_ms, burst}), source ('default', 'override' or 'cleared')
+-- ARGV: prefix, limit id, rule (JSON: LimitRule), source ('default', 'override' or 'cleared')
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
 local ids = require('ids')

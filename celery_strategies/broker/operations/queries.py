@@ -450,16 +450,19 @@ def _parse_limit(
 ) -> LimitRecord:
     """Return the state of a limit from the values of its ``LIMIT_FIELDS``."""
     state = {name: float(value) for name, value in zip(LIMIT_FIELDS, values, strict=True) if value}
-    concurrency, interval_ms, burst = map(state.get, LimitRule._fields)
-    if options and concurrency is None and interval_ms is None:
-        concurrency, interval_ms, burst = _get_configured_rule(limit_id, options) or LimitRule()
+    concurrency, interval_ms, burst, percent = map(state.get, LimitRule._fields)
+    if options and concurrency is None and interval_ms is None and percent is None:
+        concurrency, interval_ms, burst, percent = (
+            _get_configured_rule(limit_id, options) or LimitRule()
+        )
     if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
-        concurrency = 1 if concurrency is None else min(concurrency, 1)
+        concurrency, percent = 1 if concurrency is None else min(concurrency, 1), None
     rule = LimitRule(
         concurrency=None if concurrency is None else int(concurrency),
         # Celery's rate_limit is per worker.
         interval_ms=(interval_ms or 0) / (state.get("workers") or 1),
         burst=int(burst or 1),
+        percent=percent,
     )
     rate_allows_at = state.get("next_start", 0) - rule.interval_ms * (rule.burst - 1)
     return LimitRecord(

@@ -115,7 +115,9 @@ def _set_weight(control: Control, target: Target) -> str:
 def _set_limit(control: Control, target: Target) -> str:
     labels = {"to": "concurrency", "rate": "rate", "burst": "burst"}
     options = {
-        name: text if name == "rate" else parse_integer(label, text)
+        name: text
+        if name == "rate" or (name == "to" and "%" in text)
+        else parse_integer(label, text)
         for name, label in labels.items()
         if (text := _get_field(name))
     }

@@ -6,8 +6,17 @@ local limits = require('limits')
 
 local limit_rules = {}
 
-local RULE_FIELDS =
-  { 'override', 'concurrency', 'interval_ms', 'burst', 'workers', 'workers_queue', 'workers_seen_at', 'author' }
+local RULE_FIELDS = {
+  'override',
+  'concurrency',
+  'percent',
+  'interval_ms',
+  'burst',
+  'workers',
+  'workers_queue',
+  'workers_seen_at',
+  'author',
+}
 -- The fields that do not affect the limit's capacity.
 local BOOKKEEPING = { workers_queue = true, workers_seen_at = true, author = true }
 

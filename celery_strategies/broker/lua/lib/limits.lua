@@ -30,6 +30,7 @@ local STATE_FIELDS = {
   'backoff_until',
   'debt',
   'prepaid',
+  'percent',
 }
 
 local now = clock.now_ms
@@ -62,11 +63,14 @@ function limits.get_state(limit_id, options)
   options = queue and (options or queues.get_options(queue)) or {}
   local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
   local concurrency, interval_ms, burst, override, workers, next_start = unpack(stored)
-  local paused_until, held_until, backoff_until, debt, prepaid = unpack(stored, 7)
+  local paused_until, held_until, backoff_until, debt, prepaid, percent = unpack(stored, 7)
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
-  if not concurrency and not interval_ms then
+  if not concurrency and not percent and not interval_ms then
     local rule = get_configured_rule(options, tenant) or {}
-    concurrency, interval_ms, burst = rule.concurrency, rule.interval_ms, rule.burst
+    concurrency, percent, interval_ms, burst = rule.concurrency, rule.percent, rule.interval_ms, rule.burst
+  end
+  if queue and tonumber(percent) then
+    concurrency = require('slots').get_share(queue, tonumber(percent))
   end
   if tenant and queues.is_group(options, tenant) then
     concurrency = math.min(concurrency or 1, 1) -- An override can slow a group down, but cannot break its order.

@@ -101,7 +101,7 @@ function registration.register(worker_id, request)
   end
   -- A stopping worker no longer counts as a consumer of its queues.
   local consumed = info.stopping and {} or info.queues
-  workers.set_queues(worker_id, consumed, info.consumer_priority, request.missed_heartbeat)
+  workers.set_queues(worker_id, consumed, info.consumer_priority, info.slots, request.missed_heartbeat)
   local queues_to_unblock = declare_options(worker_id, info, consumed, request.options)
   local standby, preferred = update_standby(worker_id, info, consumed)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)
@@ -122,6 +122,7 @@ function registration.register(worker_id, request)
     competitors = most_consumers - 1,
   }
   call('HSET', keys.worker(worker_id), 'registration', cjson.encode(result))
+  require('limits').finish() -- New slots may have raised a percent limit.
   return result, queues_to_unblock
 end
 

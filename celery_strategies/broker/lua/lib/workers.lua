@@ -42,21 +42,30 @@ local function leave_queue(worker_id, queue)
   local had_precedence = call('ZREVRANK', keys.declarations(queue), worker_id) == 0
   call('ZREM', keys.consumers(queue), worker_id)
   call('ZREM', keys.declarations(queue), worker_id)
+  require('slots').recount(queue)
   if had_precedence and call('EXISTS', keys.consumers(queue)) == 1 then
     commands.increment_revision()
   end
 end
 
--- Register a worker as a consumer of exactly these queues, with its consumer priority. For each new queue, requests a
--- timer review and takes a checkpoint of the counters. `missed_heartbeat` says that its heartbeat is late.
-function workers.set_queues(worker_id, queue_names, consumer_priority, missed_heartbeat)
+-- Register a worker as a consumer of exactly these queues, with its consumer priority and its number of slots. For each
+-- new queue, requests a timer review and takes a checkpoint of the counters. `missed_heartbeat` says that its heartbeat
+-- is late. The caller must call limits.finish().
+function workers.set_queues(worker_id, queue_names, consumer_priority, slot_count, missed_heartbeat)
   local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
+  local is_resized = slot_count and slot_count ~= tonumber(call('HGET', key, 'slots'))
+  if is_resized then
+    call('HSET', key, 'slots', slot_count)
+  end
   for _, queue in ipairs(queue_names) do
     consumed[queue] = true
     local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
     if is_new then
       require('queues').request_timer_review(queue)
       require('stats').checkpoint(queue)
+    end
+    if is_new or is_resized then
+      require('slots').recount(queue)
     end
     if is_new or missed_heartbeat then
       notify_standby(queue, consumer_priority)
