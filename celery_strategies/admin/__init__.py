@@ -32,8 +32,10 @@ from celery_strategies.admin.models import (
 from celery_strategies.admin.repair import repair_indexes
 from celery_strategies.admin.simulate import simulate_strategy
 from celery_strategies.admin.snapshot import JobState, Snapshot
+from celery_strategies.admin.usage import collect_usage_history
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.operations.audit import Actor, AuditEntry, iter_audit_log
+from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 from celery_strategies.settings import LimitRule
 
 __all__ = [
@@ -56,8 +58,12 @@ __all__ = [
     "Reason",
     "Retention",
     "Snapshot",
+    "Usage",
+    "UsageByTenant",
+    "UsageCounters",
     "check_jobs",
     "collect_snapshot",
+    "collect_usage_history",
     "connect",
     "explain_job",
     "find_live_workers",

@@ -26,6 +26,7 @@ from celery_strategies.admin.snapshot import (
     get_queued_state,
 )
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
@@ -42,6 +43,8 @@ from celery_strategies.broker.operations.queries import (
     WorkerRecord,
 )
 from celery_strategies.broker.stats import Stats, get_stats
+from celery_strategies.broker.usage.models import DEFAULT_PERIOD, UsageByTenant, shorten_name
+from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore, get_cluster
@@ -49,7 +52,9 @@ from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
 
 
-def collect_snapshot(app: Celery, store: PartitionStore) -> Snapshot:
+def collect_snapshot(
+    app: Celery, store: PartitionStore, usage_period: float = DEFAULT_PERIOD
+) -> Snapshot:
     """Read the state of all workers, queues and limits.
 
     The reads are batched so that they do not block Redis. Counts can therefore be slightly inconsistent under load.
@@ -58,15 +63,21 @@ def collect_snapshot(app: Celery, store: PartitionStore) -> Snapshot:
     Args:
         app: Its configured queues are included even if Redis does not know them yet.
         store: A connection from :func:`~celery_strategies.admin.connect`.
+        usage_period: The seconds that the usage of queues and tenants covers, at most a day. The period begins earlier
+            by up to a minute, by up to 10 minutes if it is longer than 5, and by up to an hour if it is longer than 2.
 
     Returns:
         The snapshot, with workers and queues sorted by name.
+
+    Raises:
+        ValueError: The period is not positive, or is longer than a day.
     """
     if store.partitions.map is None:
-        return _collect_partition(app, store, find_declared_queues(app, store))
+        return _collect_partition(app, store, find_declared_queues(app, store), usage_period)
     declared, cluster = find_declared_queues(app, store), get_cluster(app.connection_for_read())
     partitions = [
-        _read_partition(app, each, declared, cluster) for each in store.partitions.get_all()
+        _read_partition(app, each, declared, cluster, usage_period)
+        for each in store.partitions.get_all()
     ]
     mapped = store.partitions.map.names
     return merge_partitions(
@@ -75,7 +86,7 @@ def collect_snapshot(app: Celery, store: PartitionStore) -> Snapshot:
 
 
 def _read_partition(
-    app: Celery, store: PartitionStore, declared: set[str], cluster: Cluster
+    app: Celery, store: PartitionStore, declared: set[str], cluster: Cluster, usage_period: float
 ) -> Partition:
     """Read one partition of a cluster. Raise ConnectionLost only for the default one."""
     primary = snapshot = error = None
@@ -83,7 +94,7 @@ def _read_partition(
     with suppress(*CLUSTER_ERRORS):
         primary = str(cluster.get_primary(get_slot(store.keys.prefix)))
     try:
-        snapshot = _collect_partition(app, store, declared)
+        snapshot = _collect_partition(app, store, declared, usage_period)
         foreign = [name for name in snapshot.queues if not store.is_mapped(name)]
         unreported = {name: queries.count_unreported(store, name) for name in foreign}
     except ConnectionLost as lost:
@@ -101,7 +112,9 @@ def _is_in_use(partition: Partition) -> bool:
     return snapshot is None or bool(snapshot.workers or snapshot.queues)
 
 
-def _collect_partition(app: Celery, store: PartitionStore, declared: set[str]) -> Snapshot:
+def _collect_partition(
+    app: Celery, store: PartitionStore, declared: set[str], usage_period: float
+) -> Snapshot:
     """Read a single server, or one partition. A queue that is mapped elsewhere is included only if it is in use."""
     collector = _Collector(app, store)
     options = queries.get_queue_options(store)
@@ -111,7 +124,10 @@ def _collect_partition(app: Celery, store: PartitionStore, declared: set[str]) -
     foreign = {name for name in names - consumed if not store.is_mapped(name)}
     specs = [QueueSpec(name, get_own_priorities(app, store, name)) for name in foreign]
     names -= foreign - queries.find_used_queues(store, specs)
-    queues = {name: collector.collect_queue(name, options.get(name)) for name in sorted(names)}
+    queues = {
+        name: collector.collect_queue(name, options.get(name), usage_period)
+        for name in sorted(names)
+    }
     task_limits = collector.collect_task_limits()
     return Snapshot(
         now_ms=collector.now_ms,
@@ -306,7 +322,9 @@ class _Collector:
                 for limit_id in job.limits:
                     self.jobs_by_limit[limit_id].append(job)
 
-    def collect_queue(self, name: str, stored_options: QueueOptions | None) -> Queue:
+    def collect_queue(
+        self, name: str, stored_options: QueueOptions | None, usage_period: float
+    ) -> Queue:
         """Read one queue. *stored_options* is None for a plain queue, which cannot have subqueues."""
         record = queries.get_queue(
             self.store, name, get_own_priorities(self.app, self.store, name), self.now_ms
@@ -317,7 +335,9 @@ class _Collector:
         subqueues = mark_blocked(subqueues, subqueues, options)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
-        tenants = self._collect_tenants(name, options, record, subqueues)
+        counters, intervals = get_usage(self.store, name, self.now_ms, usage_period)
+        usage = UsageByTenant.add_up(intervals).keep_heaviest(MAX_USAGE_NAMES)
+        tenants = self._collect_tenants(name, options, record, subqueues, usage)
 
         states = Counter[JobState]()
         for job_list in record.kombu_lists:
@@ -357,6 +377,8 @@ class _Collector:
             failed_not_run=max(0, record.dead_letters - record.evictable),
             unique_keys=record.unique_keys,
             failed_dropped=record.evicted,
+            usage=usage,
+            usage_counters=counters,
         )
         return add_latencies(self.reader, queue, record, self.now_ms)
 
@@ -382,11 +404,14 @@ class _Collector:
         options: QueueOptions,
         record: QueueRecord,
         subqueues: list[JobList],
+        usage: UsageByTenant,
     ) -> list[Tenant]:
-        """Return the tenants that have jobs or an operator's change: paused ones first, then by backlog."""
+        """Return the tenants that have jobs, usage or an operator's change: paused ones first, then by backlog."""
         running = Counter(job.tenant for job in self.jobs_by_queue[queue])
         names = {*(subqueue.tenant for subqueue in subqueues), *running, *record.weight_overrides}
         names.update(each.name for each in self.overrides if each[:2] == ("tenant", queue))
+        if options.tenant_header:
+            names |= usage.tenants.keys() - set(map(shorten_name, names))
         limit_ids = [LimitId.for_tenant(queue, name) for name in names if name is not None]
         limits = {limit.id.name: limit for limit in self._collect_limits(limit_ids, options)}
         # Tenant limits do not apply to jobs without a tenant.
@@ -405,6 +430,7 @@ class _Collector:
                 running=running[name],
                 weight=weights.get(name, 1.0),
                 limit=limits[name],
+                usage=usage.tenants.get(shorten_name(name)),
             )
             for name in names
         ]

@@ -19,6 +19,7 @@ from celery_strategies.admin.snapshot import (
     Task,
     Tenant,
 )
+from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 
 Key = TypeVar("Key", bound=Hashable)
 T = TypeVar("T")
@@ -82,16 +83,20 @@ def _merge_queues(parts: list[Queue]) -> Queue:
         activity_by_task=_merge_by_key((part.activity_by_task for part in parts), Activity.add_up),
         latency=get_oldest(part.latency for part in parts),
         stalled_seconds=max(part.stalled_seconds for part in parts),
+        usage=UsageByTenant.add_up(part.usage for part in parts),
+        usage_counters=UsageCounters.add_up(part.usage_counters for part in parts),
     )
 
 
 def _merge_tenants(parts: list[Tenant]) -> Tenant:
     """Add up one tenant of a queue."""
+    usages = [part.usage for part in parts if part.usage]
     return replace(
         parts[0],
         **_add_up(parts, "waiting", "throttled", "paused", "running"),
         limit=_merge_limits([part.limit for part in parts]),
         latency=get_oldest(part.latency for part in parts),
+        usage=Usage.add_up(usages) if usages else None,
     )
 
 

@@ -9,13 +9,17 @@ from typing import Any, NamedTuple
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from celery_strategies.broker.constants import SENT_AT_PROPERTY, SEQUENCE_HEADER
+from celery_strategies.broker.constants import (
+    DUE_AT_PROPERTY,
+    SENT_AT_HEADER,
+    SENT_AT_PROPERTY,
+    SEQUENCE_HEADER,
+)
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
     OPERATOR_RETRIES_PROPERTY,
     Envelope,
 )
-from celery_strategies.publishing.sender import DUE_AT_PROPERTY, SENT_AT_HEADER
 from celery_strategies.utils import is_number
 
 
@@ -31,7 +35,7 @@ class MessageSummary(NamedTuple):
     eta_ms: int | None
     expires_ms: int | None
     sent_at_ms: int | None
-    #: When the wait of a debounced call ends.
+    #: When the delay of a debounced call, or of a back-off, ends.
     due_at_ms: int | None
     headers: dict[str, Any]
 

@@ -249,8 +249,9 @@ class Tenant:
 
     @property
     def sort_key(self) -> tuple[object, ...]:
-        """Puts paused tenants first, then those with the most jobs."""
-        return not self.limit.paused_until_ms, -self.backlog, -self.running, self.name or ""
+        """Puts paused tenants first, then those with the most jobs, then those that have used the most."""
+        used = self.usage.slot_seconds if self.usage else 0
+        return not self.limit.paused_until_ms, -self.backlog, -self.running, -used, self.name or ""
 
 
 @dataclass(frozen=True)
@@ -265,7 +266,7 @@ class Queue:
     #: The non-empty lists that producers publish to, one per priority.
     kombu_lists: list[JobList]
     subqueues: list[JobList]
-    #: Those with jobs, a weight override, a limit override or a pause. Paused ones first, then by backlog.
+    #: Those with jobs, usage, a weight override, a limit override or a pause. Paused ones first, then by backlog.
     tenants: dict[str | None, Tenant]
     running_jobs: list[RunningJob]
     #: The live workers with the highest consumer priority.

@@ -29,6 +29,10 @@ SEQUENCE_HEADER = "x-strategies-sequence"
 #: The message property with the Unix time of publication, from which queue latency is computed. Unlike a header, tasks
 #: do not see it.
 SENT_AT_PROPERTY = "sent_at"
+#: The header with the Unix time of publication, which shows that a producer has tried to set the tenant or group.
+SENT_AT_HEADER = "fair_sent"
+#: The message property with the Unix time at which the delay of a debounced call, or of a back-off, ends.
+DUE_AT_PROPERTY = "due_at"
 #: The last field of a unique or debounced job's envelope. See ``UniqueMarker``.
 MARKER_FIELD = "unique"
 #: The last byte but one of a message with that field, whose value is a string. Any other message ends with two braces.
@@ -52,8 +56,15 @@ LOCK_TTL_MS = 2000
 CHECKPOINT_INTERVAL_MS, WINDOW_MS = 30_000, 300_000
 #: Longer task names are cut in the counters, so that a stats entry fits into the slot table.
 MAX_TASK_NAME_BYTES = 200
-#: Longer tenant names are cut in the figures of usage, whose size must be bounded.
-MAX_TENANT_NAME_BYTES = 200
+#: Longer tenant names are cut in the figures of usage. Only a producer without this package can send one.
+MAX_TENANT_NAME_BYTES = 512
+#: The most tenants that a usage report, or one interval of a queue's usage, has by name.
+MAX_USAGE_NAMES = 50
+#: A queue's usage reports are added to its ledger when there are this many.
+REPORTS_PER_FOLD = 16
+#: The fields of a queue's hash of failures that are not tenants: the time of the first failure, and the count of the
+#: tenants beyond ``MAX_USAGE_NAMES``.
+FAILED_AT_FIELD, OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}at", f"{ID_SEPARATOR}others"
 #: The defaults of ``Retention``. The age is in seconds.
 RETENTION_MAX_JOBS, RETENTION_MAX_BYTES, RETENTION_MAX_AGE = 10_000, 50_000_000, 30 * 86_400
 

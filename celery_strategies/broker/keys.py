@@ -26,6 +26,7 @@ TEMPLATES = {
     "retention": "retention",
     "subscriptions": "subscriptions",
     "worker": "worker:<id>",
+    "report_number": "report_number:<id>",
     "worker_ids": "worker_ids:<name>",
     "unknown_since": "unknown_since:<task_id>",
     "limit": "limit:<limit>",
@@ -52,6 +53,9 @@ TEMPLATES = {
     "unique_keys": "{<queue>}:unique_keys",
     "stats": "{<queue>}:stats",
     "checkpoint": "{<queue>}:stats:<number>",
+    "usage": "{<queue>}:usage",
+    "usage_reports": "{<queue>}:usage_reports",
+    "usage_failures": "{<queue>}:usage_failures",
     "subqueues": "{<queue>}:subqueues:<priority>",
     "wait_list": "{<queue>}:wait_list:<limit>",
     "report_attempts": "{<queue>}:report_attempts:<id>",
@@ -218,6 +222,12 @@ class Keys:
         if checkpoint is None:
             return self._build("stats", queue)
         return self._build("checkpoint", queue, checkpoint)
+
+    def usage(self, queue: str) -> tuple[str, ...]:
+        """Return the keys of a queue's usage: the ledger, the reports that it lacks, and the latest failures."""
+        return tuple(
+            self._build(name, queue) for name in ("usage", "usage_reports", "usage_failures")
+        )
 
     def audit_log(self, stream: str) -> str:
         """Return the key of one of the audit log's streams."""

@@ -309,6 +309,8 @@ class Reservation(NamedTuple):
     sequence_id: str | None
     #: The names of the tasks that may be paused, encoded as UTF-8.
     paused_tasks: Sequence[bytes] = ()
+    #: The tenant or group, if the queue classifies its jobs and the job has one.
+    tenant: str | None = None
 
 
 class ReservationRecord(NamedTuple):

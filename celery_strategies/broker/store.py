@@ -159,14 +159,16 @@ class Store:
         if not reply:
             return None
         tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks = reply
+        source = SubqueueId.parse(subqueue.decode(errors="replace")) if subqueue else SubqueueId()
         return Reservation(
             DeliveryTag.parse(tag.decode()),
             queue.decode(),
             message,
             int(fencing_token) if fencing_token else None,
-            SubqueueId.parse(subqueue.decode(errors="replace")).limit if subqueue else None,
+            source.limit,
             sequence_id.decode(errors="replace") if sequence_id else None,
             paused_tasks,
+            source.tenant,
         )
 
     def acquire_limits(

@@ -25,6 +25,7 @@ from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL, Settings
 from celery_strategies.sidecar.context import SidecarConfig
 from celery_strategies.sidecar.heartbeat import send_heartbeat
 from celery_strategies.sidecar.process import SidecarProcess
+from celery_strategies.sidecar.reporter import UsageReporter
 from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import create_anonymous_file, start_native_thread
 
@@ -197,6 +198,8 @@ class WorkerContext(SlotContext):
                 store.unregister(
                     self.worker_id, progress=self.table.get_all_progress(self.worker_id)
                 )
+                with suppress(*REDIS_ERRORS):
+                    UsageReporter(self).finish(store)
         except REDIS_ERRORS as error:
             logger.warning(
                 "Cannot unregister this worker: %s. Other workers will requeue its jobs", error

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from base64 import b64decode
 from typing import Any, Protocol, cast
 
 from kombu.transport.virtual.base import Message
 
+from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.broker.models import (
     Envelope,
     FailureCause,
@@ -104,6 +106,28 @@ class Delivery:
         self.started_at = time.monotonic()
         self.slot.set_phase(Phase.RUNNING)
 
+    def start_run(self, not_before: float = 0) -> None:
+        """Count the job's start, its wait and from now on its time in the slot as usage of its tenant.
+
+        Args:
+            not_before: The job's ETA as a Unix time in seconds, if it has one.
+        """
+        self.context.runs.start(self.reservation, self._get_wait(not_before))
+
+    def _get_wait(self, not_before: float) -> float | None:
+        """Return for how many seconds the job could have started, or None if that is unknown."""
+        properties = self.envelope["properties"]
+        info: object = self.message.delivery_info
+        if isinstance(info, dict) and info.get("redelivered"):
+            return None  # The time since its publication includes the job's earlier run.
+        try:
+            sent_at = properties.get(SENT_AT_PROPERTY) or self.envelope["headers"][SENT_AT_HEADER]
+            due_at = max(float(sent_at), float(properties.get(DUE_AT_PROPERTY, 0)), not_before)
+        except (KeyError, TypeError, ValueError, OverflowError):
+            return None
+        # The producer's clock may be ahead of this one.
+        return max(0, time.time() - due_at) if 0 < due_at < math.inf else None
+
     def count_as(self, kind: OutcomeKind, task_name: str = "") -> None:
         """Note under which figure of the statistics Redis counts this attempt when it is settled."""
         assert self.started_at is not None
@@ -165,7 +189,11 @@ class Delivery:
                 store.dead_letter(tag, reason, cause, started=started, traceback=traceback)
 
     def close(self) -> None:
-        """Ignore further acks and rejects. This also breaks a reference cycle, so a large message is freed at once."""
+        """End the job's run, and ignore further acks and rejects.
+
+        This also breaks a reference cycle, so a large message is freed at once.
+        """
+        self.context.runs.end(self.slot.index)
         self._channel.owner = None
 
 

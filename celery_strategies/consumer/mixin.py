@@ -66,6 +66,7 @@ class KombuDelivery(Delivery):
                 return
             self.is_acked = True
         self.mark_started()
+        self.start_run()
         try:
             consumer._receive_callback(self.message)
         except ConnectionLost:

@@ -79,7 +79,7 @@ def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome
 def wait_for_eta(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Schedule a job whose ETA is in the future. The retry of an ordered job keeps its position meanwhile."""
     fields = call.fields
-    due_at = _parse_time(fields, "eta")
+    delivery.eta = due_at = _parse_time(fields, "eta")
     if due_at is None or due_at <= time.time():
         return None
     if fields.get("retries") and fields.get(SEQUENCE_HEADER) == delivery.reservation.sequence_id:

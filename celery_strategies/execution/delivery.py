@@ -19,6 +19,7 @@ from celery.utils.log import get_logger
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 
+from celery_strategies.broker.constants import DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
     FailureCause,
@@ -80,6 +81,8 @@ class TaskDelivery(Delivery):
     #: Set when Celery submits the job to its pool.
     request: Request
     time_limits: TimeLimits
+    #: The Unix time in seconds before which the job must not start, if any. Set by admission.
+    eta: float | None = None
     #: The limits that the task declares for this job. Set by admission.
     limits: Sequence[TaskLimit] = ()
     #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
@@ -136,6 +139,7 @@ class TaskDelivery(Delivery):
             self.started_at = None
             slot.set_phase(Phase.FETCHED)
             return Requeued(RequeueReason.NOT_STARTED)
+        self.start_run(self.eta or 0)
         request.on_accepted(self.pid, time.monotonic())
         if self.is_acked and request.task.acks_late and not self.ack_early():
             self.settle(
@@ -248,6 +252,7 @@ class TaskDelivery(Delivery):
                 )
         envelope = json.loads(self.reservation.message or b"")  # Typed values stay as they are.
         envelope["properties"].setdefault(BACKOFF_SINCE_PROPERTY, time.time())
+        envelope["properties"][DUE_AT_PROPERTY] = round(time.time() + backoff.delay, 3)
         target = [LimitId.for_task(each.name) for each in own] or task.name
         return BackedOff(json.dumps(envelope).encode(), backoff.delay, target)
 

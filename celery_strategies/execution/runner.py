@@ -35,6 +35,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
+from celery_strategies.broker.constants import SENT_AT_HEADER
 from celery_strategies.broker.models import Failure, FailureCause, Placement, Reservation, TaskLimit
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
@@ -63,7 +64,6 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.publishing.limits import get_job_limits, has_limits
-from celery_strategies.publishing.sender import SENT_AT_HEADER
 from celery_strategies.settings import Settings
 
 logger = get_logger(__name__)

@@ -13,6 +13,7 @@ from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, Res
 from celery_strategies.broker.models import WorkerInfo
 from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import ControlLog
+from celery_strategies.ipc.runs import RunLog, create_run_files
 from celery_strategies.ipc.table import SlotTable
 from celery_strategies.ipc.wakeup import WakeupPipe
 from celery_strategies.settings import WorkerPlacement
@@ -36,17 +37,19 @@ class WorkerConfig:
     placement: WorkerPlacement = field(default_factory=WorkerPlacement)
     table_fd: int = field(default_factory=create_anonymous_file)
     control_log_fd: int = field(default_factory=create_anonymous_file)
+    run_fds: tuple[int, int] = field(default_factory=create_run_files)
     slot_wakeup_fds: tuple[int, int] = field(default_factory=os.pipe)
     sidecar_wakeup_fds: tuple[int, int] = field(default_factory=os.pipe)
 
     @property
     def inherited_fds(self) -> tuple[int, ...]:
         """The file descriptors that a new process must inherit, with the same numbers."""
-        return self.table_fd, self.control_log_fd, *self.slot_wakeup_fds, *self.sidecar_wakeup_fds
+        files = self.table_fd, self.control_log_fd, *self.run_fds
+        return *files, *self.slot_wakeup_fds, *self.sidecar_wakeup_fds
 
 
 class SharedState:
-    """One process's handles on the slot table, the control log and the wakeup pipes."""
+    """One process's handles on the slot table, the control log, the run log and the wakeup pipes."""
 
     def __init__(self, config: WorkerConfig) -> None:
         """Attach to the files and pipes of *config*, whose descriptors must be open in this process."""
@@ -55,6 +58,7 @@ class SharedState:
         self.info = config.info
         self.table = SlotTable(config.table_capacity, config.task_names, config.table_fd)
         self.control_log = ControlLog(self.table, config.control_log_fd)
+        self.runs = RunLog(self.table, config.run_fds)
         self.slot_wakeup = WakeupPipe(config.slot_wakeup_fds)
         self.sidecar_wakeup = WakeupPipe(config.sidecar_wakeup_fds)
 

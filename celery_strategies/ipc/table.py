@@ -7,13 +7,16 @@ import mmap
 import os
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import ClassVar
+from typing import ClassVar, TypeAlias
 
 from celery_strategies.broker.models import DeliveryTag, JobProgress
 from celery_strategies.system import create_anonymous_file
 
 #: In bytes.
-MAX_LABEL_SIZE = 256
+MAX_LABEL_SIZE, MAX_RUN_SIZE = 256, 1280
+
+#: Declares a field of ``MAX_RUN_SIZE`` bytes.
+LongBytes: TypeAlias = bytes
 
 
 class Phase(IntEnum):
@@ -39,6 +42,7 @@ class SharedStruct(ctypes.Structure):
         "int": ctypes.c_uint64,
         "float": ctypes.c_double,
         "bytes": ctypes.c_char * MAX_LABEL_SIZE,
+        "LongBytes": ctypes.c_char * MAX_RUN_SIZE,
     }
 
     @classmethod
@@ -91,6 +95,11 @@ class WorkerState(SharedStruct):
     next_connect_log_at: float
     #: For errors of a custom strategy.
     next_strategy_log_at: float
+    #: Which file of the run log the slots append to, and how many bytes of the other have been read.
+    run_file: int
+    run_file_offset: int
+    #: The number of the last call that has reported usage.
+    report_number: int
 
 
 class SlotState(SharedStruct):
@@ -119,6 +128,12 @@ class SlotState(SharedStruct):
     soft_timeout_job: int
     #: Whether the slot must stop after its current job.
     should_stop: bool
+    #: The job that has started and not ended, or 0, and its description. See ``runs.py``.
+    running_job: int
+    run: LongBytes
+    #: The last job that was reported while it ran, and up to which ``time.monotonic()``.
+    reported_job: int
+    reported_until: float
 
 
 WorkerState.define_fields()

@@ -12,7 +12,7 @@ from celery import Celery
 from kombu import Producer, Queue
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.broker.constants import SENT_AT_PROPERTY
+from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.publishing.errbacks import add_errback_headers
 from celery_strategies.publishing.tenant import Publication, get_header_specs, resolve_headers
 from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
@@ -21,11 +21,6 @@ from celery_strategies.upstream import TaskSender, override_priority_steps
 
 if TYPE_CHECKING:
     from celery.app.amqp import task_message
-
-#: The header with the Unix time of publication, which shows that a producer has tried to set the tenant or group.
-SENT_AT_HEADER = "fair_sent"
-#: The message property with the Unix time at which the wait of a debounced call ends.
-DUE_AT_PROPERTY = "due_at"
 
 
 def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:

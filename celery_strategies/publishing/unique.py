@@ -21,7 +21,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
 from celery_strategies import upstream
-from celery_strategies.broker.constants import SENT_AT_PROPERTY
+from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_PROPERTY
 from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
 from celery_strategies.broker.publish import (
     Batch,
@@ -37,7 +37,6 @@ from celery_strategies.errors import (
     truncate_line,
 )
 from celery_strategies.publishing.declarations import Target, build_decorator, get_declaration
-from celery_strategies.publishing.sender import DUE_AT_PROPERTY
 from celery_strategies.settings import read_settings
 from celery_strategies.upstream import stores_results
 from celery_strategies.utils import is_number

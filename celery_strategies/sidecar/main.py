@@ -10,7 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Hashable, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import (
@@ -25,6 +25,7 @@ from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
 from celery_strategies.sidecar.context import SidecarContext
 from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
+from celery_strategies.sidecar.reporter import UsageReporter
 from celery_strategies.sidecar.waker import Waker
 from celery_strategies.system import open_exit_notifier
 
@@ -47,6 +48,7 @@ class Sidecar:
         self.heartbeat = Heartbeat(context)
         self.waker = Waker(context)
         self.recoverer = Recoverer(context)
+        self.reporter = UsageReporter(context)
         self._promote_at = self._poll_at = 0.0
         self._fetch_count = 0
         self._maintained_at = -math.inf
@@ -85,6 +87,8 @@ class Sidecar:
                 self._on_redis_error(error)
         if not self.context.table.worker.stopped:
             self.recoverer.recover_own_worker()
+            with suppress(*REDIS_ERRORS):
+                self.reporter.finish(self.context.store)
 
     def _is_worker_running(self) -> bool:
         """Return whether the main process is alive and has not finished its shutdown."""
@@ -107,11 +111,14 @@ class Sidecar:
         now = time.monotonic()
         if self.heartbeat.is_due(now) and (reply := self.heartbeat.send(now)):
             self.waker.on_heartbeat(reply)
+            self.reporter.on_heartbeat(reply)
             self._start_requested_work(reply)
             self._start_periodic_work(now, reply)
             self._poll(now)
         elif now >= self._poll_at:
             self._poll(now, only_after_fetch=True)
+        if now >= self.reporter.next_run:
+            self._operations.setdefault("report", self.reporter.report(self.context.store))
         if now >= self._promote_at:
             self._promote(now)
         self._classify()

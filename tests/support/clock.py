@@ -14,6 +14,7 @@ from redis import Redis
 
 from celery_strategies.broker import scripts
 from celery_strategies.broker.connection import RedisConnection
+from celery_strategies.ipc import runs
 
 #: The Unix time in microseconds. Each script adds one, because the time of a fetch identifies its delivery.
 KEY = "test clock"
@@ -23,7 +24,7 @@ end)(redis.call('INCR', '{KEY}'))"""
 
 
 class Clock:
-    """The time of ``time.time()``, of an app's countdowns and of Redis as this process sees it.
+    """The time of ``time.time()``, of an app's countdowns, of the slots' usage and of Redis as this process sees it.
 
     Other processes and the expiry of keys still follow the real time.
     """
@@ -61,6 +62,7 @@ class Clock:
             patch.object(RedisConnection, "execute", execute_with_clock),
             patch.object(scripts, "read_source", read_with_clock),
             patch.object(time, "time", self.time),
+            patch.object(runs, "monotonic", self.time),
             patch.object(app, "now", lambda: datetime.fromtimestamp(self.time(), app.timezone)),
         ):
             scripts.load_script.cache_clear()

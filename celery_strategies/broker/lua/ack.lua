@@ -15,6 +15,6 @@ if not reservation then
 end
 unique.finish(reservation)
 settlement.release(reservation, ARGV[3] == '1')
-stats.record(reservation.queue, ARGV[4])
+stats.record(reservation.queue, ARGV[4], reservation.subqueue)
 limits.finish()
 return 1

@@ -67,7 +67,7 @@ else
   reservations.delete_message(acked_tag)
 end
 if previous then
-  require('stats').record(previous.queue, stats_entry)
+  require('stats').record(previous.queue, stats_entry, previous.subqueue)
 end
 
 -- The lists of the queue at position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1].

@@ -26,7 +26,7 @@ DEFAULT_PERIOD, MAX_PERIOD = 300, 86_400
 
 
 def shorten_name(tenant: str | None) -> str | None:
-    """Return the name under which a tenant's usage is kept: its first 200 bytes."""
+    """Return the name under which a tenant's usage is kept: its first 512 bytes."""
     if tenant is None:
         return None
     return tenant.encode(errors="replace")[:MAX_TENANT_NAME_BYTES].decode(errors="replace")
@@ -127,7 +127,7 @@ class UsageByTenant:
 
     @classmethod
     def add_up(cls, parts: Iterable[UsageByTenant]) -> UsageByTenant:
-        """Return the total of several periods, partitions or queues, from the earliest start to the latest end."""
+        """Return the total of several periods or queues, from the earliest start to the latest end."""
         parts = list(parts)
         periods = [part for part in parts if part.end_ms > part.start_ms] or parts
         return cls(
@@ -180,7 +180,7 @@ class UsageCounters:
 
     @classmethod
     def add_up(cls, parts: Iterable[UsageCounters]) -> UsageCounters:
-        """Return the total of several partitions. A tenant's sum decreases if one of them drops its counters."""
+        """Return the total of a queue's parts on a cluster. A tenant's sum decreases if a part drops its counters."""
         parts = list(parts)
         return cls(
             Usage.add_up(part.total for part in parts),

@@ -135,10 +135,10 @@ function dead_letters.add(reservation, message, failure)
     call('ZADD', keys.unreported(queue), 0, entry_id)
   end
   if (failure.stats_entry or '') ~= '' then
-    stats.record(queue, failure.stats_entry)
+    stats.record(queue, failure.stats_entry, reservation.subqueue)
   else
     -- A message that no worker could run may name any task, and the number of counters must be bounded.
-    stats.record_failure(queue, failure.started and messages.read_task(message) or '')
+    stats.record_failure(queue, failure.started and messages.read_task(message) or '', reservation.subqueue)
   end
 end
 

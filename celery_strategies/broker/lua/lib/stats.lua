@@ -7,8 +7,8 @@ local stats = {}
 
 local TOTALS_TTL_MS = 7 * clock.DAY_MS
 
--- Count a stats entry (see stats.py). Does nothing for an empty string.
-function stats.record(queue, stats_entry)
+-- Count a stats entry (see stats.py), and a failure also for the tenant of `subqueue`. An empty string is ignored.
+function stats.record(queue, stats_entry, subqueue)
   local runtime_us, field, task = stats_entry:match('^(%d+) (%a+:%d*:(.*))$')
   if field then
     local key = keys.stats(queue)
@@ -16,12 +16,15 @@ function stats.record(queue, stats_entry)
       call('PEXPIRE', key, TOTALS_TTL_MS)
     end
     call('HINCRBY', key, 'runtime::' .. task, runtime_us)
+    if field:find('^failed') then
+      require('usage').record_failure(queue, subqueue)
+    end
   end
 end
 
 -- Count a failure whose run time is unknown.
-function stats.record_failure(queue, task)
-  stats.record(queue, '0 failed::' .. task)
+function stats.record_failure(queue, task, subqueue)
+  stats.record(queue, '0 failed::' .. task, subqueue)
 end
 
 -- Copy a queue's counters, unless that was done in the current interval.
@@ -38,10 +41,10 @@ function stats.checkpoint(queue)
   end
 end
 
--- Delete a queue's counters and their checkpoints.
+-- Delete a broadcast queue's counters and their checkpoints.
 function stats.delete(queue)
   local latest = math.floor(clock.now_ms / constants.CHECKPOINT_INTERVAL_MS)
-  call('DEL', keys.stats(queue))
+  call('DEL', keys.stats(queue), keys.usage_failures(queue))
   for number = latest - constants.WINDOW_MS / constants.CHECKPOINT_INTERVAL_MS - 1, latest do
     call('DEL', keys.checkpoint(queue, number))
   end

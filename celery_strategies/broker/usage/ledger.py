@@ -1,0 +1,286 @@
+"""A queue's ledger: the sum of all workers' reports, in bounded memory. This module does no I/O.
+
+The ledger has counters, which cover all time, and three timelines of intervals, which cover the last day.
+
+Both keep only the heaviest tenants by name. They find those with the *frequent items* summary of Misra and Gries, in
+the mergeable form of Agarwal et al., "Mergeable Summaries" (2012). Simply keeping the tenants that have used the most
+would not do: one second of a new tenant's flood is less than an hour of any other tenant, so it would never get in.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeAlias
+
+from celery_strategies.broker.constants import MAX_USAGE_NAMES
+from celery_strategies.broker.usage.models import (
+    DEFAULT_PERIOD,
+    MAX_PERIOD,
+    Usage,
+    UsageByTenant,
+    UsageCounters,
+)
+
+#: How many tenants of a queue have counters of their own.
+MAX_COUNTED_TENANTS = 20
+#: The time after which a slot-second counts half in the choice of those tenants.
+HALF_LIFE_MS = 300_000
+#: To take another tenant's counters, a tenant needs this many times its score, this share of the queue's recent
+#: slot-seconds, and this many of them. Otherwise 100,000 similar tenants would each get a short-lived time series.
+MIN_LEAD, MIN_SHARE, MIN_SLOT_SECONDS = 2, 0.02, 1
+
+#: Slot-seconds by tenant, each too low by at most 1/51 of their total.
+Scores: TypeAlias = dict[str | None, float]
+#: What the ``decode`` functions raise for damaged data.
+DECODE_ERRORS = (zlib.error, ValueError, TypeError)
+
+
+class Resolution(NamedTuple):
+    """The shape of a timeline. Times are in seconds."""
+
+    interval: int
+    retention: int
+    #: How many tenants an interval keeps by name once it has ended.
+    names: int
+
+
+#: Finest first.
+RESOLUTIONS = (
+    Resolution(60, DEFAULT_PERIOD, MAX_USAGE_NAMES),
+    Resolution(600, 7200, 20),
+    Resolution(3600, MAX_PERIOD, 20),
+)
+
+
+def select_resolution(period: float) -> Resolution:
+    """Return the finest resolution that covers the last *period* seconds.
+
+    Raises:
+        ValueError: The period is not positive, or is longer than a day.
+    """
+    if not 0 < period <= MAX_PERIOD:
+        raise ValueError(
+            f"the period of usage must be more than 0 s and at most 24 h, not {period:g} s"
+        )
+    return next(each for each in RESOLUTIONS if period <= each.retention)
+
+
+@dataclass
+class Counters:
+    """A queue's :class:`UsageCounters`, and what it takes to choose their tenants.
+
+    The result depends only on the reports and their order, and encoding loses nothing. Readers who add the latest
+    reports themselves therefore agree with the worker that later stores the sum, and see no counter decrease.
+    """
+
+    figures: UsageCounters = field(default_factory=UsageCounters)
+    #: The scores, and the slot-seconds of all tenants. Both have decayed until ``updated_ms``.
+    scores: Scores = field(default_factory=dict)
+    recent_total: float = 0
+    updated_ms: int = 0
+    #: When the first report began. None before that.
+    created_ms: int | None = None
+
+    def add(self, report: UsageByTenant) -> None:
+        """Count a report. Its heavy tenants first get counters of their own."""
+        if self.created_ms is None:
+            self.created_ms = report.start_ms
+        decay = 0.5 ** (max(0, report.end_ms - self.updated_ms) / HALF_LIFE_MS)
+        decayed = {name: decay * score for name, score in self.scores.items()}
+        self.scores = _add_scores(decayed, report.tenants)
+        self.recent_total = decay * self.recent_total + report.total.slot_seconds
+        self.updated_ms = report.end_ms
+
+        figures = self.figures
+        for name in report.tenants:
+            if name not in figures.tenants:
+                self._admit_if_heavy(name)
+        for name, usage in report.tenants.items():
+            figures.tenants.get(name, figures.others).add(usage)
+        figures.others.add(report.others)
+        figures.total.add(report.total)
+
+    def _admit_if_heavy(self, name: str | None) -> None:
+        """Give a tenant counters if there is room, or if it is much heavier than the lightest tenant that has any."""
+        counted, score = self.figures.tenants, self.scores.get(name, 0)
+        if len(counted) >= MAX_COUNTED_TENANTS:
+            if score < max(MIN_SHARE * self.recent_total, MIN_SLOT_SECONDS):
+                return
+            lightest = min(counted, key=lambda each: self.scores.get(each, 0))
+            if score < MIN_LEAD * self.scores.get(lightest, 0):
+                return
+            del counted[lightest]
+        counted[name] = Usage()
+
+    def encode(self) -> bytes:
+        """Return the form in which Redis stores the counters."""
+        total, tenants, others = self.figures.total, self.figures.tenants, self.figures.others
+        figures = [_dump_usage(total), _dump_tenants(tenants), _dump_usage(others)]
+        scores = list(self.scores.items())
+        return _compress([*figures, scores, self.recent_total, self.updated_ms, self.created_ms])
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> Counters:
+        """Reverse :meth:`encode`."""
+        total, tenants, others, scores, recent_total, updated_ms, created_ms = _decompress(encoded)
+        figures = UsageCounters(_load_usage(total), _load_tenants(tenants), _load_usage(others))
+        return cls(figures, dict(scores), recent_total, updated_ms, created_ms)
+
+
+@dataclass
+class Timeline:
+    """A queue's usage in consecutive intervals of one length."""
+
+    resolution: Resolution
+    #: By their start. Intervals without usage are missing.
+    intervals: dict[int, UsageByTenant] = field(default_factory=dict)
+    #: For the intervals that may still grow.
+    scores: dict[int, Scores] = field(default_factory=dict)
+
+    def add(self, report: UsageByTenant) -> None:
+        """Count a report in the interval in which it ends, except for the slot-seconds of earlier intervals.
+
+        A report that an outage of Redis has delayed would otherwise show more slots in one minute than exist.
+        """
+        *earlier, last = self._list_starts(report.start_ms, report.end_ms)
+        if not earlier:
+            self._add_to_interval(last, report)
+            return
+        for start_ms in (*earlier, last):
+            end_ms = min(report.end_ms, start_ms + 1000 * self.resolution.interval)
+            fraction = (end_ms - max(start_ms, report.start_ms)) / (1000 * report.seconds)
+            self._add_to_interval(start_ms, _take_part(report, fraction, start_ms == last))
+
+    def _list_starts(self, start_ms: int, end_ms: int) -> range:
+        """Return the starts of the intervals that overlap a period, as far as they are kept at its end."""
+        length_ms = 1000 * self.resolution.interval
+        start_ms = max(start_ms, end_ms - 1000 * self.resolution.retention)
+        return range(start_ms - start_ms % length_ms, end_ms + 1, length_ms)
+
+    def _add_to_interval(self, start_ms: int, report: UsageByTenant) -> None:
+        """Add a report to one interval, and move the tenants that no longer have a score to its ``others``."""
+        interval = self.intervals.setdefault(start_ms, UsageByTenant())
+        previous = self.scores.get(start_ms) or _add_scores({}, interval.tenants)
+        self.scores[start_ms] = scores = _add_scores(previous, report.tenants)
+        for name, usage in report.tenants.items():
+            interval.tenants.setdefault(name, Usage()).add(usage)
+        interval.others.add(report.others)
+        for name in interval.tenants.keys() - scores.keys():
+            interval.others.add(interval.tenants.pop(name))
+
+    def get_intervals(self, start_ms: int, now_ms: int, created_ms: int) -> list[UsageByTenant]:
+        """Return all intervals that overlap a period, oldest first. None begins before the ledger or ends after now."""
+        found = []
+        for each_ms in self._list_starts(min(now_ms, max(start_ms, created_ms)), now_ms):
+            usage = self.intervals.get(each_ms) or UsageByTenant()
+            end_ms = min(now_ms, each_ms + 1000 * self.resolution.interval)
+            begin_ms = min(end_ms, max(each_ms, created_ms))
+            interval = UsageByTenant(begin_ms, end_ms, usage.tenants, usage.others)
+            found.append(interval.keep_heaviest(MAX_USAGE_NAMES))
+        return found
+
+    def encode(self, now_ms: int) -> bytes:
+        """Return the form in which Redis stores the timeline, without the intervals and names that are not kept."""
+        *ended, current = self._list_starts(0, now_ms)
+        rows = []
+        for start_ms in (*ended, current):
+            if interval := self.intervals.get(start_ms):
+                scores = self.scores.get(start_ms, {})
+                if start_ms != current:
+                    interval, scores = interval.keep_heaviest(self.resolution.names), {}
+                rounded = [(name, round(score, 3)) for name, score in scores.items()]
+                rows.append([start_ms, rounded, *_dump_period(interval)])
+        return _compress(rows)
+
+    @classmethod
+    def decode(cls, resolution: Resolution, encoded: bytes) -> Timeline:
+        """Reverse :meth:`encode`."""
+        timeline = cls(resolution)
+        for start_ms, scores, tenants, others in _decompress(encoded):
+            timeline.intervals[start_ms] = _load_period(0, 0, tenants, others)
+            timeline.scores[start_ms] = dict(scores)
+        return timeline
+
+
+def _add_scores(scores: Scores, tenants: Mapping[str | None, Usage]) -> Scores:
+    """Return scores with some usage added. If too many result, all are reduced by the highest that is dropped."""
+    scores = dict(scores)
+    for name, usage in tenants.items():
+        scores[name] = scores.get(name, 0) + usage.slot_seconds
+    if len(scores) <= MAX_USAGE_NAMES:
+        return scores
+    ranked = sorted(scores.items(), key=lambda item: -item[1])
+    _, dropped = ranked[MAX_USAGE_NAMES]
+    return {name: score - dropped for name, score in ranked[:MAX_USAGE_NAMES]}
+
+
+def _take_part(report: UsageByTenant, fraction: float, has_counts: bool) -> UsageByTenant:
+    """Return a fraction of a report's slot-seconds, with either all or none of its other figures."""
+
+    def take(usage: Usage) -> Usage:
+        part = Usage.add_up([usage] if has_counts else [])
+        part.slot_seconds = fraction * usage.slot_seconds
+        return part
+
+    tenants = {name: take(usage) for name, usage in report.tenants.items()}
+    return UsageByTenant(tenants=tenants, others=take(report.others))
+
+
+# Encoding. Values are compressed JSON, because most of their bytes are names that recur in every interval.
+
+
+def encode_report(report: UsageByTenant) -> bytes:
+    """Return a report with only its heaviest tenants by name. Of its period, only the length is kept."""
+    heaviest = report.keep_heaviest(MAX_USAGE_NAMES)
+    return _compress([report.end_ms - report.start_ms, *_dump_period(heaviest, digits=6)])
+
+
+def decode_report(end_ms: int, encoded: bytes) -> UsageByTenant:
+    """Reverse :func:`encode_report`, for a report that Redis has received at *end_ms*."""
+    length_ms, tenants, others = _decompress(encoded)
+    return _load_period(end_ms - max(0, length_ms), end_ms, tenants, others)
+
+
+def _dump_period(usage: UsageByTenant, digits: int = 3) -> list[Any]:
+    return [_dump_tenants(usage.tenants, digits), _dump_usage(usage.others, digits)]
+
+
+def _load_period(start_ms: int, end_ms: int, tenants: Any, others: Any) -> UsageByTenant:
+    return UsageByTenant(start_ms, end_ms, _load_tenants(tenants), _load_usage(others))
+
+
+def _dump_tenants(tenants: Mapping[str | None, Usage], digits: int | None = None) -> list[Any]:
+    return [[name, *_dump_usage(usage, digits)] for name, usage in tenants.items()]
+
+
+def _load_tenants(rows: Iterable[Any]) -> dict[str | None, Usage]:
+    return {name: _load_usage(values) for name, *values in rows}
+
+
+def _dump_usage(usage: Usage, digits: int | None = None) -> list[float]:
+    """Return the figures, with seconds rounded to *digits*, then the first wait bucket and the counts from there on."""
+    seconds = [usage.slot_seconds, usage.wait_total]
+    if digits is not None:
+        seconds = [round(each, digits) for each in seconds]
+    buckets = usage.wait_buckets
+    first, last = min(buckets, default=0), max(buckets, default=-1)
+    counts = [buckets.get(index, 0) for index in range(first, last + 1)]
+    return [*seconds, usage.starts, usage.failures, first, *counts]
+
+
+def _load_usage(values: Iterable[Any]) -> Usage:
+    slot_seconds, wait_total, starts, failures, first, *counts = values
+    buckets = Counter({index: count for index, count in enumerate(counts, first) if count})
+    return Usage(slot_seconds, starts, failures, wait_total, buckets)
+
+
+def _compress(value: object) -> bytes:
+    return zlib.compress(json.dumps(value, separators=(",", ":")).encode())
+
+
+def _decompress(encoded: bytes) -> Any:
+    return json.loads(zlib.decompress(encoded))

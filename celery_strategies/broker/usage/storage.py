@@ -1,0 +1,173 @@
+"""Keep usage in Redis.
+
+A report is only appended to its queue's list, which takes Redis the same time for any number of jobs and tenants.
+After every ``REPORTS_PER_FOLD`` reports, the worker that has sent the last one *folds* the list into the ledger. A
+reader adds the reports that are still in the list by itself.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from celery_strategies.broker.connection import Reply, ResponseError
+from celery_strategies.broker.constants import FAILED_AT_FIELD, OTHER_TENANTS_FIELD
+from celery_strategies.broker.store import SCAN_SIZE, Store
+from celery_strategies.broker.usage.ledger import (
+    DECODE_ERRORS,
+    RESOLUTIONS,
+    Counters,
+    Resolution,
+    Timeline,
+    decode_report,
+    select_resolution,
+)
+from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class UsageRecord(NamedTuple):
+    """The usage of one queue."""
+
+    counters: UsageCounters
+    #: Oldest first. Empty if the queue has no usage at all.
+    intervals: list[UsageByTenant]
+
+
+class _Ledger(NamedTuple):
+    """A stored ledger, to which the reports of its list have been added."""
+
+    version: bytes | None
+    counters: Counters
+    timelines: list[Timeline]
+    #: The length of the list.
+    report_count: int
+
+
+def send_reports(
+    store: Store, worker_id: str, number: int, reports: Mapping[str, bytes]
+) -> list[str]:
+    """Append a worker's reports to the lists of their queues.
+
+    Args:
+        store: The connection.
+        worker_id: The sender, which need not be registered.
+        number: Increases with each of the worker's calls, so that Redis can ignore one that is repeated.
+        reports: By queue, from ``encode_report``. An empty one only moves the queue's failures to the list.
+
+    Returns:
+        The queues for which the caller must call :func:`fold_reports`.
+    """
+    arguments = [each for queue, report in reports.items() for each in (queue.encode(), report)]
+    queues = store.run_script("report_usage", worker_id, number, *arguments)
+    return [queue.decode() for queue in queues]
+
+
+def fold_reports(store: Store, queue: str) -> bool:
+    """Move a queue's reports into its ledger. Return False if another worker has done so meanwhile."""
+    ledger = _read_ledger(store, queue, RESOLUTIONS, with_failures=False)
+    if not ledger.report_count:
+        return False
+    seconds, microseconds = map(int, store.connection.execute("TIME"))
+    now_ms = 1000 * seconds + microseconds // 1000
+    fields: list[str | int | bytes] = ["counters", ledger.counters.encode()]
+    for timeline in ledger.timelines:
+        fields += (timeline.resolution.interval, timeline.encode(now_ms))
+    return bool(store.run_script("fold_usage", queue, ledger.version, ledger.report_count, *fields))
+
+
+def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageRecord:
+    """Read a queue's counters, and the intervals that overlap the last *period* seconds.
+
+    Raises:
+        ValueError: The period is not positive, or is longer than a day.
+    """
+    ledger = _read_ledger(store, queue, [select_resolution(period)], with_failures=True)
+    counters, [timeline] = ledger.counters, ledger.timelines
+    if counters.created_ms is None:
+        return UsageRecord(counters.figures, [])
+    start_ms = now_ms - round(1000 * period)
+    intervals = timeline.get_intervals(start_ms, now_ms, counters.created_ms)
+    return UsageRecord(counters.figures, intervals)
+
+
+def _read_ledger(
+    store: Store, queue: str, resolutions: Sequence[Resolution], *, with_failures: bool
+) -> _Ledger:
+    """Read a ledger with some of its timelines, and add the list's reports and optionally the latest failures."""
+    ledger_key, reports_key, failures_key = store.keys.usage(queue)
+    names: list[str | int] = ["version", "counters", *(each.interval for each in resolutions)]
+    # A fold or a report between these reads would make a counter jump and go back, so the last two look for one. A
+    # full Redis would refuse a transaction.
+    while True:
+        replies = store.connection.pipeline(
+            ("HMGET", ledger_key, *names),
+            ("LRANGE", reports_key, 0, -1),
+            # Not HGETALL, whose reply differs on the sidecar's RESP3 connection. The hash has at most 52 fields.
+            ("HSCAN", failures_key, 0, "COUNT", SCAN_SIZE),
+            ("LLEN", reports_key),
+            ("HGET", ledger_key, "version"),
+        )
+        fields, entries, scanned, length, latest_version = map(_check_reply, replies)
+        version, encoded_counters, *encoded_timelines = fields or [None] * len(names)
+        if (version, len(entries or ())) == (latest_version, length or 0):
+            break
+
+    counters = _decode(ledger_key, Counters.decode, encoded_counters) or Counters()
+    timelines = [
+        _decode(ledger_key, partial(Timeline.decode, resolution), encoded) or Timeline(resolution)
+        for resolution, encoded in zip(resolutions, encoded_timelines, strict=True)
+    ]
+    reports = [_decode(reports_key, _parse_entry, entry) for entry in entries or ()]
+    if with_failures and scanned:
+        reports.append(_decode(failures_key, _parse_failures, scanned[1]))
+    for report in filter(None, reports):
+        counters.add(report)
+        for timeline in timelines:
+            timeline.add(report)
+    return _Ledger(version, counters, timelines, length or 0)
+
+
+def _check_reply(reply: Reply) -> Reply:
+    """Raise a refusal. A key of the wrong type reads as None: the next script that writes it moves it aside."""
+    if not isinstance(reply, ResponseError):
+        return reply
+    if "WRONGTYPE" not in str(reply):
+        raise reply
+    return None
+
+
+def _decode(key: str, decode: Callable[[Any], T], encoded: object) -> T | None:
+    """Decode a value of *key*. Return None if it is empty, or damaged, which is logged. The next fold drops it."""
+    try:
+        return decode(encoded) if encoded else None
+    except DECODE_ERRORS as error:
+        logger.warning("Ignoring invalid usage figures in the key %s: %r", key, error)
+        return None
+
+
+def _parse_entry(entry: bytes) -> UsageByTenant:
+    """Return the report in an element of the list. See ``lua/lib/usage.lua``."""
+    kind, _, rest = entry.partition(b" ")
+    if kind == b"failures":
+        return _parse_failures(
+            [each.encode() for each in json.loads(rest.decode(errors="replace"))]
+        )
+    return decode_report(int(kind), rest)
+
+
+def _parse_failures(flat: Sequence[bytes]) -> UsageByTenant:
+    """Return a report with the counts in a hash of failures, whose fields alternate with their values."""
+    counts = {
+        name.decode(errors="replace"): int(value)
+        for name, value in zip(flat[::2], flat[1::2], strict=True)
+    }
+    at_ms, others = counts.pop(FAILED_AT_FIELD, 0), counts.pop(OTHER_TENANTS_FIELD, 0)
+    tenants = {name or None: Usage(failures=count) for name, count in sorted(counts.items())}
+    return UsageByTenant(at_ms, at_ms, tenants, Usage(failures=others))

@@ -1,0 +1,125 @@
+"""Pass the start and end of each job from the slots to the process that reports usage, without a lock or a pipe.
+
+A running job is described in its slot's row of the slot table. When it ends, the slot appends that description to a
+file. The reader alternates between two files, so that it can empty one while the slots append to the other. It keeps
+its position in the slot table, where a restarted sidecar, or the main process at shutdown, continues.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from time import monotonic
+from typing import NamedTuple
+
+from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
+from celery_strategies.broker.models import Reservation, is_broadcast_queue
+from celery_strategies.ipc.table import MAX_RUN_SIZE, SlotTable
+from celery_strategies.system import create_anonymous_file
+
+
+class RunPart(NamedTuple):
+    """The part of a job's run that the reader had not seen yet."""
+
+    queue: str
+    #: Cut as by ``shorten_name``.
+    tenant: str | None
+    seconds: float
+    #: Whether this is the first part.
+    is_start: bool
+    #: For how many seconds the job had waited. None if unknown.
+    wait: float | None
+    #: How many seconds ago this part began.
+    age: float
+
+
+def create_run_files() -> tuple[int, int]:
+    """Return the descriptors of a run log's files. Several processes can append to them at once."""
+    fds = create_anonymous_file(), create_anonymous_file()
+    for fd in fds:
+        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+    return fds
+
+
+class RunLog:
+    """One process's handle on the runs of its worker. Any process may write, but only one at a time may read."""
+
+    def __init__(self, table: SlotTable, fds: tuple[int, int]) -> None:
+        self._table = table
+        self._fds = fds
+
+    def start(self, reservation: Reservation, wait: float | None) -> None:
+        """Record that a slot starts its reserved job, which has waited for *wait* seconds."""
+        tenant = (reservation.tenant or "").encode()[:MAX_TENANT_NAME_BYTES]
+        run = b"%.6f %.3f %b\n%b" % (
+            monotonic(),
+            -1 if wait is None else wait,
+            reservation.queue.encode(),
+            tenant,
+        )
+        # A broadcast queue ends with its worker, and nothing would read its usage.
+        if len(run) <= MAX_RUN_SIZE and not is_broadcast_queue(reservation.queue):
+            state = self._table.slots[reservation.tag.slot]
+            state.run = run
+            state.running_job = reservation.tag.fetched_at_us
+
+    def end(self, slot: int) -> None:
+        """Record that a slot's job has ended, if it has one. The main process calls this for a slot that has died."""
+        state = self._table.slots[slot]
+        if job := state.running_job:
+            # First, so that the reader never finds a job in the table after it has read the job's end.
+            state.running_job = 0
+            record = b"%d %d %.6f %b\0" % (slot, job, monotonic(), state.run)
+            with suppress(
+                OSError
+            ):  # Statistics must not fail a job if the machine has no space left.
+                os.write(self._fds[self._table.worker.run_file], record)
+
+    def read(self) -> Iterator[RunPart]:
+        """Yield what the slots have run since the last call, including the jobs that are still running."""
+        # The table is read first. The end of a slot's earlier job is then certain to be in the files.
+        now, running = monotonic(), {}
+        for slot, state in enumerate(self._table.slots):
+            # The second comparison notices a slot that has moved on to its next job during the read.
+            if (job := state.running_job) and (run := state.run) and state.running_job == job:
+                running[slot, job] = run
+        for record in self._take_records():
+            with suppress(ValueError):  # A write may have been cut short.
+                index, number, ended_at, run = record.split(b" ", 3)
+                running.pop((int(index), int(number)), None)
+                yield self._measure(int(index), int(number), run, float(ended_at), now)
+        for (slot, job), run in running.items():
+            part, state = self._measure(slot, job, run, now, now), self._table.slots[slot]
+            state.reported_until, state.reported_job = now - part.age + part.seconds, job
+            yield part
+
+    def _measure(self, slot: int, job: int, run: bytes, until: float, now: float) -> RunPart:
+        """Return the part of a run from its start, or from the time up to which it has been read, to *until*."""
+        started_at, wait, names = run.split(b" ", 2)
+        queue, _, tenant = names.decode(errors="replace").rpartition("\n")
+        state = self._table.slots[slot]
+        is_start = state.reported_job != job
+        since = float(started_at) if is_start else state.reported_until
+        known_wait = float(wait) if float(wait) >= 0 else None
+        seconds = max(0, until - since)
+        return RunPart(queue, tenant or None, seconds, is_start, known_wait, now - since)
+
+    def _take_records(self) -> list[bytes]:
+        """Return the new records of both files, and make the slots append to the other file from now on."""
+        worker = self._table.worker
+        active, idle = self._fds[worker.run_file], self._fds[1 - worker.run_file]
+        # A slot may have chosen this file just before the last switch, and written to it just after.
+        late = _read_from(idle, worker.run_file_offset)
+        os.ftruncate(idle, 0)
+        worker.run_file = 1 - worker.run_file
+        latest = _read_from(active, 0)
+        worker.run_file_offset = len(latest)
+        return (late + latest).split(b"\0")[:-1]
+
+
+def _read_from(fd: int, offset: int) -> bytes:
+    """Return the complete records of a file from an offset on."""
+    data = os.pread(fd, max(0, os.fstat(fd).st_size - offset), offset)
+    return data[: data.rfind(b"\0") + 1]

@@ -1,0 +1,289 @@
+"""What a worker counts as the usage of each tenant, as a snapshot shows it."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from celery_strategies import Backoff, debounce, limit
+from celery_strategies.admin import collect_snapshot, collect_usage_history, connect
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.usage import storage
+from celery_strategies.ipc import runs
+from celery_strategies.sidecar import reporter
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def read(app):
+    """Return the queue in a new snapshot."""
+
+    def read(period=300):
+        with connect(app) as store:
+            return collect_snapshot(app, store, period).queues["jobs"]
+
+    return read
+
+
+@pytest.fixture
+def worker(make_worker, clock):
+    return make_worker(slots=2, strategies_fair_share=True)
+
+
+def get_figures(usage):
+    return round(usage.slot_seconds, 3), usage.starts, usage.failures, round(usage.wait_total, 3)
+
+
+def test_a_running_job_shows_its_start_wait_and_time_and_its_end_adds_only_the_rest(
+    worker, send, clock, read
+):
+    send("a", "jobs", "work", 1, tenant="acme")
+    clock.advance(7)
+    worker.run_for(clock, 3600, interval=600)
+    assert get_figures(read(7200).tenants["acme"].usage) == (3600, 1, 0, 7)
+    assert read().usage.get_mean_slots(read().tenants["acme"].usage) == pytest.approx(1, abs=0.001)
+    clock.advance(2)
+    worker.finish()
+    clock.advance(30)
+    worker.drain()
+    assert get_figures(read().usage_counters.tenants["acme"]) == (3602, 1, 0, 7)
+
+
+def test_a_tenant_is_listed_for_as_long_as_the_period_has_its_usage(worker, send, clock, read):
+    send("a", "jobs", "work", 1, tenant="acme")
+    worker.run_for(clock, 20, interval=10)
+    worker.finish()
+    worker.drain()
+    assert [(each.name, each.running) for each in read().tenants.values()] == [("acme", 0)]
+    clock.advance(3600)
+    assert read().tenants == {}
+    assert get_figures(read(7200).tenants["acme"].usage) == (20, 1, 0, 0)
+
+
+def test_a_queue_without_tenants_has_usage_too(make_worker, send, clock, read):
+    worker = make_worker(strategies_strategy="round_robin")
+    send("a b")
+    clock.advance(3)
+    worker.drain()
+    assert get_figures(read().usage.total) == (0, 2, 0, 6)
+    assert read().tenants == {}
+
+
+def test_the_delay_of_a_countdown_or_a_retry_is_no_wait_and_no_start(worker, send, clock, read):
+    send("a", "jobs", "again", 1, tenant="acme", countdown=60)
+    worker.drain()
+    assert read().usage.total.starts == 0
+    clock.advance(62)
+    worker.drain()
+    clock.advance(1.2)
+    worker.drain()
+    assert get_figures(read().usage.total) == (0, 2, 0, 2 + 1)
+
+
+def test_the_delay_of_a_debounce_or_a_back_off_is_no_wait(app, make_worker, clock, read):
+    attempts = []
+
+    @app.task(name="sync", shared=False)
+    @debounce(10)
+    def sync():
+        attempts.append(None)
+        if len(attempts) == 1:
+            raise Backoff(100)
+
+    worker = make_worker()
+    sync.delay()
+    clock.advance(12)
+    worker.drain()
+    clock.advance(103)
+    worker.drain()
+    assert get_figures(read().usage.total) == (0, 2, 0, 2 + 3)
+
+
+def test_a_throttled_job_waits_and_an_expired_one_never_starts(app, make_worker, send, clock, read):
+    @app.task(name="call", shared=False)
+    @limit(rate="1/m")
+    def call(name):
+        pass
+
+    worker = make_worker(strategies_fair_share=True)
+    send("a b", "jobs", "call", tenant="acme")
+    send("c", tenant="acme", expires=-1)
+    worker.drain()
+    assert read().usage.total.starts == 1
+    clock.advance(61)
+    worker.drain()
+    assert get_figures(read().tenants["acme"].usage) == (0, 2, 0, 61)
+
+
+@pytest.mark.parametrize("sent_at", ["", '"sent_at": "soon", ', '"sent_at": NaN, '])
+def test_the_wait_is_unknown_without_a_valid_time(make_worker, send, redis, read, sent_at):
+    send("a")
+    message = redis.client.rpop("jobs").replace('"properties": {', '"properties": {' + sent_at)
+    redis.client.lpush("jobs", message)
+    make_worker().drain()
+    usage = read().usage.total
+    assert (usage.starts, usage.p50_wait, usage.mean_wait) == (1, None, None)
+
+
+def test_a_dead_workers_usage_stays_and_its_lost_job_fails_for_its_tenant(
+    worker, make_worker, send, clock, read
+):
+    send("a", "jobs", "work", 1, tenant="early")
+    send("b", "jobs", "late", 1, tenant="late")
+    worker.run_for(clock, 5)
+    worker.die()
+    other = make_worker()
+    while not other.busy_slots:
+        other.run_for(clock, 1)
+    other.finish()
+    other.drain()
+    counters = read().usage_counters.tenants
+    assert get_figures(counters["early"]) == (5, 1, 1, 0)
+    assert get_figures(counters["late"]) == (5, 2, 0, 0)
+    assert (
+        counters["late"].wait_buckets.total() == 1
+    )  # The second wait would include the first run.
+
+
+@pytest.mark.parametrize("keep_failed", [True, False])
+def test_failures_agree_with_the_queues_own_count(app, worker, send, read, keep_failed):
+    app.tasks["fail"].keep_failed = keep_failed
+    send("a b", "jobs", "fail", tenant="acme")
+    send("c", "jobs", "fail")
+    send("d", tenant="zed")
+    worker.drain()
+    failures = {name: each.failures for name, each in read().usage.tenants.items()}
+    assert failures == {"acme": 2, None: 1, "zed": 0}
+    assert read().activity.totals.failed == 3
+
+
+def test_a_long_name_is_cut_but_still_belongs_to_its_tenant(worker, send, redis, clock, read):
+    name = "a" + "é" * 300  # Only a producer without this package sends such a name.
+    send("a", "jobs", "fail", tenant="NAME")
+    send("b", "jobs", "work", 1, tenant="NAME")
+    redis.client.lpush(
+        "jobs", *(each.replace("NAME", name) for each in redis.client.rpop("jobs", 2))
+    )
+    worker.run_for(clock, 1)
+    [tenant] = read().tenants.values()
+    assert (tenant.name, *get_figures(tenant.usage)) == (name, 1, 2, 1, 0)
+
+
+def test_a_stopping_worker_reports_its_last_jobs(worker, send, read):
+    send("a", tenant="acme")
+    worker.step()
+    worker.stop()
+    assert read().tenants["acme"].usage.starts == 1
+
+
+@pytest.mark.parametrize("arrives", [True, False], ids=["reply lost", "call lost"])
+def test_a_report_counts_once_if_the_connection_fails(worker, send, read, monkeypatch, arrives):
+    def fail(*arguments):
+        if arrives:
+            storage.send_reports(*arguments)
+        raise ConnectionLost
+
+    usage_reporter, store = reporter.UsageReporter(worker.context), worker.context.store
+    send("a", tenant="acme")
+    worker.step()
+    with monkeypatch.context() as patch:
+        patch.setattr(reporter, "send_reports", fail)
+        with pytest.raises(ConnectionLost):
+            usage_reporter.finish(store)
+    send("b", tenant="acme")
+    worker.step()
+    usage_reporter.finish(store)
+    assert read().usage.total.starts == 2
+
+
+def test_a_job_that_ends_while_the_sidecar_reads_counts_once(
+    worker, send, clock, read, monkeypatch
+):
+    send("a", "jobs", "work", 1, tenant="acme")
+    worker.run_for(clock, 2)
+    read_from = runs._read_from
+
+    def finish_and_read(fd, offset):
+        if worker.busy_slots:
+            clock.advance(1)
+            worker.finish()
+        return read_from(fd, offset)
+
+    monkeypatch.setattr(runs, "_read_from", finish_and_read)
+    worker.run_for(clock, 3)
+    assert get_figures(read().usage.total) == (3, 1, 0, 0)
+
+
+def test_a_run_that_a_slot_writes_to_the_previous_file_is_not_lost(worker, send, read):
+    state = worker.context.table.worker
+    send("a", tenant="acme")
+    worker.drain()
+    send("b", tenant="acme")
+    state.run_file = 1 - state.run_file
+    worker.step()
+    state.run_file = 1 - state.run_file
+    worker.drain()
+    assert read().usage.total.starts == 2
+    assert [os.fstat(fd).st_size for fd in worker.context.config.run_fds] == [0, 0]
+
+
+def test_many_queues_are_reported_in_several_calls(app, make_worker, send, monkeypatch):
+    monkeypatch.setattr(reporter, "BATCH_SIZE", 2)
+    worker = make_worker("a,b,c")
+    for queue in "abc":
+        send("x", queue)
+    worker.drain()
+    with connect(app) as store:
+        queues = collect_snapshot(app, store).queues
+    assert [queues[name].usage.total.starts for name in "abc"] == [1, 1, 1]
+
+
+def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(
+    worker, redis, clock, read, monkeypatch
+):
+    monkeypatch.setattr(reporter, "IDLE_REPORT_INTERVAL", 0)
+    for _ in range(2):
+        clock.advance(3600)
+        redis.client.lpush("jobs", "not a message")
+        worker.drain()
+    assert (read().usage.total.failures, read(7200).usage.total.failures) == (1, 2)
+
+
+def test_the_history_has_every_interval_since_the_first_job(app, worker, send, clock):
+    clock.advance(60 - clock.time() % 60 + 30)
+    with connect(app) as store:
+        assert collect_usage_history(store, "jobs", 300) == []
+        send("a", "jobs", "work", 1, tenant="acme")
+        worker.run_for(clock, 45, interval=3)
+        worker.finish()
+        worker.run_for(clock, 60, interval=60)
+        history = collect_usage_history(store, "jobs", 300)
+        with pytest.raises(ValueError, match="at most 24 h"):
+            collect_usage_history(store, "jobs", 86_401)
+    assert [round(each.seconds) for each in history] == [30, 60, 15]
+    assert [round(each.total.slot_seconds) for each in history] == [30, 15, 0]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet", "asyncio"])
+def test_every_pool_reports_running_and_finished_jobs(app, start_worker, send, read, pool):
+    app.conf.strategies_fair_share = True
+    start_worker(pool=pool)
+    send("a b", tenant="short")
+    wait_until(lambda: read().usage.total.starts == 2)
+    send("c", "jobs", "work", 60, tenant="long")
+    wait_until(lambda: read().usage.total.slot_seconds > 1)
+    usage = read().usage
+    assert [(name, each.starts) for name, each in usage.tenants.items()] == [
+        ("long", 1),
+        ("short", 2),
+    ]
+    assert usage.total.wait_buckets.total() == 3
+
+
+@pytest.mark.slow
+def test_the_run_of_a_killed_child_ends(start_worker, send, read, log):
+    start_worker(strategies_fair_share=True)
+    send("a", "jobs", "die", 2, tenant="acme")
+    wait_until(lambda: read().usage.total.starts == 3)
+    assert log.read() == ["a"] * 3
