@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 from celery import Celery
 
@@ -140,6 +141,7 @@ def _collect_partition(
         task_limits=task_limits,
         tasks=_build_tasks(collector.worker_records, queues.values(), task_limits),
         retention=queries.get_retention(store),
+        tenant_pauses=collector.collect_tenant_pauses(queues.values()),
     )
 
 
@@ -388,6 +390,20 @@ class _Collector:
         limit_ids = sorted(limit_id for limit_id in in_use if limit_id.scope in ("task", "retry"))
         return {limit.id: limit for limit in self._collect_limits(limit_ids)}
 
+    def collect_tenant_pauses(self, queues: Collection[Queue]) -> dict[str, Limit]:
+        """Return the pauses of tenants in all queues, each with the tenant's jobs in these queues."""
+        pauses = {}
+        for name in sorted(str(each.name) for each in self.paused if each.scope == "everywhere"):
+            limit_id = LimitId.for_tenant_pause(name)
+            pauses[name] = replace(
+                self._build_limit(limit_id, self.overrides[limit_id]),
+                backlog=sum(each.tenants[name].backlog for each in queues if name in each.tenants),
+                running_jobs=[
+                    job for each in queues for job in each.running_jobs if job.tenant == name
+                ],
+            )
+        return pauses
+
     def _add_limit_backlogs(self, queue: str, job_lists: list[JobList]) -> None:
         """Count throttled jobs toward their task limit, and other jobs toward their queue and tenant limits."""
         for job_list in job_lists:
@@ -451,7 +467,11 @@ class _Collector:
         # Redis stores the delay as a pause, but no operator can resume it.
         if limit_id.scope == "retry":
             record = LimitRecord(available_at_ms=record.paused_until_ms)
-        is_paused = record.paused_until_ms > self.now_ms
+        everywhere_ms = None
+        if limit_id.scope == "tenant" and limit_id.name is not None:
+            pause = self.overrides.get(LimitId.for_tenant_pause(limit_id.name))
+            everywhere_ms = pause.paused_until_ms if pause else None
+        paused_until_ms = max(record.paused_until_ms, everywhere_ms or 0)
         return Limit(
             id=limit_id,
             name=format_limit_name(limit_id),
@@ -460,7 +480,8 @@ class _Collector:
             interval_ms=record.rule.interval_ms,
             burst=record.rule.burst,
             available_at_ms=record.available_at_ms,
-            paused_until_ms=record.paused_until_ms if is_paused else None,
+            paused_until_ms=paused_until_ms if paused_until_ms > self.now_ms else None,
+            paused_everywhere_until_ms=everywhere_ms,
             is_overridden=record.is_overridden,
             backoff_until_ms=record.backoff_until_ms
             if record.backoff_until_ms > self.now_ms

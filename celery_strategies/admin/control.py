@@ -8,7 +8,7 @@ from functools import cached_property
 
 from celery import Celery
 
-from celery_strategies.admin.collect import collect_snapshot, get_own_priorities
+from celery_strategies.admin.collect import collect_snapshot, get_own_priorities, get_paused_limits
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_percent, format_rate
 from celery_strategies.admin.jobs import Jobs
@@ -16,7 +16,7 @@ from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.broker.models import LimitId, Retention
-from celery_strategies.broker.operations import audit
+from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.routes import validate_override
@@ -130,8 +130,16 @@ class Control:
 
         Returns:
             Whether there was a pause.
+
+        Raises:
+            StrategiesError: The tenant is paused in all queues. Nothing is changed: see `resume_tenant`.
         """
         state = self.get_queue(queue, tenant)
+        if tenant in self.snapshot.tenant_pauses:
+            raise StrategiesError(
+                f"{tenant} is paused in all queues, so it cannot be resumed in {queue} alone. "
+                f"End that pause first, with `resume --tenant {tenant}`"
+            )
         target = state if tenant is None else state.tenants.get(tenant)
         # A partition that once had the queue must not keep a pause, which would apply if the queue returns.
         unreachable = {name for name, each in self.snapshot.partitions.items() if each.error}
@@ -140,6 +148,65 @@ class Control:
             store.resume(queue, tenant)
         self._audit("resume", queue=queue, tenant=tenant)
         return target is not None and target.limit.paused_until_ms is not None
+
+    def pause_tenant(self, tenant: str, until_ms: int = INDEFINITELY) -> None:
+        """Stop starting the jobs of a tenant or group in all queues, also in those that appear later.
+
+        Running jobs continue. The pause is independent of the tenant's pauses in single queues.
+
+        Args:
+            tenant: The tenant name. The tenant need not have any jobs.
+            until_ms: When to resume automatically, as a Unix time in milliseconds.
+
+        Raises:
+            StrategiesError: The name is that of a task, and of no known tenant.
+            ValueError: The tenant name is invalid.
+        """
+        tenant = validate_name(tenant)
+        is_known = any(tenant in queue.tenants for queue in self.snapshot.queues.values())
+        if not is_known and tenant in self._task_names:
+            raise StrategiesError(
+                f"{tenant} is a task, not a tenant. {TASK_HINT.format(task=tenant)}"
+            )
+        self.store.partitions.record()  # For resume_tenant(), in case the mapping changes.
+        for store in self._get_stores():
+            store.pause_tenant(tenant, until_ms)
+        self._audit("pause", tenant=tenant, until_ms=until_ms)
+
+    def resume_tenant(self, tenant: str) -> bool:
+        """End the pause of a tenant in all queues. Its pauses in single queues stay.
+
+        Args:
+            tenant: The tenant name.
+
+        Returns:
+            Whether there was a pause in all queues.
+
+        Raises:
+            ValueError: The tenant name is invalid.
+        """
+        tenant = validate_name(tenant)
+        for store in self._get_stores():
+            store.pause_tenant(tenant, 0)
+        self._audit("resume", tenant=tenant)
+        return tenant in self.snapshot.tenant_pauses
+
+    def find_queues_pausing(self, tenant: str) -> list[str]:
+        """Return the queues in which a tenant has a pause that `resume_tenant` does not end.
+
+        Args:
+            tenant: The tenant name.
+        """
+        return sorted(
+            {
+                limit_id.queue
+                for store in self._get_stores()
+                for limit_id in get_paused_limits(
+                    queries.get_overrides(store), self.snapshot.now_ms
+                )
+                if limit_id.queue and limit_id == LimitId.for_tenant(limit_id.queue, tenant)
+            }
+        )
 
     def pause_task(self, task: str, until_ms: int = INDEFINITELY) -> None:
         """Stop starting the jobs of a task, in all queues. Running jobs continue.

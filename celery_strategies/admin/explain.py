@@ -199,8 +199,10 @@ class _Explainer:
             and (pause := LimitId.for_task_pause(self.job.task)) in self.snapshot.task_limits
         ):
             limits[pause] = self.snapshot.task_limits[pause]
+        if everywhere := self.snapshot.tenant_pauses.get(self._get_tenant() or ""):
+            limits[everywhere.id] = everywhere
         for limit in limits.values():
-            if limit.paused_until_ms:
+            if limit.paused_until_ms and limit.has_own_pause:
                 yield f"{limit.name} is {format_pause(limit.paused_until_ms)}"
 
     def check_lock(self) -> Iterator[str]:
@@ -296,6 +298,10 @@ class _Explainer:
         consumers = self.queue.consumers
         if consumers and all(len(worker.running_jobs) >= worker.slots for worker in consumers):
             yield f"all slots of {_format_names([worker.name for worker in consumers])} are busy"
+
+    def _get_tenant(self) -> str | None:
+        """Return the tenant under which the job is classified, or will be."""
+        return self.job_list.tenant or (self.job.tenant if self.queue.has_tenants else None)
 
     def _get_eligible_subqueues(self, queue: Queue) -> list[JobList]:
         """Return the subqueues from which a fetch could take a job now."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit
@@ -98,6 +98,12 @@ def format_pause(until_ms: int) -> str:
     return f"paused until {format_time(until_ms)}"
 
 
+def format_resumption(was_paused: bool, remaining: Sequence[str] = ()) -> str:
+    """Describe the result of a resume, and the queues in which a tenant has a pause that is *remaining*."""
+    result = "resumed" if was_paused else "was not paused"
+    return f"{result}, but has a separate pause in {', '.join(remaining)}" if remaining else result
+
+
 def format_limit_notes(limit: Limit) -> str:
     """Describe a limit's pause, back-off and costs, if it has any."""
     notes = [
@@ -143,6 +149,8 @@ def format_limit_name(limit_id: LimitId) -> str:
     """Return the name of a task limit or a queue, or ``acme in reports`` for a tenant."""
     if task := limit_id.paused_task:
         return f"task {task}"
+    if limit_id.scope == "everywhere":
+        return f"{limit_id.name} in all queues"
     if limit_id.scope == "retry":
         priority, _, tenant = str(limit_id.name).partition(":")
         return (

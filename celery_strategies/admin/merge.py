@@ -42,6 +42,7 @@ def merge_partitions(partitions: Sequence[Partition]) -> Snapshot:
         queues=dict(sorted(_merge_by_key(queues, _merge_queues).items())),
         task_limits=_merge_by_key((each.task_limits for each in snapshots), _merge_limits),
         tasks=dict(sorted(_merge_by_key((each.tasks for each in snapshots), _merge_tasks).items())),
+        tenant_pauses=_merge_by_key((each.tenant_pauses for each in snapshots), _merge_limits),
         partitions={partition.name: partition for partition in partitions},
     )
 
@@ -109,6 +110,8 @@ def _merge_limits(parts: list[Limit]) -> Limit:
         first,
         concurrency=first.concurrency if first.percent is None else sum(shares),
         paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
+        paused_everywhere_until_ms=max(part.paused_everywhere_until_ms or 0 for part in parts)
+        or None,
         backoff_until_ms=max(part.backoff_until_ms or 0 for part in parts) or None,
         total_cost=sum(costs) if costs else None,
         backlog=sum(part.backlog for part in parts),

@@ -13,6 +13,7 @@ from enum import Enum
 from functools import cached_property
 from typing import NamedTuple
 
+from celery_strategies.broker.models import INDEFINITELY as INDEFINITELY
 from celery_strategies.broker.models import (
     STARVATION_SECONDS,
     DeliveryTag,
@@ -25,8 +26,6 @@ from celery_strategies.broker.stats import Stats as Stats
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 from celery_strategies.errors import StrategiesError, suggest_name
 
-#: The end time of a pause that lasts until it is resumed.
-INDEFINITELY = 9_999_999_999_999
 #: How far back the unused part of a rate counts as demand for more slots.
 UNUSED_RATE_WINDOW_MS = 10_000
 
@@ -195,11 +194,18 @@ class Limit:
     running_jobs: list[RunningJob]
     #: The percentage of the queue's slots from which the concurrency follows, if it is not a fixed number.
     percent: float | None = None
+    #: The end of the tenant's pause in all queues. ``paused_until_ms`` is then at least as late.
+    paused_everywhere_until_ms: int | None = None
 
     @property
     def is_active(self) -> bool:
-        """Whether the limit has a concurrency, a rate or a pause."""
-        return bool(self.concurrency or self.interval_ms or self.paused_until_ms)
+        """Whether the limit has a concurrency, a rate or a pause of its own."""
+        return bool(self.concurrency or self.interval_ms or self.has_own_pause)
+
+    @property
+    def has_own_pause(self) -> bool:
+        """Whether the limit is paused for longer than its tenant is in all queues."""
+        return self.paused_until_ms != self.paused_everywhere_until_ms
 
     def get_capacity(self, now_ms: int) -> float:
         """Return how many more jobs may start now. The result is infinite if nothing restricts them."""
@@ -391,6 +397,8 @@ class Snapshot:
     retention: Retention
     #: Empty on a single server. The default partition is first.
     partitions: dict[str, Partition] = field(default_factory=dict)
+    #: The pauses of tenants in all queues, by tenant.
+    tenant_pauses: dict[str, Limit] = field(default_factory=dict)
 
     @cached_property
     def activity(self) -> Activity:
@@ -511,7 +519,7 @@ class Snapshot:
 
     def get_active_limits(self) -> list[Limit]:
         """Return the task limits in use and the active queue and tenant limits: pauses first, then by backlog."""
-        limits = list(self.task_limits.values())
+        limits = [*self.task_limits.values(), *self.tenant_pauses.values()]
         for queue in self.queues.values():
             candidates = [queue.limit, *(tenant.limit for tenant in queue.tenants.values())]
             limits += [limit for limit in candidates if limit.is_active]
@@ -562,6 +570,7 @@ def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId])
     if paused and (
         LimitId.for_queue(queue) in paused
         or (job_list.tenant is not None and LimitId.for_tenant(queue, job_list.tenant) in paused)
+        or (job_list.tenant is not None and LimitId.for_tenant_pause(job_list.tenant) in paused)
         or (job_list.throttled_by or job_list.blocked_by) in paused
     ):
         return JobState.PAUSED

@@ -18,6 +18,7 @@ TEMPLATES = {
     "running": "running",
     "revoked": "revoked",
     "paused_tasks": "paused_tasks",
+    "paused_tenants": "paused_tenants",
     "problems": "problems",
     "clock": "clock",
     "revision": "revision",
@@ -101,6 +102,7 @@ class Keys:
         self.revoked = self._build("revoked")
         self.subscriptions = self._build("subscriptions")
         self.overrides = self._build("overrides")
+        self.paused_tenants = self._build("paused_tenants")
         self.retention = self._build("retention")
         self.nothing = self._build("nothing")
 

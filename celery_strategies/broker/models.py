@@ -42,8 +42,10 @@ STARVATION_REMEDY = "Start a worker with -Q {queue}, add slots, or use --strateg
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]
 #: What a limit applies to. ``tenants`` is the rule for each tenant of a queue that has no rule of its own.
-#: ``retry`` delays the first job of an ordered sequence.
-LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants", "retry"]
+#: ``retry`` delays the first job of an ordered sequence. ``everywhere`` is the pause of a tenant in all queues.
+LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants", "retry", "everywhere"]
+#: The end time of a pause that lasts until it is resumed.
+INDEFINITELY = 9_999_999_999_999
 
 
 def decode_envelope(raw: bytes) -> Any:
@@ -100,7 +102,7 @@ class LimitId(NamedTuple):
     """Identify a limit. Build one with a ``for_*`` class method."""
 
     scope: LimitScope
-    #: None for a task limit, which spans all queues.
+    #: None for a limit that spans all queues, such as that of a task.
     queue: str | None = None
     #: The name of the task limit or of the tenant.
     name: str | None = None
@@ -131,6 +133,11 @@ class LimitId(NamedTuple):
     def for_tenant(cls, queue: str, tenant: str) -> LimitId:
         """Identify the limit of one tenant or group in a queue."""
         return cls("tenant", queue, tenant)
+
+    @classmethod
+    def for_tenant_pause(cls, tenant: str) -> LimitId:
+        """Identify the pause of a tenant in all queues. Redis keeps it in ``paused_tenants``, not under this id."""
+        return cls("everywhere", name=tenant)
 
     @classmethod
     def for_selection(cls, queue: str, tenant: str | None) -> LimitId:

@@ -533,6 +533,10 @@ class Store:
             if limit.scope == "tenants":
                 self.unblock_tenants(limit.queue)
 
+    def pause_tenant(self, tenant: str, until_ms: float) -> None:
+        """Stop starting a tenant's jobs, in all queues, until a Unix time in milliseconds. 0 ends that pause."""
+        self.run_script("pause_tenant", tenant, until_ms)
+
     def unblock_tenants(self, queue: str) -> None:
         """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
         for _ in self.unblock_tenants_in_batches(queue):

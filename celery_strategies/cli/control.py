@@ -12,7 +12,12 @@ from celery import Celery
 
 from celery_strategies.admin import Control, collect_snapshot, connect
 from celery_strategies.admin.control import validate_weight
-from celery_strategies.admin.formatting import format_count, format_duration, format_pause
+from celery_strategies.admin.formatting import (
+    format_count,
+    format_duration,
+    format_pause,
+    format_resumption,
+)
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.cli.options import (
     CLIContext,
@@ -26,23 +31,27 @@ from celery_strategies.cli.options import (
     tenant_argument,
 )
 from celery_strategies.cli.output import print_json, print_line, show_progress
-from celery_strategies.settings import ALL_TENANTS, parse_limit_rule
+from celery_strategies.settings import ALL_TENANTS, parse_limit_rule, validate_name
 
 
 @contextmanager
 def _open_control(
     app: Celery, queue: str | None = None, tenant: str | None = None
 ) -> Iterator[Control]:
-    """Connect to the broker. Warn if *tenant* has no jobs in *queue*, since its name may be mistyped."""
+    """Connect to the broker. Warn if *tenant* has no jobs in *queue*, or in any, since its name may be mistyped."""
     with connect(app) as store:
         control = Control(app, store, get_actor())
-        if queue is not None and tenant is not None:
-            known = [name for name in control.get_queue(queue, tenant).tenants if name]
+        if tenant is not None:
+            queues = (
+                [control.get_queue(queue, tenant)] if queue else control.snapshot.queues.values()
+            )
+            known = [name for each in queues for name in each.tenants if name]
             if tenant not in known:
                 matches = get_close_matches(tenant, known, n=1)
                 hint = f"; did you mean {matches[0]}?" if matches else ""
                 click.echo(
-                    f"Note: {tenant} has no queued or running jobs in {queue}{hint}", err=True
+                    f"Note: {tenant} has no queued or running jobs in {queue or 'any queue'}{hint}",
+                    err=True,
                 )
         yield control
 
@@ -51,10 +60,16 @@ def _confirm_deletion(description: str) -> None:
     click.confirm(f"Delete {description}? This cannot be undone.", abort=True)
 
 
-def _describe_target(queue: str | None, tenant: str | None, task: str | None) -> str:
-    """Name what a pause applies to. Raise UsageError unless that is either a queue or a task."""
-    if (queue is None) == (task is None):
-        raise click.UsageError("specify either a queue or a task with --task")
+def _describe_target(
+    queue: str | None, tenant: str | None, task: str | None, everywhere: str | None
+) -> str:
+    """Name what a pause applies to. Raise UsageError unless that is one of a queue, a task and a tenant everywhere."""
+    if [queue, task, everywhere].count(None) != 2:
+        raise click.UsageError(
+            "specify either a queue, a task with --task, or a tenant in all queues with --tenant"
+        )
+    if everywhere is not None:
+        return f"tenant {everywhere} in all queues"
     if task is not None:
         return f"task {task}"
     return f"queue {queue}" if tenant is None else f"tenant {tenant} in {queue}"
@@ -68,12 +83,20 @@ def _convert_concurrency(text: str) -> int | str:
 task_option = click.option(
     "--task", metavar="NAME", help="A task in all queues, instead of a queue."
 )
+everywhere_option = click.option(
+    "--tenant",
+    "everywhere",
+    metavar="NAME",
+    type=validate_name,
+    help="A tenant in all queues, instead of a queue.",
+)
 
 
 @click.command(epilog=format_example("pause reports acme --for 10m"))
 @click.argument("queue", required=False)
 @optional_tenant_argument
 @task_option
+@everywhere_option
 @click.option(
     "--for", "seconds", type=Duration(), help="Resume automatically after 30s, 10m, 2h, 1d, etc."
 )
@@ -83,14 +106,17 @@ def pause(
     queue: str | None,
     tenant: str | None,
     task: str | None,
+    everywhere: str | None,
     seconds: float | None,
 ) -> None:
-    """Pause QUEUE, one TENANT in it, or a task. Running jobs continue."""
-    target = _describe_target(queue, tenant, task)
-    with _open_control(context.app, queue, tenant) as control:
+    """Pause QUEUE, one TENANT in it, a tenant in all queues, or a task. Running jobs continue."""
+    target = _describe_target(queue, tenant, task, everywhere)
+    with _open_control(context.app, queue, tenant or everywhere) as control:
         now_ms = control.snapshot.now_ms
         until_ms = INDEFINITELY if seconds is None else now_ms + round(1000 * seconds)
-        if queue is None:
+        if everywhere is not None:
+            control.pause_tenant(everywhere, until_ms)
+        elif queue is None:
             control.pause_task(str(task), until_ms)
         else:
             control.pause(queue, tenant, until_ms)
@@ -101,15 +127,26 @@ def pause(
 @click.argument("queue", required=False)
 @optional_tenant_argument
 @task_option
+@everywhere_option
 @click.pass_obj
-def resume(context: CLIContext, queue: str | None, tenant: str | None, task: str | None) -> None:
-    """Resume QUEUE, one TENANT in it, or a task."""
-    target = _describe_target(queue, tenant, task)
+def resume(
+    context: CLIContext,
+    queue: str | None,
+    tenant: str | None,
+    task: str | None,
+    everywhere: str | None,
+) -> None:
+    """Resume QUEUE, one TENANT in it, a tenant in all queues, or a task."""
+    target, remaining = _describe_target(queue, tenant, task, everywhere), []
     with _open_control(context.app, queue, tenant) as control:
-        was_paused = (
-            control.resume_task(str(task)) if queue is None else control.resume(queue, tenant)
-        )
-    print_line(f"{target} {'resumed' if was_paused else 'was not paused'}")
+        if everywhere is not None:
+            was_paused = control.resume_tenant(everywhere)
+            remaining = control.find_queues_pausing(everywhere)
+        elif queue is None:
+            was_paused = control.resume_task(str(task))
+        else:
+            was_paused = control.resume(queue, tenant)
+    print_line(f"{target} {format_resumption(was_paused, remaining)}")
 
 
 @click.command(epilog=format_example("weight reports acme 3"))

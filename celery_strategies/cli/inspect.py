@@ -93,7 +93,13 @@ def _print_status_json(snapshot: Snapshot) -> None:
         for queue in snapshot.queues.values()
     }
     all_tasks = {task.name: _serialize_task(task) for task in snapshot.tasks.values()}
-    status = {"queues": queues, "tasks": all_tasks, "workers": snapshot.workers}
+    pauses = {name: limit.paused_until_ms for name, limit in snapshot.tenant_pauses.items()}
+    status = {
+        "queues": queues,
+        "tasks": all_tasks,
+        "workers": snapshot.workers,
+        "tenant_pauses": pauses,
+    }
     partitions = {name: _serialize_partition(each) for name, each in snapshot.partitions.items()}
     print_json({**status, "partitions": partitions} if partitions else status)
 
@@ -147,6 +153,14 @@ def _print_queues(snapshot: Snapshot) -> None:
     ]
     figures = ("consumers", "latency", "throughput", "failure rate")
     print_table(("queue", *(state.value for state in JobState), *figures, ""), rows)
+    if snapshot.tenant_pauses:
+        print_line(f"Tenants paused in all queues: {_format_tenants(list(snapshot.tenant_pauses))}")
+
+
+def _format_tenants(names: list[str]) -> str:
+    """Join the first few names, and count the others."""
+    omitted = len(names) - MAX_STATUS_TENANTS
+    return ", ".join(names[:MAX_STATUS_TENANTS]) + (f" and {omitted:,} more" if omitted > 0 else "")
 
 
 def _print_active_tasks(snapshot: Snapshot) -> None:
@@ -189,9 +203,7 @@ def _format_notes(snapshot: Snapshot, queue: Queue) -> str:
     if queue.limit.paused_until_ms:
         notes.append(format_pause(queue.limit.paused_until_ms))
     if paused := _get_paused_tenants(queue):
-        omitted = len(paused) - MAX_STATUS_TENANTS
-        names = ", ".join(paused[:MAX_STATUS_TENANTS])
-        notes.append(f"paused tenants: {names}" + (f" and {omitted:,} more" if omitted > 0 else ""))
+        notes.append(f"paused tenants: {_format_tenants(paused)}")
     if queue.failed_dropped:
         notes.append(f"{format_count(queue.failed_dropped, 'failed job')} dropped")
     if queue.lock_holder:

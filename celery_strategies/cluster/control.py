@@ -1,11 +1,11 @@
-"""Store the revokes and limits of remote control in all partitions, some of which may have no worker to do it."""
+"""Store the changes of remote control in all partitions, some of which may have no worker to do it."""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from celery import Celery
@@ -82,11 +82,27 @@ class ControlStore:
             except ImproperlyConfigured as error:
                 return nok(str(error))
         stores = partitions.get_mapped(limit.queue) if limit.queue else partitions.get_all()
+        return self._change(
+            stores, "limit", lambda store: store.override_limit(limit, rule, self._worker_id)
+        )
+
+    def pause_tenant(self, tenant: str, until_ms: int) -> Mapping[str, object]:
+        """Store a tenant's pause, or with 0 its end, in all partitions, and return the command's reply."""
+        stores = self._partitions.get_all()
+        return self._change(stores, "pause", lambda store: store.pause_tenant(tenant, until_ms))
+
+    def _change(
+        self,
+        stores: Sequence[PartitionStore],
+        subject: str,
+        apply: Callable[[PartitionStore], None],
+    ) -> Mapping[str, object]:
+        """Apply a change in each of some partitions, and return a reply that names those in which it has failed."""
         changed, errors = [], []
         # The worker's own partition goes first, since each one that is down takes a timeout.
-        for store in sorted(stores, key=lambda each: each is not partitions.own):
+        for store in sorted(stores, key=lambda each: each is not self._partitions.own):
             try:
-                store.override_limit(limit, rule, self._worker_id)
+                apply(store)
             except REDIS_ERRORS as error:
                 if store.partition is None:
                     raise
@@ -96,12 +112,14 @@ class ControlStore:
                     if isinstance(error, ConnectFailed | ResponseError)
                     else "may not have"
                 )
-                errors.append(f"the limit {verb} changed in partition {store.partition}: {error}")
+                errors.append(
+                    f"the {subject} {verb} changed in partition {store.partition}: {error}"
+                )
             else:
                 changed.append(store.partition)
         if errors:
             return {**nok("; ".join(errors)), PARTIAL_RESULT: sorted(filter(None, changed))}
-        return ok("the limit has changed")
+        return ok(f"the {subject} has changed")
 
 
 class RevokeCopier:

@@ -1,4 +1,4 @@
-"""Remote control: Celery's own commands, kept in sync with the slots, and the ``limit`` command."""
+"""Remote control: Celery's own commands, kept in sync with the slots, and those for limits and pauses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from celery.worker.control import Panel, control_command, nok
 from kombu import Queue
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
-from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.models import INDEFINITELY, LimitId
+from celery_strategies.broker.operations.queries import get_time_ms
 from celery_strategies.cluster.control import PARTIAL_RESULT, ControlStore
 from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
@@ -34,7 +35,8 @@ from celery_strategies.ipc.control_log import (
 )
 from celery_strategies.pools.base import SlotHandle, SlotPool
 from celery_strategies.publishing.limits import get_rate_limit
-from celery_strategies.settings import parse_limit_rule
+from celery_strategies.settings import parse_limit_rule, validate_name
+from celery_strategies.utils import is_number
 
 logger = get_logger(__name__)
 
@@ -45,6 +47,8 @@ ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that concern jobs or tasks rather than the worker that receives them.
 FLEET_COMMANDS = (
     "limit",
+    "pause_tenant",
+    "resume_tenant",
     "revoke",
     "revoke_by_stamped_headers",
     "terminate",
@@ -74,6 +78,34 @@ def limit(
         return nok("limit: name or queue is required")
     store = _get_control_store(panel["consumer"].pool.context)
     return store.override_limit(panel["app"], limit_id, override)
+
+
+@control_command(args=[("tenant", str), ("seconds", float)], signature="<tenant> [seconds]")
+def pause_tenant(
+    panel: AttributeDict, tenant: object = None, seconds: object = None
+) -> Mapping[str, object]:
+    """Pause a tenant in all queues, for some seconds or until it is resumed."""
+    if seconds is None:
+        return _set_tenant_pause(panel, tenant, INDEFINITELY)
+    if not is_number(seconds) or not seconds > 0:
+        return nok(f"seconds = {seconds!r}: must be a positive number")
+    now_ms = get_time_ms(panel["consumer"].pool.context.store)
+    return _set_tenant_pause(panel, tenant, round(min(INDEFINITELY, now_ms + 1000 * seconds)))
+
+
+@control_command(args=[("tenant", str)], signature="<tenant>")
+def resume_tenant(panel: AttributeDict, tenant: object = None) -> Mapping[str, object]:
+    """End the pause of a tenant in all queues."""
+    return _set_tenant_pause(panel, tenant, 0)
+
+
+def _set_tenant_pause(panel: AttributeDict, tenant: object, until_ms: int) -> Mapping[str, object]:
+    """Store the end of a tenant's pause in all queues, and return the command's reply."""
+    try:
+        name = validate_name(tenant)
+    except ValueError as error:
+        return nok(f"tenant = {tenant!r}: {error}")
+    return _get_control_store(panel["consumer"].pool.context).pause_tenant(name, until_ms)
 
 
 @lru_cache(maxsize=1)

@@ -293,6 +293,9 @@ class Model:
     def has_capacity(self, limit: LimitId) -> bool:
         if max(self.limits[limit].paused_until, self.limits[limit].backoff_until) > self.now:
             return False
+        everywhere = self.limits[LimitId.for_tenant_pause(limit.name or "")]
+        if limit.scope == "tenant" and everywhere.paused_until > self.now:
+            return False
         if not (rule := self.get_rule(limit)):
             return True
         if self._get_next_start(limit, rule) - rule.interval_ms * (rule.burst - 1) > self.now:

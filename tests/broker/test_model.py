@@ -133,6 +133,7 @@ class RandomRun(Simulation):
             self.repeat_calls: 3,
             self.override_limit: 3,
             self.pause_or_resume: 3,
+            self.pause_or_resume_everywhere: 2,
             self.change_options: 2,
             self.report_failure: 2,
             self.retry_dead_letter: 1,
@@ -281,6 +282,15 @@ class RandomRun(Simulation):
             limit.paused_until = self.model.now + self.random.choice(DELAYS_MS)
             self.store.pause(queue, tenant, limit.paused_until)
         self.log("pause", queue, tenant, "until", limit.paused_until)
+
+    def pause_or_resume_everywhere(self) -> None:
+        tenant = self.random.choice(self.tenants) or "unknown"
+        limit = self.model.limits[LimitId.for_tenant_pause(tenant)]
+        resumes = limit.paused_until > self.model.now and self.chance(0.7)
+        limit.paused_until = 0 if resumes else self.model.now + self.random.choice(DELAYS_MS)
+        self.store.loses_next_reply = self.chance(0.2)
+        self.store.pause_tenant(tenant, limit.paused_until)
+        self.log("pause", tenant, "everywhere until", limit.paused_until)
 
     def change_options(self) -> None:
         queue, new = self.draw_queue(), draw_options(self.random)
@@ -480,6 +490,7 @@ class RandomRun(Simulation):
         """Check that nothing remains of jobs, tenants, limits and workers, except keys that expire."""
         execute, keys = self.store.connection.execute, self.store.keys
         self.wait(HOUR_MS)
+        self.store.maintain_queues(self.queues)
         self.stop(self.workers[0])
         for queue in self.model.options:
             for tenant in self.tenants:

@@ -114,6 +114,21 @@ def test_figures_are_totals_and_each_partition_has_its_own(
     assert "partition c has 1 job and no worker" in get_page(app, tmp_path, "/")
 
 
+def test_a_percentage_of_a_spread_queue_is_a_share_of_each_partition(
+    map_queues, store, send, command
+):
+    map_queues(jobs=["a", "b"])
+    send(" ".join("x" * 40), tenant="acme")
+    for name in "ab":
+        register(store(name), name)
+    command("limit jobs --to 50%")
+    for name in "ab":
+        fetched = [store(name).fetch(name, slot, [QueueSpec("jobs")]) for slot in range(2)]
+        assert list(map(bool, fetched)) == [True, False]
+    assert "2 (50%)" in command("limits")
+    assert "spread over" in command("limit jobs --to 50% --rate 1/s", 1)
+
+
 def test_changes_apply_in_every_partition(app, map_queues, store, send, command):
     map_queues(jobs=["a", "b"], reports="c")
     send(" ".join("x" * 40), tenant="acme")
@@ -123,7 +138,7 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
     def fetch():
         return [store(name).fetch(name, 0, [QueueSpec("jobs")]) for name in "ab"]
 
-    for target in ("jobs", "jobs acme"):
+    for target in ("jobs", "jobs acme", "--tenant acme"):
         command(f"pause {target}")
         assert fetch() == [None, None]
         command(f"resume {target}")
@@ -136,7 +151,7 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
     assert "reports" in command("limits")
     assert "only the default partition" in command("rollback reports", 1)
     assert command("purge jobs -f") == "38 jobs deleted\n"
-    assert len(json.loads(command("audit-log --json"))["entries"]) == 8
+    assert len(json.loads(command("audit-log --json"))["entries"]) == 10
 
 
 def partition_tenant(app):

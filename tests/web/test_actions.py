@@ -30,6 +30,31 @@ def test_a_tenant_is_paused_for_a_while_and_resumed(client, app, store, send_for
     assert client.post(resume) == "tenant acme in jobs was not paused"
 
 
+def test_a_tenant_is_paused_in_all_queues_and_resumed(client, send_for_tenants):
+    send_for_tenants({"acme": 2})
+    page = "tenant?queue=jobs&name=acme"
+    client.post(f"control?action=pause&{ACME}")
+    pause = find_action(client, page, "Pause in all queues")
+    assert "Pause tenant acme in all queues?" in client.read(pause)
+    assert client.post(pause) == "tenant acme in all queues is paused indefinitely"
+    assert "tenant acme in all queues is paused indefinitely" in client.read("")
+    assert "acme is paused in all queues" in client.post(f"control?action=resume&{ACME}", 400)
+    [resume] = {
+        find_action(client, each, "Resume in all queues") for each in (page, "tenants", "limits")
+    }
+    assert client.post(resume).endswith("resumed, but has a separate pause in jobs")
+
+
+def test_a_limit_can_be_a_percentage(client, send_for_tenants):
+    send_for_tenants({"acme": 2})
+    assert "limited to concurrency 75%" in client.post(f"control?action=limit&{ACME}", to="75%")
+    assert re.search(r"Concurrency \d+ \(75%\)", client.read("tenant?queue=jobs&name=acme"))
+    assert 'value="75%"' in client.get(find_action(client, "limits", "Limit")).text
+    assert "must be an integer for a task" in client.post(
+        "control?action=limit&task=rated", 400, to="75%"
+    )
+
+
 def test_the_audit_log_has_the_changes_of_all_interfaces(client, command):
     command("pause jobs")
     client.post("control?action=resume&queue=jobs")

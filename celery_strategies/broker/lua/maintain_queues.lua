@@ -68,7 +68,7 @@ local function observe_next_job(queue, priorities)
   return 0
 end
 
-for _, pauses in ipairs({ keys.paused_tasks, keys.overrides }) do
+for _, pauses in ipairs({ keys.paused_tasks, keys.paused_tenants, keys.overrides }) do
   call('ZREMRANGEBYSCORE', pauses, '-inf', clock.now_ms)
 end
 local stalled_ms = {}
@@ -78,7 +78,11 @@ for i = 2, #ARGV, 2 do
     break
   end
   stats.checkpoint(queue)
-  if call('HGET', keys.queues, queue) == '{}' then
+  local options = queues.get_options(queue)
+  if options and options.has_paused_tenants and queues.note_paused_tenants(options) then
+    queues.save_options(queue, options) -- The last pause has expired, so fetches need not check any more.
+  end
+  if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
   end
   call('ZREMRANGEBYSCORE', keys.unique_keys(queue), '-inf', clock.now_ms)

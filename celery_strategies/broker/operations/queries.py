@@ -214,7 +214,11 @@ def get_retention(store: Store) -> Retention:
 def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
     """Return the limits that an operator has overridden or paused. Configured rules are not applied."""
     members = store.scan_items("ZSCAN", store.keys.overrides)
-    return get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
+    records = get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
+    for tenant, until_ms in store.scan_items("ZSCAN", store.keys.paused_tenants):
+        limit_id = LimitId.for_tenant_pause(tenant.decode())
+        records[limit_id] = LimitRecord(paused_until_ms=int(float(until_ms)))
+    return records
 
 
 def count_scheduled(store: Store, queue: str) -> int:

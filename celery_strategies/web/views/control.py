@@ -11,7 +11,7 @@ from typing import NamedTuple
 from flask import Blueprint, Response, request
 
 from celery_strategies.admin import Control, Retention
-from celery_strategies.admin.formatting import format_pause, parse_duration
+from celery_strategies.admin.formatting import format_pause, format_resumption, parse_duration
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import ALL_TENANTS, parse_limit_rule
@@ -23,7 +23,10 @@ blueprint = Blueprint("control", __name__)
 
 
 class Target(NamedTuple):
-    """What an action applies to: a queue, a tenant in it, or a task. For a limit, ``task`` is the limit's name."""
+    """What an action applies to: a queue, a tenant in it or in all queues, or a task.
+
+    For a limit, ``task`` is the limit's name.
+    """
 
     queue: str | None
     tenant: str | None
@@ -35,7 +38,8 @@ class Target(NamedTuple):
             return f"task limit {self.task}" if action == "limit" else f"task {self.task}"
         if self.tenant == ALL_TENANTS and action == "limit":
             return f"each tenant in {self.queue}"
-        return f"tenant {self.tenant} in {self.queue}" if self.tenant else f"queue {self.queue}"
+        queue = self.queue or "all queues"
+        return f"tenant {self.tenant} in {queue}" if self.tenant else f"queue {queue}"
 
 
 @blueprint.get("/control")
@@ -74,6 +78,8 @@ def _parse_request() -> tuple[str, Target]:
         raise ValueError(f"action must be one of {', '.join(ACTIONS)}")
     if "" in target:  # An empty tenant must not select the whole queue.
         raise ValueError("a name must not be empty")
+    if action in ("pause", "resume") and target.tenant and not (target.queue or target.task):
+        return action, target
     if action != "retention" and bool(target.queue) == bool(target.task):
         raise ValueError("either a queue or a task is required")
     return action, target
@@ -88,19 +94,25 @@ def _pause(control: Control, target: Target) -> str:
     until_ms = INDEFINITELY
     if duration := _get_field("duration"):
         until_ms = min(until_ms, control.snapshot.now_ms + round(1000 * parse_duration(duration)))
-    if target.queue is None:
-        control.pause_task(str(target.task), until_ms)
+    if target.task is not None:
+        control.pause_task(target.task, until_ms)
+    elif target.queue is None:
+        control.pause_tenant(str(target.tenant), until_ms)
     else:
         control.pause(target.queue, target.tenant, until_ms)
     return f"{target.describe('pause')} is {format_pause(until_ms)}"
 
 
 def _resume(control: Control, target: Target) -> str:
-    if target.queue is None:
-        was_paused = control.resume_task(str(target.task))
+    remaining = []
+    if target.task is not None:
+        was_paused = control.resume_task(target.task)
+    elif target.queue is None:
+        was_paused = control.resume_tenant(str(target.tenant))
+        remaining = control.find_queues_pausing(str(target.tenant))
     else:
         was_paused = control.resume(target.queue, target.tenant)
-    return f"{target.describe('resume')} {'resumed' if was_paused else 'was not paused'}"
+    return f"{target.describe('resume')} {format_resumption(was_paused, remaining)}"
 
 
 def _set_weight(control: Control, target: Target) -> str:

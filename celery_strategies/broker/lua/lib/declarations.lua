@@ -25,6 +25,7 @@ function declarations.apply(queue, encoded, worker_id)
   local any_limit = options.queue_limit or options.tenant_limits or options.tenant_default_limit
   options.has_limits = previous.has_limits or any_limit and true
   options.tenant_default_override, options.digest = previous.tenant_default_override, digest
+  queues.note_paused_tenants(options)
   options.needs_unblock = queues.has_subqueues(queue) or nil
   -- Even empty options are saved, because jobs may remain in the queue's subqueues.
   queues.save_options(queue, options)

@@ -96,7 +96,7 @@ local function serve_tenant(queue, priority, tenant, finish_time, options)
   local subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
   local _, throttled_by = ids.parse_subqueue(subqueue)
   local limit_ids = { throttled_by }
-  if options.has_limits and tenant ~= ids.NO_TENANT then
+  if queues.has_tenant_limits(options) and tenant ~= ids.NO_TENANT then
     limit_ids[#limit_ids + 1] = ids.tenant_limit(queue, tenant)
   end
   for _, limit_id in ipairs(limit_ids) do

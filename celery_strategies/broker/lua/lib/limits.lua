@@ -83,6 +83,9 @@ function limits.get_state(limit_id, options)
   backoff_until = tonumber(backoff_until) or 0
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
   local resumes_at = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, backoff_until)
+  if tenant and options.has_paused_tenants then
+    resumes_at = math.max(resumes_at, tonumber(call('ZSCORE', keys.paused_tenants, tenant)) or 0)
+  end
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local saturated = concurrency and running.count(limit_id) >= concurrency
   local used_ms = math.max(0, next_start - now + RATE_TOLERANCE_MS)

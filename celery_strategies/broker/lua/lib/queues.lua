@@ -18,9 +18,25 @@ function queues.save_options(queue, options)
   call('HSET', keys.queues, queue, cjson.encode(options))
 end
 
+-- Set `has_paused_tenants` in some options to whether any tenant is paused in all queues. Returns whether that has
+-- changed them, so that the caller must save them.
+function queues.note_paused_tenants(options)
+  local previous = options.has_paused_tenants
+  options.has_paused_tenants = call('EXISTS', keys.paused_tenants) == 1 or nil
+  return options.has_paused_tenants ~= previous
+end
+
 -- Give a plain queue empty options, because a fetch checks subqueues only in queues that have options.
 function queues.enable_subqueues(queue)
-  call('HSETNX', keys.queues, queue, '{}')
+  local options = {}
+  if call('HSETNX', keys.queues, queue, '{}') == 1 and queues.note_paused_tenants(options) then
+    queues.save_options(queue, options)
+  end
+end
+
+-- Return whether a fetch must check the limits and pauses of tenants under these queue options.
+function queues.has_tenant_limits(options)
+  return options.has_limits or options.has_paused_tenants
 end
 
 -- Return whether any priority of a queue has subqueues.
