@@ -12,6 +12,7 @@ from celery import Celery
 from celery_strategies.admin.formatting import format_limit_name
 from celery_strategies.admin.latency import add_latencies
 from celery_strategies.admin.merge import merge_partitions
+from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import (
     Activity,
     JobCounts,
@@ -36,7 +37,7 @@ from celery_strategies.broker.models import (
     QueueSpec,
 )
 from celery_strategies.broker.operations import diagnostics, queries
-from celery_strategies.broker.operations.browse import MessageReader
+from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
 from celery_strategies.broker.operations.queries import (
     JobList,
     LimitRecord,
@@ -437,6 +438,7 @@ class _Collector:
             state = get_queued_state(queue, subqueue, self.paused)
             counts[subqueue.tenant, state] += subqueue.length
         weights = record.weights | record.weight_overrides
+        weights |= self._read_running_weights(queue, options, weights)
         tenants = [
             Tenant(
                 name=name,
@@ -451,6 +453,20 @@ class _Collector:
             for name in names
         ]
         return sorted(tenants, key=lambda tenant: tenant.sort_key)
+
+    def _read_running_weights(
+        self, queue: str, options: QueueOptions, known: Collection[str | None]
+    ) -> dict[str | None, float]:
+        """Return the weights in the latest running jobs of the other tenants. A queue forgets one with its backlog."""
+        if not (header := options.weight_header):
+            return {}
+        jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at_ms)
+        tags = {job.tenant: job.delivery_tag for job in jobs if job.tenant not in known}
+        messages = self.reader.read_reserved(list(tags.values()))
+        summaries = [summarize_message(parse_envelope(message.raw)) for message in messages]
+        return {
+            each.get_tenant(options.tenant_header): each.get_weight(header) for each in summaries
+        }
 
     def _collect_limits(
         self, limit_ids: list[LimitId], options: QueueOptions | None = None

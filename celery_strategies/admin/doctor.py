@@ -12,6 +12,7 @@ from celery import Celery
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
+from celery_strategies.admin.crowding import check_crowding
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration
 from celery_strategies.admin.partitions import check_partition_health, check_partition_placement
@@ -239,7 +240,7 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
 
 
 def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the queues that starve, and those that have failed jobs.
+    """Report the tenants that crowd out others, the queues that starve, and those that have failed jobs.
 
     Args:
         snapshot: A recent snapshot.
@@ -247,6 +248,7 @@ def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
     Yields:
         Each problem found.
     """
+    yield from check_crowding(snapshot)
     for queue in snapshot.queues.values():
         if preferred := snapshot.get_starving_behind(queue):
             message = (

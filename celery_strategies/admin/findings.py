@@ -21,6 +21,7 @@ Check = Literal[
     "fair share",
     "limits",
     "starvation",
+    "crowding",
     "failed jobs",
 ]
 

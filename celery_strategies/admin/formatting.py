@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
@@ -162,6 +163,13 @@ def format_limit_name(limit_id: LimitId) -> str:
 def format_age(time_ms: int | None, now_ms: int) -> str:
     """Format the time that has passed since *time_ms*."""
     return UNKNOWN if time_ms is None else format_duration((now_ms - time_ms) / 1000)
+
+
+def format_command(hint: str, app_option: str | None) -> str:
+    """Add the option ``-A`` to a hint that is a command, so that it can be run as it is."""
+    if app_option and hint.startswith("celery strategies "):
+        return f"celery -A {shlex.quote(app_option)} {hint.removeprefix('celery ')}"
+    return hint
 
 
 def parse_duration(text: str) -> float:

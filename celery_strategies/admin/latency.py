@@ -21,22 +21,24 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_
     fingerprint, next_since_ms = record.next_job or (None, now_ms)
     stalled_seconds, by_tenant = 0.0, defaultdict[str | None, list[Latency | None]](list)
     ages: list[Latency | None] = []
+    is_full = queue.limit.is_full
     for job_list, raw in reader.peek(
-        [each for each in queue.job_lists if _could_run(queue, each, now_ms)]
+        [each for each in queue.job_lists if _lacks_only_a_slot(queue, each, now_ms)]
     ):
         age = _get_age(reader, job_list, raw, now_ms)
-        if fingerprint and get_fingerprint(raw) == fingerprint:
+        if not is_full and fingerprint and get_fingerprint(raw) == fingerprint:
             stalled_seconds = max(0, now_ms - next_since_ms) / 1000
             age = age or Latency(stalled_seconds, is_lower_bound=True)
-        ages.append(age)
+        if not is_full:
+            ages.append(age)
         if job_list.is_subqueue:
             by_tenant[job_list.tenant].append(age)
     if record.first_due_ms is not None and queue.limit.get_capacity(now_ms):
         ages.append(Latency(max(0, now_ms - record.first_due_ms) / 1000))
-    tenants = {
-        name: replace(tenant, latency=get_oldest(by_tenant.get(name, ())))
-        for name, tenant in queue.tenants.items()
-    }
+    tenants = {}
+    for name, tenant in queue.tenants.items():
+        wait = get_oldest(by_tenant.get(name, ()))
+        tenants[name] = replace(tenant, latency=Latency(0) if is_full else wait, slot_wait=wait)
     return replace(
         queue, tenants=tenants, latency=get_oldest(ages), stalled_seconds=stalled_seconds
     )
@@ -52,13 +54,16 @@ def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
     return Latency(max(each.seconds for each in known), is_lower_bound)
 
 
-def _could_run(queue: Queue, job_list: JobList, now_ms: int) -> bool:
-    """Return whether a list's next job waits only for its turn."""
-    limits = [
-        queue.limit,
-        *([queue.tenants[job_list.tenant].limit] if job_list.is_subqueue else ()),
-    ]
-    return not job_list.waits_for and all(limit.get_capacity(now_ms) for limit in limits)
+def _lacks_only_a_slot(queue: Queue, job_list: JobList, now_ms: int) -> bool:
+    """Return whether a list's next job waits only for its turn, or for room in the queue's concurrency limit."""
+    if (
+        job_list.waits_for
+        or max(queue.limit.available_at_ms, queue.limit.paused_until_ms or 0) > now_ms
+    ):
+        return False
+    return not job_list.is_subqueue or bool(
+        queue.tenants[job_list.tenant].limit.get_capacity(now_ms)
+    )
 
 
 def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int) -> Latency | None:

@@ -98,6 +98,7 @@ def _merge_tenants(parts: list[Tenant]) -> Tenant:
         limit=_merge_limits([part.limit for part in parts]),
         latency=get_oldest(part.latency for part in parts),
         usage=Usage.add_up(usages) if usages else None,
+        slot_wait=get_oldest(part.slot_wait for part in parts),
     )
 
 

@@ -11,6 +11,8 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from celery_strategies.broker.constants import (
     DUE_AT_PROPERTY,
+    MAX_WEIGHT,
+    MIN_WEIGHT,
     SENT_AT_HEADER,
     SENT_AT_PROPERTY,
     SEQUENCE_HEADER,
@@ -47,6 +49,13 @@ class MessageSummary(NamedTuple):
         if isinstance(value, str) and "\0" not in value and "\n" not in value:
             return value or None
         return None
+
+    def get_weight(self, header: str) -> float:
+        """Return the weight in a header, as ``read_headers`` does. It is 1 if the header is absent or invalid."""
+        with suppress(KeyError, TypeError, ValueError, OverflowError):
+            if (weight := float(self.headers[header])) > 0:
+                return min(MAX_WEIGHT, max(MIN_WEIGHT, weight))
+        return 1.0
 
 
 def summarize_message(envelope: Envelope) -> MessageSummary:

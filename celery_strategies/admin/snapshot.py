@@ -207,6 +207,11 @@ class Limit:
         """Whether the limit is paused for longer than its tenant is in all queues."""
         return self.paused_until_ms != self.paused_everywhere_until_ms
 
+    @property
+    def is_full(self) -> bool:
+        """Whether as many jobs are running as the concurrency allows."""
+        return self.concurrency is not None and len(self.running_jobs) >= self.concurrency
+
     def get_capacity(self, now_ms: int) -> float:
         """Return how many more jobs may start now. The result is infinite if nothing restricts them."""
         if max(self.available_at_ms, self.paused_until_ms or 0) > now_ms:
@@ -247,6 +252,8 @@ class Tenant:
     latency: Latency | None = None
     #: The tenant's part of ``Queue.usage``. None if it has none, or is not among the heaviest tenants.
     usage: Usage | None = None
+    #: Like ``latency``, but also while other jobs fill the concurrency limit of the queue.
+    slot_wait: Latency | None = None
 
     @property
     def backlog(self) -> int:

@@ -14,7 +14,14 @@ from celery_strategies.admin import (
     run_checks,
     simulate_strategy,
 )
-from celery_strategies.cli.options import CLIContext, format_example, get_actor, json_option
+from celery_strategies.admin.formatting import format_command
+from celery_strategies.cli.options import (
+    CLIContext,
+    format_example,
+    get_actor,
+    get_app_option,
+    json_option,
+)
 from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import load_settings
@@ -39,7 +46,7 @@ def doctor(context: CLIContext, as_json: bool) -> None:
             print_line(
                 f"{'ERROR' if finding.is_error else 'WARN '} {finding.check}: {finding.message}"
             )
-            print_line(f"      -> {finding.hint}")
+            print_line(f"      -> {format_command(finding.hint, get_app_option())}")
         if not findings:
             click.echo("No problems found.")
     if any(finding.is_error for finding in findings):

@@ -37,6 +37,12 @@ def get_actor() -> Actor:
     return Actor.for_current_user("command")
 
 
+def get_app_option() -> str | None:
+    """Return the value of Celery's option ``-A``, if the command was started with one."""
+    value = click.get_current_context().find_root().params.get("app")
+    return value if isinstance(value, str) else None
+
+
 def format_example(arguments: str) -> str:
     """Return a help epilog that shows ``celery strategies`` with *arguments*."""
     # "\b" stops Click from wrapping the paragraph.

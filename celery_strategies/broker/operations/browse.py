@@ -186,6 +186,15 @@ class MessageReader:
             yield [_parse_dead_letter(queue, *entry) for entry in entries]
             start = f"({entries[-1][0].decode()}"
 
+    def read_reserved(self, tags: Sequence[DeliveryTag]) -> Iterator[ReservedMessage]:
+        """Yield the messages of those deliveries that are still reserved."""
+        start = 0
+        while fields := [tag.encode().encode() for tag in tags[start : start + self._batch_size]]:
+            records = self._execute("HMGET", self.store.keys.unacked, *fields)
+            self._adapt(list(filter(None, records)))
+            start += len(fields)
+            yield from filter(None, map(_parse_reserved, zip(fields, records, strict=True)))
+
     def iter_reserved(self) -> Iterator[list[ReservedMessage]]:
         """Yield batches of the reserved messages of all queues, including those of stock workers."""
         cursor, seen = b"0", set[bytes]()

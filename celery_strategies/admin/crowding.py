@@ -1,0 +1,230 @@
+"""Find the tenants that crowd out others. ``doctor`` and the dashboard share this rule. This module does no I/O.
+
+A queue that has no free slot is *contended*. A tenant crowds out others there if all of this is true:
+
+- It holds a quarter or more of the slots that serve the queue. Its jobs in other queues count too, if they run on the
+  same workers. Whether it has a backlog does not matter.
+- That is more than its weighted share among those that hold or wait for these slots, rounded up.
+- Another tenant has waited ``MIN_WAIT_SECONDS`` for a slot, and holds at most half as many for its weight.
+
+For example, Acme holds three of four slots, Bolt holds one, and Bolt's next job has waited five seconds. With equal
+weights, Acme's share is two slots, so it crowds out Bolt. With a weight of 3, it does not.
+"""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from celery_strategies.admin.findings import Finding
+from celery_strategies.admin.formatting import format_count, format_duration, format_rate
+from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot
+from celery_strategies.settings import ALL_TENANTS
+
+#: A shorter wait harms nobody.
+MIN_WAIT_SECONDS = 2
+#: A tenant that holds a smaller part of the slots is not the reason why they are all busy.
+MIN_FRACTION = 0.25
+#: The remedy takes this part of its slots away from a tenant.
+CUT = 0.25
+#: A message names this many of those who wait, and counts the others.
+MAX_NAMED = 3
+
+
+class Waiter(NamedTuple):
+    """A tenant that waits for a slot."""
+
+    #: None stands for the queue's jobs that have no tenant.
+    tenant: str | None
+    queue: str
+    #: The age of its oldest job that lacks only a slot.
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Crowding:
+    """A tenant that holds more than its share of the slots for which others wait."""
+
+    tenant: str
+    #: The queue in which it holds most of them.
+    queue: str
+    #: It holds this many of the ``slots`` that the others could use.
+    held: int
+    slots: int
+    #: The longest wait is first.
+    waiters: list[Waiter]
+    #: The options of ``limit`` that would leave room for them, such as ``{"to": "50%"}``. None if no limit would.
+    limit: dict[str, str] | None
+
+    @property
+    def message(self) -> str:
+        """Who holds how much, and who suffers."""
+        # A tenant that waits in several queues is named once, for its longest wait.
+        parties: dict[_Party, Waiter] = {}
+        for waiter in self.waiters:
+            parties.setdefault(_Party.of(waiter.tenant, waiter.queue), waiter)
+        names = [self._describe(waiter) for waiter in parties.values()]
+        if len(names) > MAX_NAMED:
+            names[MAX_NAMED:] = [format_count(len(names) - MAX_NAMED, "other")]
+        listed = " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+        wait = format_duration(self.waiters[0].seconds)
+        return (
+            f"{self.tenant} holds {self.held:,} of {self.slots:,} slots in {self.queue}, while {listed} "
+            + (f"have waited up to {wait}" if names[1:] else f"has waited {wait}")
+        )
+
+    @property
+    def command(self) -> str | None:
+        """The shell command that sets ``limit``. Tenant names are untrusted, so they are quoted."""
+        # A terminal would show another name than the real one, or obey its control characters.
+        if self.limit is None or not (self.queue + self.tenant).isprintable():
+            return None
+        names = [self.queue, self.tenant]
+        options = [word for name, value in self.limit.items() for word in (f"--{name}", value)]
+        is_like_option = any(name.startswith("-") for name in names)
+        arguments = [*options, "--", *names] if is_like_option else [*names, *options]
+        return shlex.join(["celery", "strategies", "limit", *arguments])
+
+    @property
+    def hint(self) -> str:
+        """The remedy."""
+        return self.command or f"add slots for {self.waiters[0].queue}"
+
+    def _describe(self, waiter: Waiter) -> str:
+        if waiter.tenant is None:
+            return f"queue {waiter.queue}"
+        return waiter.tenant if waiter.queue == self.queue else f"{waiter.tenant} in {waiter.queue}"
+
+
+class _Party(NamedTuple):
+    """Whoever competes for slots: a tenant in all its queues, or else one queue's jobs that have no tenant."""
+
+    tenant: str | None
+    queue: str | None
+
+    @classmethod
+    def of(cls, tenant: str | None, queue: str) -> _Party:
+        return cls(None, queue) if tenant is None else cls(tenant, None)
+
+
+def check_crowding(snapshot: Snapshot) -> Iterator[Finding]:
+    """Warn about each tenant that crowds out others."""
+    for crowding in find_crowding(snapshot):
+        yield Finding("crowding", crowding.message, crowding.hint, is_error=False)
+
+
+def find_crowding(snapshot: Snapshot) -> list[Crowding]:
+    """Return the tenants that crowd out others, by the rule at the top of this module.
+
+    Args:
+        snapshot: A recent snapshot. One is enough: the rule needs no history.
+
+    Returns:
+        One entry for each such tenant. The one that holds the largest part of the slots is first.
+    """
+    # Each partition has its own workers.
+    parts = [each.snapshot for each in snapshot.partitions.values() if each.snapshot] or [snapshot]
+    found = [
+        crowding
+        for part in parts
+        for queue in part.queues.values()
+        for crowding in _find_in_queue(part, queue)
+    ]
+    by_tenant: dict[str, Crowding] = {}
+    for crowding in sorted(found, key=lambda each: (-each.held / each.slots, each.tenant)):
+        first = by_tenant.get(crowding.tenant)
+        waiters = [*crowding.waiters, *(first.waiters if first else ())]
+        waiters.sort(key=lambda waiter: -waiter.seconds)
+        by_tenant[crowding.tenant] = replace(first or crowding, waiters=waiters)
+    # A queue that is spread over several partitions cannot have limits.
+    homes = Counter(name for partition in snapshot.partitions.values() for name in partition.queues)
+    return [
+        replace(each, limit=None) if homes[each.queue] > 1 else each for each in by_tenant.values()
+    ]
+
+
+def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Iterator[Crowding]:
+    """Yield the tenants that crowd out those who wait in one queue."""
+    jobs = _get_contended_jobs(snapshot, queue)
+    waiters = _find_waiters(queue) if jobs else []
+    held = Counter(_Party.of(job.tenant, job.queue) for job in jobs)
+    owners = [(job.tenant, job.queue) for job in jobs] + [each[:2] for each in waiters]
+    weights = {_Party.of(*owner): _get_weight(snapshot, *owner) for owner in owners}
+    total_weight = sum(weights.values())
+    for party, count in held.items():
+        # Rounding first keeps 3.0000000000000004 from becoming 4.
+        share = math.ceil(round(len(jobs) * weights[party] / total_weight, 6))
+        if party.tenant is None or count <= share or count < MIN_FRACTION * len(jobs):
+            continue
+        own = [job for job in jobs if job.tenant == party.tenant]
+        harmed = [
+            waiter
+            for waiter in waiters
+            if waiter.seconds >= MIN_WAIT_SECONDS
+            and 2 * held[other := _Party.of(waiter.tenant, waiter.queue)] / weights[other]
+            <= count / weights[party]
+        ]
+        if harmed and _is_lasting(snapshot, queue, own):
+            [(name, in_queue)] = Counter(job.queue for job in own).most_common(1)
+            limit = _suggest_limit(snapshot.queues[name], party.tenant, in_queue)
+            yield Crowding(party.tenant, name, count, len(jobs), harmed, limit)
+
+
+def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
+    """Return the jobs that occupy all slots that a queue can use, or an empty list if one is free."""
+    if queue.options.single_active and queue.running_jobs:
+        return []  # More slots would not start the next job.
+    if queue.limit.is_full:
+        return queue.running_jobs
+    if any(len(worker.running_jobs) < worker.slots for worker in queue.consumers):
+        return []
+    return [
+        job for each in queue.consumers for job in each.running_jobs if job.queue in snapshot.queues
+    ]
+
+
+def _find_waiters(queue: Queue) -> list[Waiter]:
+    """Return who has a job that lacks only a slot."""
+    if queue.has_tenants:
+        waits = {name: tenant.slot_wait for name, tenant in queue.tenants.items()}
+    else:
+        waits = {None: queue.latency}
+    return [
+        Waiter(name, queue.name, wait.seconds)
+        for name, wait in waits.items()
+        if wait and wait.seconds
+    ]
+
+
+def _get_weight(snapshot: Snapshot, name: str | None, queue: str) -> float:
+    """Return a tenant's weight in a queue."""
+    tenant = snapshot.queues[queue].tenants.get(name)
+    return tenant.weight if tenant else 1
+
+
+def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob]) -> bool:
+    """Return whether a tenant holds its slots for more than a moment.
+
+    Short jobs of two queues that take turns are often split three to one by chance.
+    """
+    longest = (snapshot.now_ms - min(job.started_at_ms for job in jobs)) / 1000
+    return max(longest, contended.stalled_seconds) >= MIN_WAIT_SECONDS
+
+
+def _suggest_limit(queue: Queue, tenant: str, held: int) -> dict[str, str] | None:
+    """Return a limit that frees some of the slots that a tenant holds in a queue, as a percentage of its slots."""
+    target = held - math.ceil(CUT * held)
+    slots = sum(worker.slots for worker in queue.consumers)
+    if not target or tenant == ALL_TENANTS:  # The command would take that name for all tenants.
+        return None
+    is_percent = target < slots <= 100 * target
+    options = {"to": f"{math.ceil(100 * target / slots)}%" if is_percent else str(target)}
+    # The command replaces the tenant's whole rule, so it must repeat the rate.
+    current = queue.tenants[tenant].limit
+    if rate := format_rate(current.interval_ms):
+        options.update(rate=rate, burst=str(current.burst))
+    return options

@@ -1,0 +1,218 @@
+"""Which tenant is named for crowding out others, and when none is."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.admin import Control, collect_snapshot
+from celery_strategies.admin.crowding import find_crowding
+from celery_strategies.admin.merge import merge_partitions
+from celery_strategies.admin.snapshot import INDEFINITELY, Partition
+from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.settings import LimitRule
+
+TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
+
+
+class Fleet:
+    """One worker whose jobs never end."""
+
+    def __init__(self, app, store, send, clock, worker):
+        self.app, self.store, self.send, self.clock, self.worker = app, store, send, clock, worker
+        self.running = []
+
+    def enqueue(self, tenant, count=1, queue="jobs", weight=1):
+        self.send("a " * count, queue, tenant=tenant, weight=weight)
+        while tenant and self.store.classify("test", QueueSpec(queue)):
+            pass
+
+    def run(self, tenant, count, queue="jobs", weight=1):
+        self.enqueue(tenant, count, queue, weight)
+        for _ in range(count):
+            self.running.append(self.worker.fetch(len(self.running)).tag)
+
+    def find(self, after=5):
+        self.clock.advance(after)
+        return find_crowding(collect_snapshot(self.app, self.store))
+
+
+@pytest.fixture
+def make_fleet(app, store, send, clock, fake_worker):
+    app.conf.imports = ["celery_strategies"]  # Records when a job is published.
+
+    def make(slots=4):
+        for queue in ("jobs", "reports"):
+            store.set_queue_options(queue, TENANTS)
+        return Fleet(app, store, send, clock, fake_worker("web1", "jobs reports mail", slots))
+
+    return make
+
+
+@pytest.fixture
+def fleet(make_fleet):
+    return make_fleet()
+
+
+def test_doctor_names_a_tenant_without_a_backlog_and_who_suffers(fleet, clock, command):
+    fleet.run("acme", 3)
+    fleet.run("bolt", 1)
+    fleet.enqueue("bolt")
+    clock.advance(5)
+    assert {
+        "check": "crowding",
+        "message": "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s",
+        "hint": "celery strategies limit jobs acme --to 50%",
+        "is_error": False,
+    } in json.loads(command("doctor --json"))
+
+
+@pytest.mark.parametrize("name", ["acme", "a b'; rm -rf $HOME", "--reset"])
+@pytest.mark.parametrize(("slots", "left"), [(2, 1), (3, 2), (4, 3), (7, 5), (16, 12)])
+def test_the_suggested_command_frees_a_quarter_of_the_slots(make_fleet, command, name, slots, left):
+    fleet = make_fleet(slots)
+    fleet.run(name, slots)
+    fleet.enqueue("bolt")
+    [crowding] = fleet.find()
+    command(shlex.join(shlex.split(crowding.command)[2:]))
+    command("purge jobs bolt --force")
+    fleet.enqueue(name, slots)
+    started = [fleet.worker.fetch(slot, ack=tag) for slot, tag in enumerate(fleet.running)]
+    assert sum(map(bool, started)) == left
+
+
+@pytest.mark.parametrize("name", ["*", "a\rb"])
+def test_no_command_is_suggested_that_would_limit_another_tenant(fleet, name):
+    fleet.run(name, 4)
+    fleet.enqueue("bolt")
+    assert [each.hint for each in fleet.find()] == ["add slots for jobs"]
+
+
+def test_the_suggested_command_keeps_the_rate_of_the_tenant(fleet, app, store):
+    Control(app, store).set_limit("jobs", "acme", LimitRule(None, 600, 5))
+    fleet.run("acme", 4)
+    fleet.enqueue("bolt")
+    assert fleet.find()[0].command.endswith("acme --to 75% --rate 100/m --burst 5")
+
+
+def test_a_lone_tenant_may_fill_every_slot(fleet):
+    fleet.run("acme", 4)
+    fleet.enqueue("acme", 20)
+    assert fleet.find() == []
+
+
+def test_a_short_wait_is_no_harm(fleet):
+    fleet.run("acme", 4)
+    fleet.clock.advance(60)
+    fleet.enqueue("bolt")
+    assert fleet.find(after=1) == []
+    assert fleet.find(after=1)
+
+
+def test_a_tenant_may_hold_its_weighted_share(fleet):
+    fleet.run("acme", 3, weight=3)
+    fleet.run("bolt", 1)
+    fleet.enqueue("bolt", 5)
+    assert fleet.find() == []
+
+
+def test_a_share_is_rounded_up(make_fleet):
+    fleet = make_fleet(3)
+    fleet.run("acme", 2)
+    fleet.run("bolt", 1)
+    fleet.enqueue("bolt", 5)
+    assert fleet.find() == []
+
+
+def test_a_small_part_of_the_slots_crowds_out_nobody(make_fleet):
+    fleet = make_fleet(10)
+    for number in range(5):
+        fleet.run(f"busy{number}", 2)
+    for number in range(9):
+        fleet.enqueue(f"idle{number}")
+    assert fleet.find() == []
+
+
+def test_nobody_is_crowded_out_while_a_slot_is_free(fleet):
+    fleet.run("acme", 3)
+    fleet.enqueue("bolt")
+    assert fleet.find() == []
+
+
+@pytest.mark.parametrize("obstacle", ["limit", "pause", "pause of the queue"])
+def test_waiting_for_a_limit_or_a_pause_is_not_being_crowded_out(fleet, app, store, obstacle):
+    if obstacle == "limit":
+        Control(app, store).set_limit("jobs", "bolt", LimitRule(concurrency=1))
+    fleet.run("acme", 3)
+    fleet.run("bolt", 1)
+    fleet.enqueue("bolt", 5)
+    if obstacle != "limit":
+        store.pause("jobs", "bolt" if obstacle == "pause" else None, INDEFINITELY)
+    assert fleet.find() == []
+
+
+def test_a_tenant_that_fills_the_limit_of_its_queue_is_named(fleet, app, store):
+    Control(app, store).set_limit("jobs", None, LimitRule(concurrency=2))
+    fleet.run("acme", 2)
+    fleet.enqueue("bolt")
+    [crowding] = fleet.find()
+    assert (crowding.held, crowding.slots, crowding.limit) == (2, 2, {"to": "25%"})
+
+
+def test_queues_that_share_workers_are_crowded_too(fleet):
+    fleet.run("acme", 4, "reports")
+    fleet.enqueue("acme", queue="jobs")
+    for tenant, queue in (
+        ("bolt", "jobs"),
+        (None, "mail"),
+        ("coil", "reports"),
+        ("dune", "jobs"),
+        ("bolt", "reports"),
+    ):
+        fleet.clock.advance(1)
+        fleet.enqueue(tenant, queue=queue)
+    [crowding] = fleet.find()
+    assert crowding.message.endswith(
+        "bolt in jobs, queue mail, coil and 1 other have waited up to 9.0 s"
+    )
+    assert crowding.command == "celery strategies limit reports acme --to 75%"
+
+
+def test_a_queue_with_its_own_workers_is_not_crowded_by_another(fleet, fake_worker):
+    fleet.run("acme", 4)
+    fleet.enqueue(None, 2, "alerts")
+    fake_worker("web2", "alerts", slots=1).fetch()
+    assert fleet.find() == []
+
+
+def test_a_single_active_consumer_waits_for_its_own_job(fleet, store):
+    store.set_queue_options("mail", QueueOptions(single_active=True))
+    fleet.run("acme", 3)
+    fleet.run(None, 1, "mail")
+    fleet.enqueue(None, 1, "mail")
+    assert fleet.find() == []
+
+
+def test_short_jobs_count_only_if_the_other_queue_stands_still(fleet, app, store):
+    fleet.enqueue("bolt", queue="reports")
+    fleet.clock.advance(5)
+    fleet.run("acme", 4)
+    snapshot = collect_snapshot(app, store)
+    assert find_crowding(snapshot) == []
+    snapshot.queues["reports"] = replace(snapshot.queues["reports"], stalled_seconds=5)
+    assert [each.tenant for each in find_crowding(snapshot)] == ["acme"]
+
+
+def test_no_limit_is_suggested_for_a_queue_that_is_spread_over_partitions(fleet, app, store):
+    idle = collect_snapshot(app, store)
+    fleet.run("acme", 4)
+    fleet.enqueue("bolt")
+    fleet.clock.advance(5)
+    parts = {"a": idle, "b": collect_snapshot(app, store)}
+    cluster = merge_partitions([Partition(name, None, ("jobs",), parts[name]) for name in parts])
+    assert [(each.held, each.slots, each.command) for each in find_crowding(cluster)] == [
+        (4, 4, None)
+    ]
