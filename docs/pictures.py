@@ -35,7 +35,7 @@ from tests.web.browser import DashboardPage, DashboardServer, start_browser  # n
 
 LONG_NAME = "consolidated-international-shipping-and-logistics-holdings-europe-west"
 #: The tenants, with their shares of the load.
-TENANTS = {"acme": 60, "globex": 12, "initech": 8, "hooli": 6, "stark": 3, LONG_NAME: 3}
+TENANTS = {"globex": 24, "initech": 8, "hooli": 6, "stark": 3, LONG_NAME: 3}
 TENANTS.update({f"customer-{number}": 1 for number in range(101, 131)})
 #: The queue, the share of the load, the mean run time, and the error that some jobs raise.
 TASKS = {
@@ -45,7 +45,7 @@ TASKS = {
         0.3,
         ConnectionError("smtp.example refused the connection"),
     ),
-    "shop.reports.build": ("reports", 25, 1.8, TimeoutError("the query took longer than 30 s")),
+    "shop.reports.build": ("reports", 25, 1, TimeoutError("the query took longer than 30 s")),
     "shop.search.reindex": ("reports", 4, 1, None),
     "shop.alerts.notify": ("alerts", 10, 0.1, None),
     "shop.integrations.accounting.export_monthly_statements_to_ledger": (
@@ -55,6 +55,8 @@ TASKS = {
         KeyError("vat_id"),
     ),
 }
+#: The long jobs of the heavy tenant: how many it publishes at once, after how many other jobs, and their run time.
+HEAVY_JOBS, HEAVY_AFTER, HEAVY_SECONDS = 4, (450, 600, 750), 600
 WORKERS = {"web1@shop": "alerts,emails,reports", "web2@shop": "reports,exports"}
 PAGES = {
     "overview": "",
@@ -72,9 +74,9 @@ PAGES = {
         for name in ("queues", "tenants", "tasks", "workers", "limits", "audit-log", "simulator")
     },
 }
-DOCUMENTED_PAGES = ("overview", "failed-jobs", "job")
+DOCUMENTED_PAGES = ("overview", "tenants", "failed-jobs", "job")
 SIZES = {"": (1280, 760), "-phone": (390, 1300)}
-#: Long enough to fill the charts, and for a queue to starve.
+#: Long enough to fill the charts, and for the heavy tenant to crowd out the others.
 LOAD_SECONDS = 90
 
 
@@ -90,14 +92,21 @@ def make_app(settings: dict[str, object]) -> Celery:
                 raise type(error)(*error.args)
 
         app.task(name=name)(run)
+
+    @app.task(name="shop.reports.export_everything")
+    def export_everything() -> None:
+        time.sleep(HEAVY_SECONDS)
+
     return app
 
 
 def publish(app: Celery, stop: Event) -> None:
-    """Publish waves of jobs, at times more than the workers can run."""
+    """Publish waves of short jobs, while a heavy tenant takes more and more of the slots."""
     rng, order = random.Random(1), 0
-    while not stop.wait(0.02 if order % 700 < 450 else 0.08):
+    while not stop.wait(0.05 if order % 300 < 200 else 0.1):
         order += 1
+        for _ in range(HEAVY_JOBS if order in HEAVY_AFTER else 0):
+            app.send_task("shop.reports.export_everything", headers={"fair_key": "acme"})
         [tenant] = rng.choices(list(TENANTS), list(TENANTS.values()))
         [task] = rng.choices(list(TASKS), [share for _, share, _, _ in TASKS.values()])
         app.tasks[task].apply_async(
@@ -115,7 +124,7 @@ def make_changes(app: Celery) -> None:
         control.pause("reports", "stark", control.snapshot.now_ms + 3_600_000)
         control.pause_task("shop.search.reindex")
         control.set_limit("reports", "hooli", LimitRule(concurrency=1))
-        control.set_weight("reports", "acme", 2)
+        control.set_weight("reports", "globex", 2)
 
 
 def find_job_ids(app: Celery) -> dict[str, str]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from celery_strategies.cli.options import CLIContext, host_option
+from celery_strategies.cli.options import CLIContext, get_app_option, host_option
 from celery_strategies.errors import StrategiesError
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> Non
     default="strategies-web.db",
     show_default=True,
     metavar="FILE",
-    help="SQLite file for the charts.",
+    help="SQLite file for the charts and the usage by tenant.",
 )
 @click.pass_obj
 def web(
@@ -101,6 +101,7 @@ def web(
         read_only=read_only,
         show_arguments=show_arguments,
     )
+    dashboard.config["APP_OPTION"] = get_app_option()
     dashboard.extensions["sampler"].start()
     try:
         # Keep forwarding headers: they are never trusted, but auth.local needs them to detect a proxy.

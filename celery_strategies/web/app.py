@@ -14,6 +14,7 @@ from celery_strategies.web.failures import FailureCache
 from celery_strategies.web.history import History
 from celery_strategies.web.rendering import configure_templates, render
 from celery_strategies.web.sampler import NoSnapshotError, Sampler
+from celery_strategies.web.usage_history import UsageHistory
 from celery_strategies.web.views import BLUEPRINTS
 
 #: Forbid third-party resources, inline scripts and styles, framing and caching. Bootstrap's icons are data URLs.
@@ -60,8 +61,9 @@ def create_app(
         raise ImproperlyConfigured("authenticator must be a function, such as auth.password(...)")
     dashboard = Flask(__name__)
     history = History(history_path)
-    sampler = dashboard.extensions["sampler"] = Sampler(app, history)
-    dashboard.extensions["dashboard"] = Dashboard(app, sampler, history, FailureCache(app))
+    usage = UsageHistory(history)
+    sampler = dashboard.extensions["sampler"] = Sampler(app, history, usage)
+    dashboard.extensions["dashboard"] = Dashboard(app, sampler, history, usage, FailureCache(app))
     configure_templates(dashboard, read_only=read_only, show_arguments=show_arguments)
     dashboard.before_request(lambda: _authorize_request(authenticator, read_only))
     dashboard.after_request(_add_security_headers)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
+from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.formatting import format_age, format_count, format_pause, format_task
 from celery_strategies.admin.partitions import check_partition_health
 from celery_strategies.admin.snapshot import Limit
@@ -28,12 +29,16 @@ class Problem:
     hint: str | None = None
     #: The URL of the dialog that ends a pause.
     resume_url: str | None = None
+    #: The remedy as a shell command, and the URL of the dialog that does the same.
+    command: str | None = None
+    limit_url: str | None = None
 
 
 def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[Problem]:
     """Return the problems, those first that keep jobs from running."""
     return [
         *_check_partitions(snapshot),
+        *_check_crowding(snapshot),
         *_check_queues(snapshot),
         *_check_workers(snapshot),
         *_check_failures(snapshot, failures),
@@ -53,6 +58,22 @@ def _check_partitions(snapshot: Snapshot) -> Iterator[Problem]:
             url,
             finding.hint,
         )
+
+
+def _check_crowding(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report the tenants that crowd out others."""
+    for each in find_crowding(snapshot):
+        url = build_url("tenant", queue=each.queue, name=each.tenant)
+        problem = Problem("crowding", "danger", each.message, url)
+        if each.command and each.limit:
+            target = {"queue": each.queue, "tenant": each.tenant, **each.limit}
+            yield replace(
+                problem,
+                command=each.command,
+                limit_url=build_url("control", action="limit", **target),
+            )
+        else:
+            yield replace(problem, hint=f"To relieve them, {each.hint}")
 
 
 def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:

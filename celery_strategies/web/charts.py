@@ -3,40 +3,71 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-
-from flask import request
+from typing import Literal, NamedTuple
 
 from celery_strategies.web.context import get_dashboard
-from celery_strategies.web.history import PERIODS, Point, Subject
+from celery_strategies.web.history import FINEST, Point, Subject
+from celery_strategies.web.ranges import TimeRange, parse_range
 
-#: A chart begins at its first point, but spans at least this many.
-MIN_POINTS = 12
+
+class Line(NamedTuple):
+    """One series of a chart."""
+
+    label: str
+    #: Names a ``--chart-`` colour of the style sheet.
+    color: str | int
+    #: Areas are stacked.
+    style: Literal["line", "dashed", "dotted", "area"]
+    values: list[float | None]
+
+
+#: How each field of :class:`Point` is drawn.
+LINES = {
+    "throughput": Line("ended", "blue", "line", []),
+    "mean_throughput": Line("mean", "total", "dotted", []),
+    "failed": Line("failed", "red", "dashed", []),
+    "latency": Line("latency", "purple", "line", []),
+    "waiting": Line("waiting", "blue", "line", []),
+    "running": Line("running", "green", "dashed", []),
+}
 
 
 @dataclass(frozen=True)
 class Charts:
     """The points of one subject, from which a page draws its charts."""
 
-    #: A key of ``PERIODS``.
-    period: str
+    range: TimeRange
     points: list[Point]
-    now: int
 
-    def get_data(self, *figures: str) -> dict[str, object]:
-        """Return the JSON data of a chart with one line for each of these fields of :class:`Point`."""
-        times = [point.time for point in self.points]
-        lines = {name: [getattr(point, name) for point in self.points] for name in figures}
-        start = min([self.now - MIN_POINTS * PERIODS[self.period].resolution, *times])
-        return {"range": [start, self.now], "times": times, "lines": list(lines.items())}
+    @property
+    def is_coarse(self) -> bool:
+        """Whether a point covers so much time that the peak of a rate differs from its mean."""
+        return self.range.period.resolution > FINEST
 
-    def has_values(self, figure: str) -> bool:
-        """Return whether a figure is known at any time."""
-        return any(getattr(point, figure) is not None for point in self.points)
+    def get_data(self, unit: str, *figures: str) -> dict[str, object] | None:
+        """Return a chart with one line for each of these fields of :class:`Point`, unless the first is unknown."""
+        lines = [
+            LINES[name]._replace(values=[getattr(point, name) for point in self.points])
+            for name in figures
+        ]
+        return build_chart(self.range, unit, [point.time for point in self.points], lines)
 
 
-def load_charts(subject: Subject, now_ms: int) -> Charts:
-    """Read a subject's history for the period in the URL."""
-    period, now = request.args.get("period") or next(iter(PERIODS)), now_ms // 1000
-    if period not in PERIODS:
-        raise ValueError(f"period must be one of {', '.join(PERIODS)}")
-    return Charts(period, get_dashboard().history.get_points(subject, PERIODS[period], now), now)
+def build_chart(
+    time_range: TimeRange, unit: str, times: list[int], lines: list[Line]
+) -> dict[str, object] | None:
+    """Return the JSON data of a chart, or None if its first line has no value. *unit* is a key of ``FORMATS``."""
+    if all(value is None for value in lines[0].values):
+        return None
+    data = [line._asdict() for line in lines]
+    return {"range": time_range.get_axis(times), "unit": unit, "times": times, "lines": data}
+
+
+def load_charts(subject: Subject, now_ms: int, default_period: str = "10 min") -> Charts:
+    """Read a subject's history for the time range in the URL."""
+    history, now = get_dashboard().history, now_ms // 1000
+    time_range = parse_range(now, default_period, history.get_first_time(now))
+    points = history.get_points(subject, time_range.period, now)
+    return Charts(
+        time_range, [each for each in points if time_range.start <= each.time < time_range.end]
+    )

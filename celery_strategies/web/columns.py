@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState
 from celery_strategies.admin.snapshot import Latency, Limit, Queue, Task, Tenant, Worker
+from celery_strategies.web.sharing import TenantRow
 from celery_strategies.web.tables import Column
 
 DEFINITIONS = {
@@ -29,9 +30,27 @@ DEFINITIONS = {
     "heartbeat": "The time since the worker last renewed its lease.",
     "fair share": "How many of the queue's running jobs the tenant's weight and demand entitle it to.",
     "weight": "A tenant with weight 3 gets three times the share of a tenant with weight 1.",
+    "slot time": "For how long the tenant's jobs have occupied slots. Two slots for an hour are 2 h.",
+    "share": "The tenant's part of all slot time in the range.",
+    "starts": "Attempts that have started in the range.",
+    "failures": "Jobs that have failed in the range, after their last attempt.",
+    "wait p50": "Half of the attempts in the range started within this time, from their publication or their ETA.",
+    "wait p95": "95 % of the attempts in the range started within this time.",
+    "wait": "The age of the tenant's oldest job that lacks only a slot.",
     "concurrency": "The largest number of jobs that may run at once.",
     "rate": "How often a job may start.",
     "age": "The time since the job has failed, else started, else was published.",
+}
+#: The unit of each figure that is a plain number. Durations, rates and percentages are formatted with theirs.
+UNITS = {
+    **dict.fromkeys((*(state.value for state in JobState), "backlog", "concurrency"), "job"),
+    "throughput": "attempt",
+    "starts": "attempt",
+    "failures": "job",
+    "fair share": "slot",
+    "consumers": "worker",
+    "merged calls": "call",
+    "back-offs": "attempt",
 }
 
 
@@ -59,6 +78,21 @@ TENANT_COLUMNS: list[Column[tuple[Queue, Tenant]]] = [
     Column("latency", lambda row: _get_seconds(row[1].latency)),
     Column("weight", lambda row: row[1].weight),
     Column("concurrency", lambda row: row[1].limit.concurrency),
+]
+USAGE_COLUMNS: list[Column[TenantRow]] = [
+    Column("tenant", lambda row: row.name, is_text=True),
+    Column("queue", lambda row: row.queue, is_text=True),
+    Column("slot time", lambda row: row.usage and row.usage.slot_seconds),
+    Column("share", lambda row: row.share),
+    Column("starts", lambda row: row.usage and row.usage.starts),
+    Column("failures", lambda row: row.usage and row.usage.failures),
+    Column("wait p50", lambda row: row.usage and row.usage.p50_wait),
+    Column("wait p95", lambda row: row.usage and row.usage.p95_wait),
+    *(
+        Column(state, methodcaller("count", state))
+        for state in ("running", "waiting", "throttled", "paused")
+    ),
+    Column("wait", lambda row: _get_seconds(row.wait)),
 ]
 TASK_COLUMNS: list[Column[Task]] = [
     Column("task", lambda task: task.name, is_text=True),

@@ -14,6 +14,7 @@ from celery_strategies.admin import Actor, Control, Jobs, Snapshot, connect
 from celery_strategies.web.failures import FailureCache
 from celery_strategies.web.history import History
 from celery_strategies.web.sampler import Sampler
+from celery_strategies.web.usage_history import UsageHistory
 
 #: Seconds for which the reply to a change waits for a snapshot that shows the change.
 REFRESH_TIMEOUT = 3
@@ -26,6 +27,7 @@ class Dashboard:
     app: Celery
     sampler: Sampler
     history: History
+    usage: UsageHistory
     failures: FailureCache
     #: A search by id may read every message, so only one runs at a time.
     search_lock: Lock = field(default_factory=Lock)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import NamedTuple
@@ -26,17 +27,34 @@ PERIODS = {
     "10 min": Period(600, 5),
     "2 h": Period(7200, 60),
     "24 h": Period(86_400, 600),
+    "7 days": Period(7 * 86_400, 3600),
     "30 days": Period(30 * 86_400, 10_800),
 }
+FINEST = min(period.resolution for period in PERIODS.values())
 CLEANUP_INTERVAL_SECONDS = 60
+#: Each point in time keeps the series of this many tenants, however many have been sampled in it.
+MAX_TENANTS = 100
 
+# A new figure gets a new table. A file then works with the previous version too, as it must after a rollback.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS points (
     resolution INTEGER, subject TEXT, time INTEGER, follows_gap INTEGER,
     count INTEGER, waiting REAL, running REAL, latency_count INTEGER, latency REAL,
     seconds REAL, attempts REAL, failed REAL,
     PRIMARY KEY (resolution, subject, time)
-) WITHOUT ROWID
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS peaks (
+    resolution INTEGER, subject TEXT, time INTEGER,
+    waiting REAL DEFAULT 0, running REAL DEFAULT 0, latency REAL DEFAULT 0,
+    throughput REAL DEFAULT 0, failed REAL DEFAULT 0, slots INTEGER,
+    PRIMARY KEY (resolution, subject, time)
+) WITHOUT ROWID;
+"""
+# Older files lack the period of 7 days. It begins with the points of the next coarser one.
+FILL_WEEK = """
+INSERT OR IGNORE INTO points
+SELECT 3600, subject, time, follows_gap, count, waiting, running, latency_count, latency, seconds, attempts, failed
+FROM points WHERE resolution = 10800 AND NOT EXISTS (SELECT 1 FROM points WHERE resolution = 3600)
 """
 # Each sample is summed into one point per period, so no roll-up job is needed.
 UPSERT_POINT = """
@@ -50,16 +68,54 @@ ON CONFLICT DO UPDATE SET
     latency_count = latency_count + excluded.latency_count, latency = latency + excluded.latency,
     seconds = seconds + excluded.seconds, attempts = attempts + excluded.attempts, failed = failed + excluded.failed
 """
-# In SQLite, a division by zero gives NULL, which is how an unknown value is returned.
+UPSERT_PEAKS = """
+INSERT INTO peaks (resolution, subject, time, waiting, running, latency, slots)
+VALUES (:resolution, :subject, :time, ifnull(:waiting, 0), ifnull(:running, 0), ifnull(:latency, 0), :slots)
+ON CONFLICT DO UPDATE SET
+    waiting = max(waiting, excluded.waiting), running = max(running, excluded.running),
+    latency = max(latency, excluded.latency), slots = max(slots, excluded.slots)
+"""
+# The peak of a rate is that of the finest points that are complete. The rate of a single sample would be mostly noise.
+UPSERT_PEAK_RATES = """
+INSERT INTO peaks (resolution, subject, time, throughput, failed)
+SELECT :resolution, subject, time - time % :resolution, attempts / seconds, failed / seconds
+FROM points WHERE resolution = :finest AND time >= :since AND time < :until AND seconds > 0
+ON CONFLICT DO UPDATE SET throughput = max(throughput, excluded.throughput), failed = max(failed, excluded.failed)
+"""
+TRIM_TENANTS = """
+DELETE FROM points WHERE (resolution, subject, time) IN (
+    SELECT resolution, subject, time FROM (
+        SELECT resolution, subject, time,
+            row_number() OVER (PARTITION BY resolution, time ORDER BY running DESC, waiting DESC) AS rank
+        FROM points WHERE time + resolution >= ? AND json_extract(subject, '$[1]') IS NOT NULL
+    ) WHERE rank > ?
+)
+"""
+DELETE_UNUSED_PEAKS = """
+DELETE FROM peaks WHERE NOT EXISTS (
+    SELECT 1 FROM points WHERE (resolution, subject, time) = (peaks.resolution, peaks.subject, peaks.time)
+)
+"""
+# In SQLite, a division by zero gives NULL, which is how an unknown value is returned. max() passes it on.
+# Where no peak was recorded, the average stands in for it.
 SELECT_POINTS = """
-SELECT follows_gap, time, waiting / count, running / count, latency / latency_count,
-    attempts / seconds, failed / seconds
-FROM points WHERE resolution = ? AND subject = ? AND time > ? ORDER BY time
+SELECT follows_gap, time,
+    max(points.waiting / count, ifnull(peaks.waiting, 0)),
+    max(points.running / count, ifnull(peaks.running, 0)),
+    max(points.latency / latency_count, ifnull(peaks.latency, 0)),
+    max(attempts / seconds, ifnull(peaks.throughput, 0)),
+    max(points.failed / seconds, ifnull(peaks.failed, 0)),
+    attempts / seconds, slots
+FROM points LEFT JOIN peaks USING (resolution, subject, time)
+WHERE resolution = ? AND subject = ? AND time > ? ORDER BY time
 """
 
 
 class Subject(NamedTuple):
-    """What a time series measures: a queue, a tenant of a queue, a task, or without any name the whole broker."""
+    """What a time series measures: a queue, a tenant of a queue, a task, or without any name the whole broker.
+
+    An empty tenant stands for the jobs of a queue that have none.
+    """
 
     queue: str | None = None
     tenant: str | None = None
@@ -78,18 +134,22 @@ class Sample(NamedTuple):
     failed: int = 0
     #: Whether the subject was not measured just before.
     follows_gap: bool = False
+    #: The slots of the workers that serve the broker or a queue.
+    slots: int | None = None
 
 
 class Point(NamedTuple):
-    """The averages of the samples from ``time`` on. None means unknown, which a chart draws as a gap."""
+    """The peaks of the samples from ``time`` on. None means unknown, which a chart draws as a gap."""
 
     time: int
     waiting: float | None = None
     running: float | None = None
     latency: float | None = None
-    #: Per second, as is ``failed``.
+    #: Per second, as are the next two.
     throughput: float | None = None
     failed: float | None = None
+    mean_throughput: float | None = None
+    slots: int | None = None
 
 
 class History:
@@ -104,16 +164,23 @@ class History:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self._next_cleanup = 0
+        self._last_cleanup = 0
+        #: The peaks include the rates of the finest points before this time.
+        self._rates_until = 0
+        self.create_tables(SCHEMA + FILL_WEEK)
+
+    def create_tables(self, script: str) -> None:
+        """Run an SQL script that sets up the file. Raise StrategiesError if that fails."""
         try:
-            with self._open_transaction() as database:
+            with self.open_transaction() as database:
                 database.execute("PRAGMA journal_mode = WAL")
-                database.execute(SCHEMA)
+                database.executescript(script)
         except sqlite3.Error as error:
-            raise StrategiesError(f"cannot open the history file {path}: {error}") from None
+            raise StrategiesError(f"cannot open the history file {self.path}: {error}") from None
 
     @contextmanager
-    def _open_transaction(self) -> Iterator[sqlite3.Connection]:
+    def open_transaction(self) -> Iterator[sqlite3.Connection]:
+        """Connect for a ``with`` block, whose changes are committed together."""
         with closing(sqlite3.connect(self.path, timeout=10)) as database, database:
             # Losing a few seconds of history in a crash is acceptable.
             database.execute("PRAGMA synchronous = OFF")
@@ -131,19 +198,67 @@ class History:
             for subject, sample in samples.items()
             for _, resolution in PERIODS.values()
         ]
-        with self._open_transaction() as database:
+        with self.open_transaction() as database:
             database.executemany(UPSERT_POINT, rows)
-            if now >= self._next_cleanup:
-                self._next_cleanup = now + CLEANUP_INTERVAL_SECONDS
+            database.executemany(UPSERT_PEAKS, rows)
+            self._add_peak_rates(database, now - now % FINEST)
+            if now >= self._last_cleanup + CLEANUP_INTERVAL_SECONDS:
+                expired = [(resolution, now - seconds) for seconds, resolution in PERIODS.values()]
                 database.executemany(
-                    "DELETE FROM points WHERE resolution = ? AND time < ?",
-                    [(resolution, now - seconds) for seconds, resolution in PERIODS.values()],
+                    "DELETE FROM points WHERE resolution = ? AND time < ?", expired
                 )
+                database.execute(TRIM_TENANTS, (self._last_cleanup, MAX_TENANTS))
+                database.execute(DELETE_UNUSED_PEAKS)
+                self._last_cleanup = now
+
+    def _add_peak_rates(self, database: sqlite3.Connection, until: int) -> None:
+        """Let the peaks include the finest points that have been completed since the last call."""
+        if until != self._rates_until:
+            times = {"finest": FINEST, "since": self._rates_until, "until": until}
+            rows = [{**times, "resolution": resolution} for _, resolution in PERIODS.values()]
+            database.executemany(UPSERT_PEAK_RATES, rows)
+            self._rates_until = until
+
+    def get_first_time(self, now: int) -> int | None:
+        """Return a time before which nothing was recorded, as late a one as the points tell."""
+        first = None
+        with self.open_transaction() as database:
+            for seconds, resolution in reversed(PERIODS.values()):
+                # An old point means that this period may have lost still older ones.
+                if first is None or first > now - seconds:
+                    query = "SELECT min(time) FROM points WHERE resolution = ? AND subject = ?"
+                    [(time,)] = database.execute(query, (resolution, json.dumps(Subject())))
+                    first = first if time is None else time
+        return first
+
+    def get_mean_running(
+        self, queue: str | None
+    ) -> dict[int, tuple[float, dict[str | None, float]]]:
+        """Return for each of the finest points how many jobs ran on average: in total, and for each sampled tenant.
+
+        Args:
+            queue: Count only the jobs of this queue.
+        """
+        query = "SELECT subject, time, count, running FROM points WHERE resolution = ? AND (running OR subject = ?)"
+        whole, totals = Subject(queue), {}
+        sums = defaultdict[int, Counter[str | None]](Counter)
+        with self.open_transaction() as database:
+            for text, time, count, running in database.execute(query, (FINEST, json.dumps(whole))):
+                subject = Subject(*json.loads(text))
+                if subject == whole:
+                    totals[time] = running, count
+                elif subject.tenant is not None and queue in (None, subject.queue):
+                    sums[time][subject.tenant or None] += running
+        # A tenant is sampled only while it has jobs, so its own count of samples would be too low.
+        return {
+            time: (running / count, {name: each / count for name, each in sums[time].items()})
+            for time, (running, count) in totals.items()
+        }
 
     def get_points(self, subject: Subject, period: Period, now: int) -> list[Point]:
         """Return a subject's points up to *now*, with an empty point wherever it was not measured."""
         points: list[Point] = []
-        with self._open_transaction() as database:
+        with self.open_transaction() as database:
             parameters = (period.resolution, json.dumps(subject), now - period.seconds)
             for follows_gap, time, *values in database.execute(SELECT_POINTS, parameters):
                 if follows_gap and points and time > points[-1].time + period.resolution:

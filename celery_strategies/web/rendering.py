@@ -11,7 +11,7 @@ from markupsafe import Markup
 
 from celery_strategies.admin import FetchStep, JobState, formatting
 from celery_strategies.errors import truncate_line
-from celery_strategies.web.columns import DEFINITIONS
+from celery_strategies.web.columns import DEFINITIONS, UNITS
 from celery_strategies.web.history import PERIODS
 from celery_strategies.web.samples import MAX_SAMPLED
 from celery_strategies.web.tables import PAGE_SIZE
@@ -40,6 +40,7 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
         PAGE_SIZE=PAGE_SIZE,
         PERIODS=PERIODS,
         STATES=[state.value for state in JobState],
+        UNITS=UNITS,
         UNKNOWN=formatting.UNKNOWN,
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import sqlite3
 import time
 from threading import Condition, Event, Thread
@@ -10,11 +11,13 @@ from celery import Celery
 
 from celery_strategies.admin import Snapshot, collect_snapshot, connect
 from celery_strategies.admin.connection import REPLY_TIMEOUT
+from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.formatting import format_duration, format_time
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.web.history import History
 from celery_strategies.web.samples import SampleBuilder
+from celery_strategies.web.usage_history import UsageHistory
 
 #: Seconds to sleep per CPU second that a poll took, which bounds the load on large installations.
 IDLE_TO_CPU_RATIO = 5
@@ -32,9 +35,10 @@ class NoSnapshotError(StrategiesError):
 class Sampler:
     """Keeps the latest snapshot. The thread starts on first use, so forking WSGI servers work too."""
 
-    def __init__(self, app: Celery, history: History) -> None:
+    def __init__(self, app: Celery, history: History, usage: UsageHistory) -> None:
         self.app = app
         self.history = history
+        self.usage = usage
         self._snapshot: Snapshot | None = None
         #: When the poll of the snapshot began, by the monotonic clock.
         self._polled_at = 0.0
@@ -114,10 +118,14 @@ class Sampler:
         snapshot = collect_snapshot(self.app, store)
         try:
             self.history.add_samples(snapshot.now_ms // 1000, builder.build(snapshot))
+            if any(queue.has_tenants for queue in snapshot.queues.values()):
+                self.usage.add_snapshot(snapshot, find_crowding(snapshot))
             self._history_error = None
         except sqlite3.Error as error:
             self._history_error = f"The history cannot be written: {error}."
         with self._updated:
             self._snapshot, self._polled_at, self._error = snapshot, polled_at, None
             self._updated.notify_all()
-        return max(MIN_INTERVAL_SECONDS, IDLE_TO_CPU_RATIO * (time.thread_time() - cpu_start))
+        interval = max(MIN_INTERVAL_SECONDS, IDLE_TO_CPU_RATIO * (time.thread_time() - cpu_start))
+        # Polls at a fixed interval could always miss the short jobs that are published once a second.
+        return interval * random.uniform(0.5, 1.5)

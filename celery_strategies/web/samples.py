@@ -8,9 +8,10 @@ from typing import NamedTuple
 from celery_strategies.admin import Snapshot
 from celery_strategies.admin.latency import get_oldest
 from celery_strategies.admin.snapshot import Activity, Latency
+from celery_strategies.broker.usage.models import shorten_name
 from celery_strategies.web.history import Sample, Subject
 
-#: The history records only this many tenants, and this many tasks: the busiest ones.
+#: The history records only the busiest tenants and tasks: this many by their jobs, slots and throughput.
 MAX_SAMPLED = 50
 #: Snapshots that are further apart than this have a gap between them, as after the machine was suspended.
 MAX_INTERVAL_SECONDS = 120
@@ -23,6 +24,7 @@ class _Reading(NamedTuple):
     running: int | None = None
     latency: Latency | None = None
     activity: Activity | None = None
+    slots: int | None = None
 
 
 class SampleBuilder:
@@ -42,9 +44,9 @@ class SampleBuilder:
         is_comparable = 0 <= seconds <= MAX_INTERVAL_SECONDS and partitions == self._partitions
         previous, self._partitions = self._readings if is_comparable else {}, partitions
         readings, samples = _read(snapshot), {}
-        for subject, (waiting, running, latency, activity) in readings.items():
+        for subject, (waiting, running, latency, activity, slots) in readings.items():
             age = latency.seconds if latency and latency.is_known else None
-            sample = Sample(waiting, running, age, follows_gap=subject not in previous)
+            sample = Sample(waiting, running, age, follows_gap=subject not in previous, slots=slots)
             # A queue that appears brings its old counts into the totals of the broker and of tasks.
             if subject in previous and (subject.queue or self._queues == snapshot.queues.keys()):
                 sample = _add_difference(sample, previous[subject].activity, activity, seconds)
@@ -75,17 +77,25 @@ def _read(snapshot: Snapshot) -> dict[Subject, _Reading]:
             sum(queue.counts.running for queue in queues),
             get_oldest(queue.latency for queue in queues),
             snapshot.activity,
+            sum(worker.slots for worker in snapshot.workers if worker.is_alive),
         )
     }
     for queue in queues:
         readings[Subject(queue.name)] = _Reading(
-            queue.counts.waiting, queue.counts.running, queue.latency, queue.activity
+            queue.counts.waiting,
+            queue.counts.running,
+            queue.latency,
+            queue.activity,
+            sum(worker.slots for worker in (*queue.consumers, *queue.standby)),
         )
-    tenants = (pair for pair in snapshot.find_tenants() if pair[1].name is not None)
-    for queue, tenant in nlargest(
-        MAX_SAMPLED, tenants, key=lambda pair: pair[1].backlog + pair[1].running
+        if untenanted := sum(job.tenant is None for job in queue.running_jobs):
+            readings[Subject(queue.name, "")] = _Reading(0, untenanted)
+    tenants = [pair for pair in snapshot.find_tenants() if pair[1].name is not None]
+    for queue, tenant in (
+        *nlargest(MAX_SAMPLED, tenants, key=lambda pair: pair[1].backlog + pair[1].running),
+        *nlargest(MAX_SAMPLED, tenants, key=lambda pair: pair[1].running),
     ):
-        readings[Subject(queue.name, tenant.name)] = _Reading(
+        readings[Subject(queue.name, shorten_name(tenant.name))] = _Reading(
             tenant.waiting, tenant.running, tenant.latency
         )
     for task in nlargest(

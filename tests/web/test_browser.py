@@ -6,7 +6,10 @@ from urllib.parse import quote
 
 from celery_strategies.admin import Jobs
 from celery_strategies.admin.snapshot import INDEFINITELY
+from celery_strategies.broker.models import QueueSpec
 from tests.support.waiting import wait_until
+
+READ_LEGEND = "return document.querySelector('#plot-slots .u-legend')?.textContent ?? ''"
 
 
 def test_a_refresh_keeps_the_focus_typed_text_and_an_open_dialog(page, store, send):
@@ -99,12 +102,24 @@ def test_the_overview_draws_its_charts_and_fits_on_one_screen(page, store, send,
     assert page.browser.execute_script("return document.documentElement.scrollHeight") <= 900
 
 
+def test_a_range_is_entered_in_the_time_zone_of_the_browser(page):
+    page.browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Tokyo"})
+    try:
+        page.open("tenants?from=2020-01-01T21:00Z&to=2020-01-02T03:00Z")
+        assert page.browser.find_element("name", "from").get_property("value") == "2020-01-02T06:00"
+        page.browser.execute_script("range.elements.to.value = '2020-01-02T09:30'")
+        page.click("Show")
+        wait_until(lambda: page.browser.current_url.endswith("21%3A00Z&to=2020-01-02T00%3A30Z"))
+    finally:
+        page.browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": ""})
+
+
 def test_names_cannot_inject_html(page, app, send_for_tenants, fail_next, fake_worker):
     evil = "\"'><script>hacked=1</script><img src=x onerror=hacked=1>/../?&#"
     app.send_task(evil, queue=evil, task_id=evil)
     fail_next(evil, evil, evil)
-    send_for_tenants({evil: 2}, evil)
-    fake_worker(evil).fetch()
+    send_for_tenants({evil: 3}, evil)
+    fake_worker(evil).store.fetch(evil, 0, [QueueSpec(evil)])
     name = quote(evil, safe="")
     for path in (
         *("", "queues", "tenants", "workers", "jobs", "failures", f"job?id={name}"),
@@ -113,6 +128,7 @@ def test_names_cannot_inject_html(page, app, send_for_tenants, fail_next, fake_w
         page.open(path)
         page.wait_for_text("<script>hacked=1</script><img src=x")
         assert page.browser.find_elements("css selector", "body script, img[onerror]") == []
+    wait_until(lambda: evil in page.browser.execute_script(READ_LEGEND))
     page.click("Purge")
     page.click("Delete")
     page.wait_for_text("2 jobs deleted")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
 from celery_strategies.admin import collect_snapshot
 from celery_strategies.admin.snapshot import Activity, Stats
-from celery_strategies.web.history import PERIODS, History, Point, Sample, Subject
+from celery_strategies.web.history import MAX_TENANTS, PERIODS, History, Point, Sample, Subject
 from celery_strategies.web.samples import SampleBuilder
 
 START = 1_000_000_020
@@ -77,3 +79,46 @@ def test_unused_fair_share_goes_to_other_tenants(app, store, send, make_worker):
         "heavy": 6,
         "light": 2,
     }
+
+
+@pytest.mark.parametrize("period", PERIODS.values(), ids=PERIODS)
+def test_every_period_keeps_the_peaks(history, period):
+    for seconds in range(30):
+        calm = Sample(1, 1, 2.0, seconds=1, attempts=1)
+        sample = calm._replace(attempts=40, failed=10) if 10 <= seconds < 15 else calm
+        if seconds == 12:
+            sample = sample._replace(waiting=500, running=8, latency=178.0)
+        history.add_samples(START + seconds, {JOBS: sample})
+    _, *columns, means, _ = zip(*history.get_points(JOBS, period, START + 30), strict=True)
+    assert [max(column) for column in columns] == [500, 8, 178, 40, 10]
+    assert sum(means) / len(means) == 7.5
+
+
+def test_a_file_without_peaks_shows_its_averages_and_is_continued(history):
+    history.add_samples(START, {JOBS: Sample(2, 1, 10.0)})
+    history.add_samples(START + 1, {JOBS: Sample(4, 1, 20.0)})
+    with closing(sqlite3.connect(history.path)) as database:
+        database.execute("DROP TABLE peaks")
+    reopened = History(history.path)
+    reopened.add_samples(START + 60, {JOBS: Sample(9, 1, 30.0)})
+    points = reopened.get_points(JOBS, PERIODS["2 h"], START + 60)
+    assert points == [Point(START, 3, 1, 15), Point(START + 60, 9, 1, 30)]
+
+
+def test_a_file_without_the_period_of_a_week_gets_it_from_that_of_a_month(history):
+    history.add_samples(START, {JOBS: Sample(2, 1, 10.0)})
+    with history.open_transaction() as database:
+        database.execute("DELETE FROM points WHERE resolution = 3600")
+    points = History(history.path).get_points(JOBS, PERIODS["7 days"], START)
+    assert [point.latency for point in points] == [10]
+
+
+def test_tenants_that_come_and_go_do_not_fill_the_file(history):
+    for second in range(61):
+        samples = {Subject("jobs", f"{second}-{number}"): Sample(1, 0) for number in range(50)}
+        history.add_samples(START + second, {**samples, Subject("jobs", "acme"): Sample(0, 3)})
+    with history.open_transaction() as database:
+        for table in ("points", "peaks"):
+            counts = database.execute(f"SELECT count(*) FROM {table} GROUP BY resolution, time")
+            assert max(counts) == (MAX_TENANTS,)
+    assert len(history.get_points(Subject("jobs", "acme"), PERIODS["10 min"], START)) == 13

@@ -28,7 +28,7 @@ def get_names(rows: list[str]) -> list[str]:
 def test_unknown_figures_are_not_shown_as_zero(client, redis):
     redis.client.lpush("jobs", "{}")
     text = client.read()
-    assert re.search("Waiting 1 .* Latency - .* Throughput - .* Failure rate - ", text)
+    assert re.search("Waiting 1 job .* Latency - .* Throughput - .* Failure rate - ", text)
     assert "Not measured in this period" in text
 
 
@@ -38,6 +38,25 @@ def test_waiting_is_the_figure_of_the_status_command(client, store, send_for_ten
     assert json.loads(command("status --json"))["queues"]["jobs"]["waiting"] == 3
     assert "Waiting 3 " in client.read()
     assert client.read_rows("queues")[0].startswith("jobs no consumer 3 0 0 2 0 0 ")
+
+
+def test_the_overview_shows_every_state_with_its_unit(client, store, send_for_tenants, fake_worker):
+    send_for_tenants({"acme": 4})
+    web1, limit = fake_worker(), TaskLimit("api", LimitRule(concurrency=1))
+    assert [web1.acquire(web1.fetch(slot), limit) for slot in range(2)] == [True, False]
+    send_for_tenants({"bolt": 3})
+    store.pause("jobs", "bolt", INDEFINITELY)
+    figures = re.findall(r"(\w+) (\d+ jobs?) ", client.read())[:6]
+    assert dict(figures) == {
+        "Waiting": "2 jobs",
+        "Throttled": "1 job",
+        "Paused": "3 jobs",
+        "Scheduled": "0 jobs",
+        "Running": "1 job",
+        "Failed": "0 jobs",
+    }
+    assert client.read_rows("")[-1].startswith("jobs 6 1 ")
+    assert "Waiting jobs Scheduled jobs" in client.read("queues")
 
 
 def test_tasks_show_throughput_failure_rate_and_run_time(client, send, make_worker):
@@ -113,8 +132,9 @@ def test_the_page_of_a_queue_lists_only_its_tenants(client, send_for_tenants):
 def test_tables_sort_filter_and_page_with_paused_rows_first(client, store, send_for_tenants):
     send_for_tenants({f"t{number}": 1 for number in range(59)} | {"whale": 3})
     store.pause("jobs", "idle", INDEFINITELY)
-    assert get_names(client.read_rows("tenants"))[:2] == ["idle", "whale"]
-    assert get_names(client.read_rows("tenants?sort=-tenant"))[:3] == ["idle", "whale", "t9"]
+    assert get_names(client.read_rows("queue?name=jobs"))[:2] == ["idle", "whale"]
+    rows = client.read_rows("queue?name=jobs&tenants_sort=-tenant")
+    assert get_names(rows)[:3] == ["idle", "whale", "t9"]
     assert re.search("1.50 of 61.* Next", client.read("tenants"))
     assert get_names(client.read_rows("tenants?sort=waiting&offset=50"))[10:] == ["whale"]
     assert "of 61" in client.read("tenants?offset=5000")
@@ -125,7 +145,7 @@ def test_tables_sort_filter_and_page_with_paused_rows_first(client, store, send_
     ("path", "table"),
     [
         ("queues", columns.QUEUE_COLUMNS),
-        ("tenants", columns.TENANT_COLUMNS),
+        ("tenants", columns.USAGE_COLUMNS),
         ("tasks", columns.TASK_COLUMNS),
         ("workers", columns.WORKER_COLUMNS),
         ("limits", columns.LIMIT_COLUMNS),
@@ -257,6 +277,10 @@ def test_malformed_messages_break_no_page(client, redis, fail_next):
         ("jobs?older_than=soon", 400, "not a duration"),
         ("jobs?offset=-1", 400, "offset must be a whole number"),
         ("?period=forever", 400, "period must be one of"),
+        ("tenants?from=last night", 400, "from must be a time such as"),
+        ("tenants?from=2999-01-01T00:00", 400, "from must be in the past"),
+        ("tenants?to=2020-01-01T00:00", 400, "to needs from"),
+        ("tenant?queue=gone&name=acme", 404, "There is no queue gone"),
         ("simulator?alerts=1000000", 400, "at most 12 jobs"),
     ],
 )

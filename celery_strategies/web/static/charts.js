@@ -1,7 +1,6 @@
 // Draw each element with a data-chart attribute (see charts.py) with uPlot. A null value is a gap in the line.
 
 const HEIGHT = 150;
-const COLORS = { throughput: "#2f81f7", failed: "#e5534b", latency: "#a371f7", waiting: "#2f81f7", running: "#2da44e" };
 const plots = new Map();
 
 const formatNumber = (value) => value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
@@ -11,17 +10,17 @@ function formatSeconds(seconds) {
   return `${formatNumber(seconds / length)} ${unit}`;
 }
 
+const formatCount = (noun) => (value) => `${formatNumber(Math.round(100 * value) / 100)} ${noun}${value === 1 ? "" : "s"}`;
+const FORMATS = { seconds: formatSeconds, rate: (value) => `${formatNumber(value)}/s`, jobs: formatCount("job"), slots: formatCount("slot") };
+
+const formatDay = (time) => new Date(time * 1000).toLocaleDateString(undefined, { day: "numeric", month: "short" });
+
 function formatTime(time, step) {
-  const date = new Date(time * 1000);
-  if (step >= 86400) return date.toLocaleDateString(undefined, { day: "numeric", month: "short" });
-  return date.toLocaleTimeString(undefined, { hourCycle: "h23", timeStyle: step < 60 ? "medium" : "short" });
+  if (step >= 86400) return formatDay(time);
+  return new Date(time * 1000).toLocaleTimeString(undefined, { hourCycle: "h23", timeStyle: step < 60 ? "medium" : "short" });
 }
 
-/** The legend shows the values under the pointer, or else the latest ones. */
-const buildLegendFormatter = (format) => (plot, value, series, index) => {
-  const shown = index == null ? plot.data[series].at(-1) : value;
-  return shown == null ? "-" : format(shown);
-};
+export const formatMoment = (time) => `${formatDay(time) === formatDay(Date.now() / 1000) ? "" : `${formatDay(time)} `}${formatTime(time, 1)}`;
 
 /** Return the indexes of the values between two gaps, which a line would not show. */
 function findIsolatedPoints(plot, series) {
@@ -29,56 +28,85 @@ function findIsolatedPoints(plot, series) {
   return [...values.keys()].filter((index) => values[index] != null && values[index - 1] == null && values[index + 1] == null);
 }
 
-function createPlot(element, names) {
-  const readColor = (name) => () => getComputedStyle(element).getPropertyValue(name);
-  const format = names[0] === "latency" ? formatSeconds : formatNumber;
+/** Return the values to draw. An area lies on top of the one before it. */
+function stack(lines) {
+  let top = [];
+  return lines.map(({ style, values }) => {
+    if (style !== "area") return values;
+    top = values.map((value, index) => (value == null ? null : value + (top[index] ?? 0)));
+    return top;
+  });
+}
+
+/** `chart.data` is replaced by each refresh. */
+function createPlot(element, chart) {
+  const { lines, unit } = chart.data;
+  const readColor = (name, alpha = "") => () => getComputedStyle(element).getPropertyValue(name).trim() + alpha;
+  const format = FORMATS[unit];
+  // The legend shows the values under the pointer, or else the latest ones.
+  const buildLegend = (getValues, formatValue) => (plot, value, series, index) => {
+    const shown = getValues().at(index ?? -1);
+    return shown == null ? "-" : formatValue(shown);
+  };
   const axis = {
     stroke: readColor("--bs-secondary-color"),
     grid: { stroke: readColor("--bs-border-color-translucent"), width: 1 },
     ticks: { show: false },
     font: "11px system-ui",
   };
+  const isStacked = lines[0].style === "area";
+  const isCount = unit === "jobs" || unit === "slots";
   const options = {
     width: element.clientWidth,
     height: HEIGHT,
     padding: [10, 24, 0, 0],
-    cursor: { y: false, drag: { x: false } },
+    cursor: { y: false, drag: { x: false }, points: isStacked ? { show: false } : {} },
     scales: { y: { range: (_, low, high) => [0, 1.1 * (high || 1)] } },
     axes: [
       { ...axis, size: 24, space: 90, values: (_, ticks, index, space, step) => ticks.map((time) => formatTime(time, step)) },
-      { ...axis, size: 56, values: (_, ticks) => ticks.map(format) },
+      { ...axis, size: 68, space: 24, values: (_, ticks) => ticks.map((tick) => (isCount && tick % 1 ? "" : format(tick))) },
     ],
+    bands: lines.flatMap(({ style }, index) => (style === "area" && index ? [{ series: [index + 1, index] }] : [])),
     series: [
-      { label: "time", value: buildLegendFormatter((time) => formatTime(time, 1)) },
-      ...names.map((name, index) => ({
-        label: name,
-        stroke: COLORS[name],
-        fill: `${COLORS[name]}1f`,
-        dash: index ? [6, 3] : [], // Lines differ in more than their colour.
-        width: 2,
+      { label: "time", value: buildLegend(() => chart.data.times, formatMoment) },
+      ...lines.map(({ label, color, style }, index) => ({
+        label,
+        stroke: readColor(`--chart-${color}`),
+        fill: { area: readColor(`--chart-${color}`, "e6"), line: isStacked ? undefined : readColor(`--chart-${color}`, "1f") }[style],
+        dash: { dashed: [6, 3], dotted: [2, 3] }[style], // Lines differ in more than their colour.
+        width: style === "area" ? 0.01 : isStacked ? 1.5 : 2,
+        ...(isStacked && { paths: uPlot.paths.stepped({ align: 1 }) }),
         points: { show: false, filter: findIsolatedPoints },
-        value: buildLegendFormatter(format),
+        value: buildLegend(() => chart.data.lines[index].values, format),
       })),
     ],
+    legend: { markers: { dash: (_, series) => ({ dashed: "dashed", dotted: "dotted" })[lines[series - 1].style] ?? "solid" } },
   };
-  return new uPlot(options, [[], ...names.map(() => [])], element);
+  return new uPlot(options, [[], ...lines.map(() => [])], element);
 }
 
 /** Draw the charts that are new, update the others, and release those that a refresh has removed. */
 export function drawCharts() {
-  for (const [element, plot] of plots) {
+  for (const [element, { plot }] of plots) {
     if (element.isConnected) continue;
     plot.destroy();
     plots.delete(element);
   }
   for (const element of document.querySelectorAll("[data-chart]")) {
-    const { range, times, lines } = JSON.parse(element.dataset.chart);
-    if (!plots.has(element)) plots.set(element, createPlot(element, lines.map(([name]) => name)));
-    const plot = plots.get(element);
+    const data = JSON.parse(element.dataset.chart);
+    if (!plots.has(element)) plots.set(element, {});
+    const chart = Object.assign(plots.get(element), { data });
+    // The heaviest tenants change, and uPlot cannot rename a series.
+    const legend = JSON.stringify(data.lines.map(({ label, color }) => [label, color]));
+    if (legend !== chart.legend) {
+      chart.plot?.destroy();
+      Object.assign(chart, { legend, plot: createPlot(element, chart) });
+    }
+    const { plot } = chart;
     plot.batch(() => {
       plot.setSize({ width: element.clientWidth, height: HEIGHT });
-      plot.setData([times, ...lines.map(([, values]) => values)]);
-      plot.setScale("x", { min: range[0], max: range[1] });
+      plot.setData([data.times, ...stack(data.lines)]);
+      plot.setScale("x", { min: data.range[0], max: data.range[1] });
     });
   }
 }

@@ -1,5 +1,5 @@
 // The behaviour that htmx's attributes cannot express: when to refresh, the dialog, and the selection of jobs.
-import { drawCharts } from "./charts.js";
+import { drawCharts, formatMoment } from "./charts.js";
 
 const MIN_REFRESH_MS = 2000;
 // A page that is slow to render refreshes less often, which bounds the load on the server.
@@ -11,6 +11,10 @@ const getJobBoxes = () => [...document.querySelectorAll("#job-rows input")];
 const countSelected = () => getJobBoxes().filter((box) => box.checked).length;
 // Only a rendered template may be swapped in, and not the error page of a proxy.
 const isRendered = (xhr) => xhr.getResponseHeader("X-Strategies") !== null;
+
+function showLocalTimes() {
+  for (const time of document.querySelectorAll("time[data-time]")) time.textContent = formatMoment(time.dataset.time);
+}
 
 // Refreshing. Idiomorph changes only what differs, which keeps the focus and the scroll positions.
 
@@ -39,6 +43,7 @@ Idiomorph.defaults.callbacks.beforeNodeMorphed = (current, next) => {
 byId("refresher")?.addEventListener("htmx:afterRequest", ({ detail }) => {
   byId("offline").hidden = isRendered(detail.xhr);
   drawCharts();
+  showLocalTimes();
   // A request that got no answer says nothing about the cost of the page.
   scheduleRefresh(isRendered(detail.xhr) ? performance.now() - refreshStart : 0);
 });
@@ -107,8 +112,17 @@ document.addEventListener("submit", (event) => {
   if (form.hasAttribute("hx-post")) return;
   event.preventDefault();
   const fields = [...new FormData(form)].filter(([, value]) => value !== "");
+  // The server's time zone may not be that of the browser.
+  for (const field of fields) {
+    if (form.elements[field[0]].type === "datetime-local") field[1] = `${new Date(field[1]).toISOString().slice(0, 16)}Z`;
+  }
   location.assign(`${form.getAttribute("action") ?? ""}?${new URLSearchParams(fields)}`);
 });
+
+for (const input of document.querySelectorAll("input[data-time]")) {
+  const date = new Date(1000 * input.dataset.time);
+  input.value = new Date(date - 60000 * date.getTimezoneOffset()).toISOString().slice(0, 16);
+}
 
 // Links to a job used to have the form #job=ID.
 if (location.hash.startsWith("#job=")) location.replace(`job?id=${location.hash.slice("#job=".length)}`);
@@ -116,4 +130,5 @@ if (location.hash.startsWith("#job=")) location.replace(`job?id=${location.hash.
 const [navigation] = performance.getEntriesByType("navigation");
 scheduleRefresh(navigation ? navigation.responseStart - navigation.requestStart : 0);
 drawCharts();
+showLocalTimes();
 addEventListener("resize", drawCharts);

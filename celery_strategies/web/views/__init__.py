@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
-from celery_strategies.web.views import control, job_actions, jobs, simulator, status
+from celery_strategies.web.views import control, job_actions, jobs, simulator, status, tenants
 
-BLUEPRINTS = tuple(module.blueprint for module in (status, jobs, job_actions, control, simulator))
+BLUEPRINTS = tuple(
+    module.blueprint for module in (status, tenants, jobs, job_actions, control, simulator)
+)

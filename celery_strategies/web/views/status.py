@@ -8,14 +8,16 @@ from dataclasses import replace
 from flask import Blueprint, Response, abort, request
 
 from celery_strategies.admin import JobState, Snapshot
+from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.latency import get_oldest
-from celery_strategies.admin.snapshot import Queue, Task, Tenant
+from celery_strategies.admin.snapshot import Queue, Task
 from celery_strategies.web import columns
 from celery_strategies.web.attention import find_problems
 from celery_strategies.web.charts import load_charts
 from celery_strategies.web.context import get_dashboard, get_snapshot
-from celery_strategies.web.history import Subject
+from celery_strategies.web.history import PERIODS, Subject
 from celery_strategies.web.rendering import render
+from celery_strategies.web.sharing import Sharing
 from celery_strategies.web.tables import Table, build_table
 
 blueprint = Blueprint("status", __name__)
@@ -23,21 +25,28 @@ blueprint = Blueprint("status", __name__)
 
 @blueprint.get("/")
 def overview() -> Response:
-    """Show the key figures, the charts, and what needs attention."""
+    """Show the key figures, who uses the slots, the charts, and what needs attention."""
     snapshot = get_snapshot()
     queues = snapshot.queues.values()
     failures = get_dashboard().failures.get(snapshot)
     workers = [worker for worker in snapshot.workers if worker.is_alive]
+    # Groups are not customers, and each runs only one job at a time.
+    has_tenants = any(queue.has_tenants and not queue.options.ordered for queue in queues)
+    sharing = Sharing(snapshot, "10 min") if has_tenants else None
+    now, crowding = snapshot.now_ms // 1000, find_crowding(snapshot)
+    incidents = get_dashboard().usage.get_incidents(now - PERIODS["24 h"].seconds, now + 1)
     return render(
         "overview.html",
+        sharing=sharing,
+        crowding=crowding,
+        incident=max(incidents, key=lambda each: each.last, default=None),
         counts={state.value: sum(queue.counts[state] for queue in queues) for state in JobState},
         latency=get_oldest(queue.latency for queue in queues),
         workers=workers,
-        busy_slots=sum(len(worker.running_jobs) for worker in workers),
-        charts=load_charts(Subject(), snapshot.now_ms),
+        charts=sharing.charts if sharing else load_charts(Subject(), snapshot.now_ms),
         problems=find_problems(snapshot, failures.get_groups() if failures else []),
         queues=sorted(
-            queues, key=lambda queue: (not queue.limit.paused_until_ms, -queue.counts.waiting)
+            queues, key=lambda queue: (not queue.limit.paused_until_ms, -queue.counts.backlog)
         ),
     )
 
@@ -66,27 +75,14 @@ def show_queue() -> Response:
         "queue.html",
         queue=queue,
         charts=load_charts(Subject(queue.name), snapshot.now_ms),
-        tenants=_build_tenant_table(snapshot, queue.name, "tenants_"),
+        tenants=build_table(
+            snapshot.find_tenants(queue.name),
+            columns.TENANT_COLUMNS,
+            is_paused=lambda row: row[1].limit.paused_until_ms,
+            prefix="tenants_",
+        ),
         tasks=_build_task_table(tasks, "tasks_"),
     )
-
-
-@blueprint.get("/tenants")
-def list_tenants() -> Response:
-    """List the tenants of all queues, or of ``queue``."""
-    snapshot, name = get_snapshot(), request.args.get("queue") or None
-    queues = [queue for queue in snapshot.select_queues(name) if queue.has_tenants]
-    return render("tenants.html", table=_build_tenant_table(snapshot, name), queues=queues)
-
-
-@blueprint.get("/tenant")
-def show_tenant() -> Response:
-    """Show one tenant of a queue. The snapshot lacks a tenant without jobs, which can be paused all the same."""
-    snapshot, name = get_snapshot(), request.args["name"]
-    queue = _get_queue(snapshot, request.args["queue"])
-    charts = load_charts(Subject(queue.name, name), snapshot.now_ms)
-    tenant = queue.tenants.get(name)
-    return render("tenant.html", queue=queue, name=name, tenant=tenant, charts=charts)
 
 
 @blueprint.get("/tasks")
@@ -146,18 +142,6 @@ def list_failures() -> Response:
 def _get_queue(snapshot: Snapshot, name: str) -> Queue:
     """Return a queue, or abort with 404."""
     return snapshot.queues.get(name) or abort(404, f"There is no queue {name}.")
-
-
-def _build_tenant_table(
-    snapshot: Snapshot, queue: str | None, prefix: str = ""
-) -> Table[tuple[Queue, Tenant]]:
-    """Return a table of tenants, by default the busiest first."""
-    return build_table(
-        snapshot.find_tenants(queue),
-        columns.TENANT_COLUMNS,
-        is_paused=lambda row: row[1].limit.paused_until_ms,
-        prefix=prefix,
-    )
 
 
 def _build_task_table(tasks: Iterable[Task], prefix: str = "") -> Table[Task]:

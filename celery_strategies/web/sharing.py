@@ -1,0 +1,273 @@
+"""Who has used the slots in a time range, and who has waited: the chart of slots, and the rows of tenants."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import cached_property
+from heapq import nlargest
+from itertools import dropwhile, zip_longest
+from typing import NamedTuple
+
+from celery_strategies.admin import Snapshot
+from celery_strategies.admin.latency import get_oldest
+from celery_strategies.admin.snapshot import Latency, Tenant
+from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
+from celery_strategies.web.charts import Charts, Line, build_chart, load_charts
+from celery_strategies.web.context import get_dashboard
+from celery_strategies.web.history import FINEST, Subject
+from celery_strategies.web.usage_history import Interval, add_up_queues
+
+#: The chart names this many tenants, in as many of the style sheet's colours.
+MAX_AREAS, COLORS = 5, 10
+#: The overview lists this many tenants: half of them for their slots, and the others for their waits.
+MAX_LISTED = 6
+#: Workers report their usage a second or two late, so a shorter interval would be drawn as a dip.
+MIN_STEP_SECONDS = 15
+
+
+@dataclass(frozen=True)
+class TenantRow:
+    """A tenant's usage in the range, and its jobs now."""
+
+    #: None stands for the jobs without a tenant.
+    name: str | None
+    #: In a row that adds up all queues, the one that the tenant has used most.
+    queue: str
+    #: None if the tenant had no jobs, or was not among those whose usage is kept by name.
+    usage: Usage | None
+    #: Its part of all slot time in the range.
+    share: float | None
+    #: None if it has no jobs now.
+    live: Tenant | None
+    last_active: int | None = None
+
+    @property
+    def wait(self) -> Latency | None:
+        """For how long its oldest job that lacks only a slot has been waiting."""
+        return self.live.slot_wait if self.live else Latency(0)
+
+    def count(self, state: str) -> int:
+        """Return the number of its jobs in a state."""
+        return getattr(self.live, state) if self.live else 0
+
+    @property
+    def sort_key(self) -> tuple[float, int, int]:
+        """Puts the heaviest first."""
+        return -(self.share or 0), -self.count("running"), -self.count("backlog")
+
+
+class Step(NamedTuple):
+    """The mean number of busy slots from ``start`` until ``end``."""
+
+    start: int
+    end: int
+    total: float
+    #: The part of each tenant that is known by name. None stands for the jobs without a tenant.
+    tenants: dict[str | None, float]
+
+
+class Sharing:
+    """The usage of all queues, or of one, in the time range of the URL."""
+
+    def __init__(self, snapshot: Snapshot, default_period: str, queue: str | None = None) -> None:
+        self.snapshot, self.queue, self._dashboard = snapshot, queue, get_dashboard()
+        self.charts: Charts = load_charts(Subject(queue), snapshot.now_ms, default_period)
+        self.range = self.charts.range
+        start, end, usage = self.range.start, self.range.end, self._dashboard.usage
+        self._intervals = [
+            each._replace(
+                queues={name: part for name, part in each.queues.items() if queue in (None, name)}
+            )
+            for each in usage.get_intervals(start, end, self.range.period.resolution)
+        ]
+        self._by_queue = add_up_queues(self._intervals)
+        self.total = UsageByTenant.add_up(self._by_queue.values())
+        self.incidents = [
+            each for each in usage.get_incidents(start, end) if queue in (None, each.queue)
+        ]
+
+    @property
+    def span(self) -> tuple[int, int] | None:
+        """The time that the figures cover. It consists of whole intervals, so it can exceed the range."""
+        used = [each for each in self._intervals if each.queues]
+        return (used[0].start, used[-1].end) if used else None
+
+    def get_row(self, queue: str, name: str | None, last_active: int | None = None) -> TenantRow:
+        """Return one tenant of a queue."""
+        usage = (
+            self._by_queue[queue].tenants.get(shorten_name(name))
+            if queue in self._by_queue
+            else None
+        )
+        live = (
+            self.snapshot.queues[queue].tenants.get(name) if queue in self.snapshot.queues else None
+        )
+        return TenantRow(
+            name, queue, usage, self.total.get_share(usage) if usage else None, live, last_active
+        )
+
+    def get_rows(self, search: str = "") -> list[TenantRow]:
+        """Return the tenants that have usage or jobs, heaviest first. A search adds those that once had jobs."""
+        live = [
+            (queue.name, name)
+            for queue in self.snapshot.queues.values()
+            if queue.has_tenants
+            for name in queue.tenants
+        ]
+        found = self._dashboard.usage.search_tenants(search) if search else {}
+        used = [(queue, name) for queue, usage in self._by_queue.items() for name in usage.tenants]
+        # The history shortens long names. A tenant that has jobs is listed under its whole name.
+        keys = {(queue, shorten_name(name)): name for queue, name in (*used, *found, *live)}
+        rows = [
+            self.get_row(queue, name, found.get((queue, short or "")))
+            for (queue, short), name in keys.items()
+            if self.queue in (None, queue)
+        ]
+        return sorted(rows, key=lambda row: row.sort_key)
+
+    def get_summary(self) -> list[TenantRow]:
+        """Return the few tenants that use most or wait longest, each as the total of its queues."""
+        by_name = defaultdict[str, list[TenantRow]](list)
+        for row in self.get_rows():
+            if row.name is not None:
+                by_name[row.name].append(row)
+        rows = [self._add_up(parts) if parts[1:] else parts[0] for parts in by_name.values()]
+        rows.sort(key=lambda row: row.sort_key)
+        # One that has only just taken the slots has little usage yet.
+        chosen = [
+            *nlargest(1, rows, key=lambda row: row.count("running")),
+            *rows[: MAX_LISTED // 2],
+        ]
+        chosen += nlargest(MAX_LISTED, rows, key=_get_worst_wait)
+        return sorted(
+            [*{row.name: row for row in chosen}.values()][:MAX_LISTED], key=lambda row: row.sort_key
+        )
+
+    def _add_up(self, rows: list[TenantRow]) -> TenantRow:
+        """Return the total of one tenant's queues, of which the heaviest is first."""
+        usage = self.total.tenants.get(shorten_name(rows[0].name))
+        lives = [row.live for row in rows if row.live]
+        live = None
+        if lives:
+            live = replace(
+                lives[0],
+                running=sum(each.running for each in lives),
+                slot_wait=get_oldest(each.slot_wait for each in lives),
+            )
+        return replace(
+            rows[0], usage=usage, share=self.total.get_share(usage) if usage else None, live=live
+        )
+
+    @cached_property
+    def colors(self) -> dict[str, int]:
+        """The tenants that the chart names, heaviest first, with their colours."""
+        seconds = Counter[str]()
+        for step in self._steps:
+            seconds.update(
+                {
+                    name: (step.end - step.start) * slots
+                    for name, slots in step.tenants.items()
+                    if name
+                }
+            )
+        names = [name for name, _ in (+seconds).most_common(MAX_AREAS)]
+        # The tenant that holds most slots now is named, however little it has used before.
+        latest = Counter(self._steps[-1].tenants).most_common(1) if self._steps else []
+        if newcomers := [name for name, slots in latest if name and slots and name not in names]:
+            names[-1:] = newcomers
+        return self._assign_colors(names)
+
+    def _assign_colors(self, names: list[str]) -> dict[str, int]:
+        colors = self._dashboard.usage.assign_colors(names, COLORS, self.snapshot.now_ms // 1000)
+        return {name: colors[name] for name in names}
+
+    def get_color(self, tenant: str | None) -> int | None:
+        """Return the colour of a tenant that the chart names."""
+        return self.colors.get(shorten_name(tenant) or "")
+
+    def get_chart(self, tenant: str | None = None) -> dict[str, object] | None:
+        """Return the stacked chart of slots. It names the heaviest tenants, or only *tenant*."""
+        colors = self._assign_colors([shorten_name(tenant) or ""]) if tenant else self.colors
+        areas = [Line(name, color, "area", []) for name, color in colors.items()]
+        names: list[str | None] = [*colors, *([] if tenant else [None])]
+        areas += [] if tenant else [Line("no tenant", "untenanted", "area", [])]
+        lines = [
+            *areas,
+            Line("others", "others", "area", []),
+            Line("peak", "total", "dotted", []),
+            Line("capacity", "total", "dashed", []),
+        ]
+        times: list[int] = []
+        rows: list[list[float | None]] = []
+        points, point_times = self.charts.points, [point.time for point in self.charts.points]
+        for step, following in zip_longest(self._steps, self._steps[1:]):
+            named = [step.tenants.get(name, 0) for name in names]
+            inside = points[
+                bisect_left(point_times, step.start) : bisect_left(point_times, step.end)
+            ]
+            peak = _get_max(point.running for point in inside) if self.charts.is_coarse else None
+            row = [
+                *named,
+                max(0, step.total - sum(named)),
+                peak,
+                _get_max(point.slots for point in inside),
+            ]
+            times.append(step.start)
+            rows.append([value and round(value, 3) for value in row])
+            if following is None or following.start > step.end + 1:  # Give the step its width.
+                times.append(step.end)
+                rows.append(rows[-1])
+                if following:
+                    times.append(step.end + 1)
+                    rows.append([None] * len(row))
+        lines = [
+            line._replace(values=[row[index] for row in rows]) for index, line in enumerate(lines)
+        ]
+        shown = [line for line in lines if any(line.values)]
+        if not shown or shown[0].style != "area":  # All slots were idle.
+            shown.insert(0, lines[-3])
+        return build_chart(self.range, "slots", times, shown)
+
+    @cached_property
+    def _steps(self) -> list[Step]:
+        """The steps of the chart. Intervals are too long for the finest period, which has the samples of snapshots."""
+        steps = [] if self.charts.is_coarse else self._read_samples()
+        until = steps[0].start if steps else self.range.end
+        earlier = [
+            step._replace(start=max(step.start, self.range.start), end=min(step.end, until))
+            for step in map(_build_step, self._intervals)
+            if step.start < until and step.end - step.start >= MIN_STEP_SECONDS
+        ]
+        return [*dropwhile(lambda step: not step.total, earlier), *steps]
+
+    def _read_samples(self) -> list[Step]:
+        """Return a step for each of the finest points. It lasts until the next one, unless there is a gap."""
+        samples = self._dashboard.history.get_mean_running(self.queue)
+        steps = []
+        for point, following in zip_longest(self.charts.points, self.charts.points[1:]):
+            if point.time in samples and point.running is not None:
+                end = following.time if following else min(point.time + FINEST, self.range.end)
+                steps.append(Step(point.time, end, *samples[point.time]))
+        return steps
+
+
+def _build_step(interval: Interval) -> Step:
+    """Return the mean slots of an interval. The first interval of all begins only with its first job."""
+    usage = UsageByTenant.add_up(interval.queues.values())
+    start = max(interval.start, usage.start_ms // 1000)
+    seconds = max(1, interval.end - start)
+    tenants = {name: each.slot_seconds / seconds for name, each in usage.tenants.items()}
+    return Step(start, interval.end, usage.total.slot_seconds / seconds, tenants)
+
+
+def _get_worst_wait(row: TenantRow) -> float:
+    """Return the longer of a tenant's wait now and its p95 in the range."""
+    return max(row.wait.seconds if row.wait else 0, (row.usage and row.usage.p95_wait) or 0)
+
+
+def _get_max(values: Iterable[float | None]) -> float | None:
+    """Return the largest of the values that are known."""
+    return max((value for value in values if value is not None), default=None)
