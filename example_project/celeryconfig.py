@@ -11,6 +11,7 @@ task_routes = {
     "proj.tasks.send_alert": "alerts",
     "proj.tasks.build_report": "reports",
     "proj.tasks.send_email": "emails",
+    "proj.tasks.sync_contact": "emails",
     "proj.tasks.export_data": "exports",
     "proj.tasks.post_entry": "ledger",
 }

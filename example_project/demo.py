@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import random
 import subprocess
 import sys
 import time
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kombu import Connection
+from load import publish_load
 from processes import CELERY, TIMEOUT, run_program, run_worker
 
 from proj import tasks
@@ -125,21 +125,15 @@ def show_cluster(cluster: RedisCluster) -> None:
 
 
 def serve_dashboard(port: int, history: Path, *, cluster: bool) -> None:
-    """Run workers and the dashboard under a steady load, until interrupted."""
+    """Run workers and the dashboard under load, until interrupted."""
     web = ("strategies", "web", "--port", str(port), "--history", str(history))
     queues = "alerts,reports,emails,ledger" + ("" if cluster else ",exports")
     with (
         run_program(*CELERY, *web, ready="http://"),
-        run_worker(queues, name="first", slots=2),
-        run_worker(queues, name="second", slots=2),
+        run_worker(queues, "--strategy", "round_robin", name="first", slots=2),
+        run_worker(queues, "--strategy", "round_robin", name="second", slots=2),
         run_partition_workers() if cluster else ExitStack(),
     ):
         print(f"\nDashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")
         for second in itertools.count():
-            # Acme floods the queue once a minute. The workers catch up shortly before the next burst.
-            burst = ["Acme"] * 300 if second % 60 == 0 else []
-            for customer in [*burst, "Bolt", "Bolt", "Coil"]:
-                tasks.export_data.delay(customer, random.uniform(0.2, 0.5))
-            random.choice([tasks.send_alert, tasks.build_report, tasks.send_email]).delay()
-            tasks.post_entry.delay(second)
-            time.sleep(1)
+            publish_load(second)

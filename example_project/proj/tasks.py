@@ -6,6 +6,7 @@ import time
 from celery import Task
 from redis import Redis
 
+from celery_strategies import limit
 from proj.celery import app
 
 #: The Redis list from which ``run.py`` reads the order of the jobs.
@@ -33,9 +34,18 @@ def build_report(title: str = "report") -> None:
 
 
 @app.task
-def send_email() -> None:
+def send_email(customer: str | None = None, address: str = "ann@example.com") -> None:
     """Send an email."""
+    if "@" not in address:
+        raise ValueError(f"{address!r} is not an email address")
     simulate_work("email")
+
+
+@app.task
+@limit(rate="1/s")
+def sync_contact(customer: str) -> None:
+    """Call an API that allows one request a second."""
+    simulate_work(customer[0])
 
 
 @app.task

@@ -8,12 +8,14 @@ import shutil
 import signal
 import subprocess
 import sys
+from functools import partial
 from urllib.request import urlopen
 
 import pytest
 
 from tests.support.redis_server import free_port
 from tests.support.waiting import wait_until
+from tests.web.client import get_text
 from tools import environment
 from tools.environment import ROOT
 
@@ -25,6 +27,11 @@ def read_documented_output() -> str:
     return re.search(pattern, (ROOT / "README.md").read_text())[1]
 
 
+def is_on_overview(port: int, pattern: str) -> bool:
+    with urlopen(f"http://127.0.0.1:{port}/") as response:
+        return bool(re.search(pattern, get_text(response.read().decode())))
+
+
 @pytest.mark.slow
 def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(tmp_path):
     port, log = free_port(), tmp_path / "output"
@@ -34,8 +41,13 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
             wait_until(lambda: "Dashboard: " in log.read_text() or example.poll(), timeout=100)
             assert read_documented_output() in log.read_text()
             assert "refund A1 B1 A2 B2 A3" in log.read_text()  # From the Kombu program.
-            with urlopen(f"http://127.0.0.1:{port}/") as response:
-                assert response.status == 200
+            for pattern in (
+                "Scheduled [1-9]",
+                "Throttled [1-9]",
+                "Failed [1-9]",
+                "Acme holds 3 of",
+            ):
+                wait_until(partial(is_on_overview, port, pattern), pattern, 60, interval=0.5)
         finally:
             example.send_signal(signal.SIGTERM)
     assert example.returncode == 0
