@@ -5,14 +5,17 @@ from __future__ import annotations
 import random
 import sqlite3
 import time
+from contextlib import suppress
+from functools import partial
 from threading import Condition, Event, Thread
 
 from celery import Celery
 
-from celery_strategies.admin import Snapshot, collect_snapshot, connect
+from celery_strategies.admin import Snapshot, collect_snapshot, collect_usage_history, connect
 from celery_strategies.admin.connection import REPLY_TIMEOUT
 from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.formatting import format_duration, format_time
+from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.web.history import History
@@ -120,6 +123,9 @@ class Sampler:
             self.history.add_samples(snapshot.now_ms // 1000, builder.build(snapshot))
             if any(queue.has_tenants for queue in snapshot.queues.values()):
                 self.usage.add_snapshot(snapshot, find_crowding(snapshot))
+                # A partition that has just gone down must not hide the snapshot. The next poll catches up.
+                with suppress(ConnectionLost):
+                    self.usage.copy_usage(snapshot, partial(collect_usage_history, store))
             self._history_error = None
         except sqlite3.Error as error:
             self._history_error = f"The history cannot be written: {error}."

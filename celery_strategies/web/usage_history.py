@@ -121,13 +121,19 @@ class UsageHistory:
     ) -> None:
         """Copy the levels that are due. *read* returns the intervals of a queue for a period, from Redis."""
         now = snapshot.now_ms // 1000
+        down = {
+            name
+            for each in snapshot.partitions.values()
+            if not each.snapshot
+            for name in each.queues
+        }
         for level in LEVELS:
             if (age := abs(now - self._copied_at[level])) >= level.copy_every:
                 # The snapshot's usage tells which queues have been idle since the last copy.
                 names = [
                     name
                     for name, queue in snapshot.queues.items()
-                    if age > DEFAULT_PERIOD or queue.usage.total != Usage()
+                    if name not in down and (age > DEFAULT_PERIOD or queue.usage.total != Usage())
                 ]
                 self.add_usage(level, now, {name: read(name, level.in_redis) for name in names})
                 self._copied_at[level] = now

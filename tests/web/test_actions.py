@@ -48,7 +48,9 @@ def test_a_tenant_is_paused_in_all_queues_and_resumed(client, send_for_tenants):
 def test_a_limit_can_be_a_percentage(client, send_for_tenants):
     send_for_tenants({"acme": 2})
     assert "limited to concurrency 75%" in client.post(f"control?action=limit&{ACME}", to="75%")
-    assert re.search(r"Concurrency \d+ \(75%\)", client.read("tenant?queue=jobs&name=acme"))
+    assert re.search(
+        r"Concurrency \d+ jobs? 75% of the slots", client.read("tenant?queue=jobs&name=acme")
+    )
     assert 'value="75%"' in client.get(find_action(client, "limits", "Limit")).text
     assert "must be an integer for a task" in client.post(
         "control?action=limit&task=rated", 400, to="75%"

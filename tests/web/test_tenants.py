@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import itertools
 import json
 import re
 from datetime import datetime, timezone
@@ -10,6 +11,9 @@ from datetime import datetime, timezone
 import pytest
 
 from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
+from celery_strategies.broker.usage.storage import send_reports
 
 
 def read_chart(client, path: str = "") -> dict[str, list[float | None]]:
@@ -108,3 +112,84 @@ def test_an_app_without_tenants_gets_no_empty_box(client, send, fake_worker):
     fake_worker().fetch()
     assert not re.search("by tenant|No tenant", client.read())
     assert "Tenants need the setting strategies_fair_share" in client.read("tenants")
+
+
+@pytest.fixture
+def report(clock, store, send_for_tenants):
+    """Let some time pass in which tenants hold slots: ``report(60, {"acme": 3})``."""
+    send_for_tenants({})
+    clock.advance(-clock.time() % 3600)
+    numbers = itertools.count(1)
+
+    def report(seconds: int, slots: dict[str, float]) -> None:
+        clock.advance(seconds)
+        tenants = {name: Usage(seconds * count) for name, count in slots.items()}
+        encoded = encode_report(UsageByTenant(0, 1000 * seconds, tenants))
+        send_reports(store, "web1", next(numbers), {"jobs": encoded})
+
+    return report
+
+
+def test_a_dashboard_that_starts_an_hour_late_ranks_the_tenants_by_slot_time(
+    clock, build_client, send, make_worker
+):
+    worker = make_worker(slots=4, strategies_fair_share=True)
+    send("a b c", "jobs", "work", 1, tenant="heavy")
+    clock.advance(7)
+    worker.drain()
+    send("d", "jobs", "fail", tenant="failing")
+    worker.run_for(clock, 600, interval=60)
+    for slot in range(3):
+        worker.finish(slot)
+    worker.run_for(clock, 3600, interval=600)
+    client = build_client()
+    heavy, failing = client.read_rows("tenants")
+    assert re.match(r"heavy jobs 30 min 100.0 % 3 0 7\.\d s 7\.\d s 0 0 0 0 ", heavy)
+    assert re.match(r"failing jobs 0 ms 0.0 % 1 1 ", failing)
+    assert max(read_chart(client, "tenants")["heavy"]) > 1
+    assert "Slot time 30 min Share 100.0 %" in client.read("tenant?queue=jobs&name=heavy")
+    assert client.read_rows("tenants?period=10 min") == []
+
+
+def test_last_night_is_answered_after_redis_has_forgotten_it(report, clock, build_client):
+    evening = clock.time()
+    report(3600, {"evening": 4})
+    report(3600, {"night": 3, "evening": 1})
+    client = build_client()
+    client.read()
+    report(2 * 86_400, {})
+    night = f"tenants?from={format_time(evening + 3600)}&to={format_time(evening + 7200)}"
+    assert [row.split()[:6] for row in client.read_rows(night)] == [
+        ["night", "jobs", "3", "h", "75.0", "%"],
+        ["evening", "jobs", "60", "min", "25.0", "%"],
+    ]
+    assert read_chart(client, night)["night"] == [3, 3]
+    assert [row.split()[0] for row in client.read_rows("tenants?period=7 days")] == [
+        "evening",
+        "night",
+    ]
+
+
+def test_the_lighter_tenants_are_summed(report, client):
+    report(60, {f"t{number}": 1 for number in range(200)})
+    text = client.read("tenants")
+    named = len(client.read_rows("tenants"))
+    assert re.search(rf"All lighter tenants \d+ \w+ {100 - named / 2:.1f} %", text)
+
+
+def test_the_time_in_which_nothing_was_recorded_is_a_gap(report, clock, build_client):
+    client = build_client()
+    for _ in range(2):
+        report(3600, {"acme": 2})
+        client.read()
+        report(3 * 86_400, {})
+    values = read_chart(client, "tenants?period=7 days")["acme"]
+    assert (values[0], values.count(2), None in values) == (2, 4, True)  # Two for each step.
+
+
+def test_a_long_name_has_one_row(report, client, send_for_tenants):
+    name = "x" * 1000
+    report(60, {shorten_name(name): 1})
+    send_for_tenants({name: 1})
+    [row] = client.read_rows(f"tenants?search={name}")
+    assert row.startswith(f"{name} jobs 60.0 s 100.0 % ")
