@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from celery_strategies.admin.fair_share import is_passed_over
 from celery_strategies.admin.formatting import (
     format_age,
     format_concurrency,
@@ -242,18 +243,29 @@ class _Explainer:
             yield f"{self.queue.name} has {format_count(count, 'higher-priority job')}"
 
     def check_fair_share(self) -> Iterator[str]:
-        """Report the tenants whose turn comes first."""
+        """Report the tenants that hold fewer slots for their weight, and else those whose turn comes first."""
         own = self.job_list
-        if own in self.eligible:
-            ahead = [
-                format_tenant(other.tenant)
-                for other in self.eligible
-                if other.priority == own.priority
-                and (other.virtual_finish_time, other.tenant or "")
-                < (own.virtual_finish_time, own.tenant or "")
-            ]
-            if ahead:
-                yield f"{format_tenant(own.tenant)} is served after {_format_names(list(dict.fromkeys(ahead)))}"
+        if own not in self.eligible:
+            return
+        turns = {
+            other.tenant: (other.virtual_finish_time, other.tenant or "")
+            for other in self.eligible
+            if other.priority == own.priority
+        }
+        tenant, *others = (self.queue.tenants[name] for name in {own.tenant: None} | turns)
+        others.sort(key=lambda other: turns[other.name])
+        if preferred := [other for other in others if is_passed_over(tenant, other)]:
+            names = [f"{format_tenant(each.name)} ({each.running} running)" for each in preferred]
+            yield (
+                f"{format_tenant(tenant.name)} has {format_count(tenant.running, 'running job')}, "
+                f"which is more than its share, so it waits for {_format_names(names)}"
+            )
+        elif ahead := [
+            format_tenant(other.name)
+            for other in others
+            if turns[other.name] < turns[tenant.name] and not is_passed_over(other, tenant)
+        ]:
+            yield f"{format_tenant(tenant.name)} is served after {_format_names(ahead)}"
 
     def check_limits(self) -> Iterator[str]:
         """Report exhausted limits, and the running jobs that fill them."""

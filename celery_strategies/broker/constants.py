@@ -42,6 +42,23 @@ FINGERPRINT_BYTES = 1000
 #: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time.
 MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
+# Fair share
+
+#: Virtual times are integers, which Redis parses much faster than fractions. One job (or, when sharing by time, one
+#: second) at weight 1 takes ``TURN_UNITS * TIE_RANGE``. Every weight up to 16 divides ``TURN_UNITS``, so equal shares
+#: tie exactly, and the remainder modulo ``TIE_RANGE`` breaks the tie.
+TURN_UNITS, TIE_RANGE = 720720, 4096
+#: How many of the least loaded tenants a fetch compares. This only affects which of several tenants that are within
+#: their share goes first.
+MAX_CANDIDATES = 16
+#: A tenant that was passed over makes up at most this many turns for each running job. With fewer, jobs of varying
+#: length would distort the weights.
+CATCH_UP_TURNS = 4
+#: Makes loads that differ only by rounding, such as 3 / 0.3 and 1 / 0.1, count as equal.
+LOAD_TOLERANCE = 1 - 1e-9
+#: A job's run time moves its tenant's mean by one part in this many of their difference.
+RUN_TIME_SMOOTHING = 8
+
 # Workers
 
 MIN_HEARTBEAT_INTERVAL_MS = round(1000 * MIN_HEARTBEAT_INTERVAL)

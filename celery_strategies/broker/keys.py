@@ -58,6 +58,7 @@ TEMPLATES = {
     "usage_reports": "{<queue>}:usage_reports",
     "usage_failures": "{<queue>}:usage_failures",
     "subqueues": "{<queue>}:subqueues:<priority>",
+    "loads": "{<queue>}:loads:<priority>",
     "wait_list": "{<queue>}:wait_list:<limit>",
     "report_attempts": "{<queue>}:report_attempts:<id>",
     "jobs": "{<queue>}:jobs:<priority>:<subqueue>",
@@ -159,6 +160,10 @@ class Keys:
     def subqueues(self, queue: str, priority: int) -> str:
         """Return the key of the sorted set of non-empty subqueues, scored by virtual finish time."""
         return self._build("subqueues", queue, priority)
+
+    def loads(self, queue: str, priority: int) -> str:
+        """Return the key of the sorted set of the eligible tenants that have running jobs."""
+        return self._build("loads", queue, priority)
 
     def jobs(self, queue: str, priority: int, subqueue: SubqueueId) -> str:
         """Return the key of the list with a subqueue's messages."""

@@ -136,12 +136,22 @@ def test_tenants_ahead_of_the_job_are_reported(reasons, publish, store, fake_wor
     web1 = fake_worker()
     web1.fetch()
     assert reasons(last) == {
-        "fair share": "whale is served after minnow",
+        "fair share": "whale has 1 running job, which is more than its share, so it waits for minnow (0 running)",
         "position": "behind 1 job of whale",
     }
     assert reasons(minnow) == {"slots": "the job is next, and runs in the first free slot"}
     command("pause jobs minnow")
     assert reasons(minnow) == {"pause": "minnow in jobs is paused indefinitely"}
+
+
+def test_a_tenant_within_its_share_waits_for_earlier_turns(reasons, publish, store, fake_worker):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    jobs = {tenant: [publish(name, tenant) for name in "ab"] for tenant in ("whale", "minnow")}
+    web1 = fake_worker(slots=3)
+    web1.fetch(0)
+    web1.fetch(1)
+    assert reasons(jobs["minnow"][1]) == {"fair share": "minnow is served after whale"}
+    assert "fair share" not in reasons(jobs["whale"][1])
 
 
 def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_worker):

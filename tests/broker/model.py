@@ -1,7 +1,8 @@
 """An executable model of ``docs/guarantees.md``: which jobs may run, and which of them a fetch may return.
 
 The model has no wait lists, timers or indexes, and computes every answer from the jobs themselves. A job that the
-scripts fail to unblock therefore shows up as a difference. The model does not choose between tenants.
+scripts fail to unblock therefore shows up as a difference. Of the tenants that may run, the model knows which are
+passed over, but not whose turn it is.
 """
 
 from __future__ import annotations
@@ -353,6 +354,11 @@ class Model:
         highest = min((job.priority for job in runnable), default=0)
         return [job for job in runnable if job.priority == highest]
 
+    def count_running(self, queue: str, tenant: str | None) -> int:
+        """Return the number of jobs that count toward a tenant's load."""
+        limit = LimitId.for_tenant(queue, tenant or "")
+        return sum(limit in job.acquired for job in self.jobs.values())
+
     def order_queues(self, strategy: Strategy, last_queue: str | None) -> list[str]:
         """Return the queues in the order of a strategy, for a worker whose last job came from *last_queue*."""
         queues = list(self.options)
@@ -379,6 +385,8 @@ class Model:
         job.state = State.RESERVED
         for limit in self.get_fetch_limits(job):
             self.acquire(job, limit)
+        if self.options[job.queue].tenant_header:  # Even without a rule, for fair share.
+            job.acquired.add(LimitId.for_tenant(job.queue, job.tenant or ""))
         assert bool(fencing_token) == self.options[job.queue].single_active
         if fencing_token:
             lock = self.locks[job.queue]

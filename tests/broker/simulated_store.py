@@ -16,7 +16,7 @@ from celery_strategies.broker.scripts import Script, load_script
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = """
-local messages, running, rules, wakeups, holders = {}, {}, {}, {}, {}
+local messages, running, rules, wakeups, holders, loads = {}, {}, {}, {}, {}, {}
 local function add(key, message) table.insert(messages, {message:match('"id": "(.-)"'), key}) end
 for _, key in ipairs(redis.call('KEYS', '*')) do
   assert(key:sub(1, #ARGV[1]) == ARGV[1], key .. ' lacks the prefix')
@@ -31,8 +31,18 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     end
   elseif key:sub(-8) == ':running' then
     for _, member in ipairs(redis.call('ZRANGE', key, 0, -1)) do
-      local id = member:match('^(.*)%z')
+      local id = member:match('^(.*)%z%Z*%z')
       running[id] = (running[id] or 0) + 1
+    end
+  elseif key:find(':subqueues:%d$') then
+    for _, tenant in ipairs(redis.call('ZRANGEBYSCORE', key, '-inf', '(inf')) do
+      local is_busy = redis.call('ZSCORE', key, tenant) == '-inf'
+      table.insert(loads, {key:match('{(.*)}'), tonumber(key:sub(-1)), tenant, is_busy and 'busy' or 0})
+    end
+  elseif key:find(':loads:%d$') then
+    for _, entry in ipairs(redis.call('ZRANGE', key, 0, -1)) do
+      local count, tenant = entry:match('^%S+ (%d+) %S+ (.*)$')
+      table.insert(loads, {key:match('{(.*)}'), tonumber(key:sub(-1)), tenant, tonumber(count)})
     end
   elseif key:sub(-7) == ':wakeup' then
     wakeups[key] = tonumber(redis.call('GET', key))
@@ -43,7 +53,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     rules[key] = (concurrency or interval) and (tonumber(workers) or 1) or nil
   end
 end
-return cjson.encode({messages, running, rules, wakeups, holders})
+return cjson.encode({messages, running, rules, wakeups, holders, loads})
 """
 
 
@@ -60,6 +70,8 @@ class Snapshot(NamedTuple):
     wakeups: dict[str, int]
     #: Task ids by unique key.
     holders: dict[str, str]
+    #: Queue, priority, tenant and running jobs, as fetches see them. The index has "busy" in place of a count above 0.
+    loads: list[tuple[str, int, str, int | str]]
 
 
 @cache

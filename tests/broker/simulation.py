@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -96,6 +97,8 @@ class Simulation:
         self._asleep: dict[str, Snapshot] = {}
         #: The worker whose fetch has found no job since the last check.
         self._idle_worker: Worker | None = None
+        #: By queue and tenant: every weight that it has had.
+        self.seen_weights = defaultdict[tuple[str, str | None], set[float]](set)
         self.send_heartbeats()
 
     def log(self, *words: object) -> None:
@@ -110,6 +113,7 @@ class Simulation:
         message = json.loads(build_message(job.name, job.tenant_header, job.weight))
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
         self.log("publish", job, job.marker, *(limit.name for limit in job.limits))
+        self.seen_weights[job.queue, job.tenant_header].add(job.weight or 1)
         if job.marker:
             self._publish_unique(job, job.marker, message)
             return
@@ -175,6 +179,7 @@ class Simulation:
             self._idle_worker = None if worker.is_standby else worker
             return None
         assert job in candidates, f"{job} was fetched instead of one of {candidates}"
+        self._check_share(job, candidates)
         assert model.now >= worker.last_job_at + backoff_ms, "a standby did not back off"
         assert reservation.throttled_by == job.throttled_by
         assert bool(reservation.sequence_id) == model.is_ordered(job)
@@ -182,6 +187,26 @@ class Simulation:
         worker.deliveries[slot] = Delivery(job, reservation)
         worker.last_queue, worker.last_job_at = job.queue, model.now
         return job
+
+    def _check_share(self, job: Job, candidates: list[Job]) -> None:
+        """Check that a job's tenant should not have been passed over for one whose job needs no task limit."""
+        model = self.model
+        if not model.options[job.queue].tenant_header or any(
+            each.is_migrated for each in candidates
+        ):
+            return
+        rivals = {each.tenant for each in candidates if not each.throttled_by} - {job.tenant}
+        counts = {each: model.count_running(job.queue, each) for each in {job.tenant, *rivals}}
+        # The largest weight that the job's tenant may have, against the smallest of each rival.
+        load = counts.pop(job.tenant) / max(self.seen_weights[job.queue, job.tenant])
+        levels = {
+            tenant: (count + 1) / min(self.seen_weights[job.queue, tenant])
+            for tenant, count in counts.items()
+        }
+        # Of the tenants without a running job, only the one whose turn is next is compared.
+        idle = [levels.pop(tenant) for tenant, count in counts.items() if not count]
+        level = min([*levels.values(), max(idle, default=math.inf)])
+        assert load < level, f"{job} was fetched at a load of {load}, beside {counts}"
 
     def start(self, worker: Worker, slot: int) -> bool:
         """Handle a fetched job as a slot does, and return whether the job has started."""
@@ -491,6 +516,15 @@ class Simulation:
         )
         self._read_default_rules(snapshot)
         self._check_wakeups(snapshot)
+        self._check_loads(snapshot)
+
+    def _check_loads(self, snapshot: Snapshot) -> None:
+        """Check that each eligible tenant is listed once, with the number of its running jobs."""
+        busy = [tuple(each[:3]) for each in snapshot.loads if each[3] == "busy"]
+        entries = [tuple(each[:3]) for each in snapshot.loads if each[3] not in (0, "busy")]
+        assert sorted(busy) == sorted(entries), f"the index and the loads differ: {snapshot.loads}"
+        for queue, _, tenant, count in snapshot.loads:
+            assert count in ("busy", self.model.count_running(queue, tenant)), f"{snapshot.loads}"
 
     def _check_wakeups(self, snapshot: Snapshot) -> None:
         """After an empty fetch, require a wakeup as soon as a job may run. A lock of another worker is polled."""

@@ -15,7 +15,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
-#: Alternating steps: the jobs to publish, and the expected fetch order.
+#: The jobs to publish, and the expected fetch order, whether or not the jobs end.
 ORDERS = {
     "tenants take turns": ("a*100 b*20", "a1 b1 a2 b2 a3 b3 a4 b4 a5 b5"),
     "a weight counts in each turn": ("h*50:3 l*50", "h1 h2 h3 l1 h4 h5 h6 l2"),
@@ -33,6 +33,9 @@ ORDERS = {
         "whale1 minnow1 whale2 minnow2 whale3 minnow3 whale4",
     ),
     "jobs without a tenant share as one tenant": ("a*20 -*5", "a1 -1 a2 -2 a3 -3"),
+}
+#: Alternating steps as above, for one slot, which ends each job before the next.
+TURNS = {
     "a late tenant neither waits nor catches up": (
         "a*20",
         "a1 a2 a3 a4",
@@ -45,12 +48,22 @@ ORDERS = {
 
 
 @pytest.mark.parametrize("steps", ORDERS.values(), ids=ORDERS)
-def test_tenants_get_their_shares(fleet: Fleet, steps: tuple[str, ...]) -> None:
+def test_tenants_get_their_shares(fleet: Fleet, steps: tuple[str, str]) -> None:
+    published, expected = steps
     fleet.store.set_queue_options("jobs", FAIR)
+    fleet.publish(published)
+    fleet.classify()
+    assert fleet.fetch(len(expected.split())) == expected
+
+
+@pytest.mark.parametrize("steps", (ORDERS | TURNS).values(), ids=ORDERS | TURNS)
+def test_tenants_take_turns_in_one_slot(fleet: Fleet, steps: tuple[str, ...]) -> None:
+    fleet.store.set_queue_options("jobs", FAIR)
+    slot = fleet.slot()
     for published, expected in zip(steps[::2], steps[1::2], strict=True):
         fleet.publish(published)
         fleet.classify()
-        assert fleet.fetch(len(expected.split())) == expected
+        assert " ".join(slot.fetch() or "." for _ in expected.split()) == expected
 
 
 def test_each_priority_has_its_own_turns(fleet: Fleet) -> None:
@@ -72,11 +85,12 @@ def test_an_unstarted_job_is_next_and_costs_no_turn(fleet: Fleet) -> None:
 def test_a_weight_override_applies_at_once(fleet: Fleet) -> None:
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*20 b*20")
-    assert fleet.fetch(4) == "a1 b1 a2 b2"
+    slot = fleet.slot()
+    assert [slot.fetch() for _ in range(4)] == ["a1", "b1", "a2", "b2"]
     fleet.store.set_weight("jobs", "a", 3)
-    assert Counter(name[0] for name in fleet.fetch(8).split()) == {"a": 6, "b": 2}
+    assert Counter(slot.fetch()[0] for _ in range(8)) == {"a": 6, "b": 2}
     fleet.store.set_weight("jobs", "a", None)
-    assert Counter(name[0] for name in fleet.fetch(8).split()) == {"a": 4, "b": 4}
+    assert Counter(slot.fetch()[0] for _ in range(8)) == {"a": 4, "b": 4}
 
 
 def test_a_tenant_limit_applies_until_a_job_ends(fleet: Fleet) -> None:
@@ -143,7 +157,9 @@ def test_a_queue_can_be_paused(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, seed: int) -> None:
+def test_in_one_slot_no_tenant_falls_behind_another_by_more_than_a_job_each(
+    fleet: Fleet, seed: int
+) -> None:
     """Golestani's bound: |S1/w1 - S2/w2| <= 1/w1 + 1/w2 over every time in which both have jobs waiting."""
     rng = random.Random(seed)
     weights = {name: rng.choice([1, 1, 2, 3, 0.5, 5, 7, 0.1, 12.5, 1.7]) for name in "abcde"}
@@ -151,7 +167,7 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
     waiting: Counter[str] = Counter()
     served = dict.fromkeys(weights, 0)
     spans: dict[tuple[str, str], tuple[float, float]] = {}
-    slots = [fleet.slot() for _ in range(rng.choice([1, 4]))]
+    slot = fleet.slot()
 
     def publish(tenant: str) -> None:
         count = rng.randint(1, 40)
@@ -176,7 +192,7 @@ def test_no_tenant_falls_behind_another_by_more_than_a_job_each(fleet: Fleet, se
         if rng.random() < 0.05:
             publish(rng.choice(list(weights)))
         check_bound()
-        name = rng.choice(slots).fetch()
+        name = slot.fetch()
         if name:
             served[name[0]] += 1
             waiting[name[0]] -= 1

@@ -72,7 +72,7 @@ MARKERS = [
 PERMANENT_KEYS = r"queues|overrides|\{\w+\}:(state|wakeup|dead|evictable)"
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
-    r"|evictable_bytes|slots"
+    r"|priorities|evictable_bytes|slots"
 )
 
 #: The simulation replaces the time itself.
@@ -124,6 +124,7 @@ class RandomRun(Simulation):
         self.priorities = draw_subset(random, PRIORITIES, 3)
         self.tasks = draw_subset(random, TASKS, 4)
         self.markers = [None, *draw_subset(random, [None, None, *MARKERS], 4)]
+        self.weights = {each: draw_subset(random, [None, None, 0.5, 3], 2) for each in TENANTS}
         self.late_acks = draw_subset(random, [True, True, False], 2)
 
     def run(self) -> None:
@@ -169,7 +170,8 @@ class RandomRun(Simulation):
         choice = self.random.choice
         for _ in range(min(choice([1, 2, 5]), MAX_JOBS - len(self.model.select(State.QUEUED)))):
             job = Job(f"j{next(self.numbers)}", self.draw_queue(), choice(self.priorities))
-            job.tenant_header, job.weight = choice(self.tenants), choice([None, None, 0.5, 3])
+            job.tenant_header = choice(self.tenants)
+            job.weight = choice(self.weights[job.tenant_header])
             job.limits, job.acks_late = choice(self.tasks), choice(self.late_acks)
             job.eta = self.model.now + choice(DELAYS_MS) if self.chance(0.15) else 0
             job.marker = choice(self.markers)
@@ -378,6 +380,7 @@ class RandomRun(Simulation):
                 != before[job.name]
                 and destination != queue
             ):
+                self.seen_weights[destination, job.tenant_header].add(job.weight or 1)
                 job.queue, job.is_migrated = destination, job.is_migrated or job.is_retry
                 self.model.publish(job)
 
@@ -399,7 +402,9 @@ class RandomRun(Simulation):
 
     def set_weight(self) -> None:
         choice = self.random.choice
-        self.store.set_weight(self.draw_queue(), choice(self.tenants), choice([None, 0.5, 1, 3]))
+        queue, tenant, weight = self.draw_queue(), choice(self.tenants), choice([None, 0.5, 1, 3])
+        self.store.set_weight(queue, tenant, weight)
+        self.seen_weights[queue, tenant].add(weight or 1)
 
     def classify(self) -> None:
         self.store.classify("sidecar", self.random.choice(self.queues), batch_size=2)
@@ -523,6 +528,8 @@ class FairShareRun(Simulation):
             [(), (ONE,), (TWO,), (BURST,), (TaskLimit("slow", LimitRule(None, 3000)),)]
         )
         self.slots = random.choice([1, 2, 4])
+        if self.slots > 1 and not self.by_time:  # Otherwise tenants share slots, and not starts.
+            self.run_times = dict.fromkeys("abc", self.run_times["a"])
         #: Tenant "a" has many expired jobs, which cost nothing, or rejects its jobs, which costs a turn each.
         self.misbehaviour = random.choice([None, "expires", "rejects"])
 

@@ -64,8 +64,8 @@ MUTATIONS = {
     ),
     "unstarted-job-uses-rate": Mutation(
         "broker/lua/lib/settlement.lua",
-        "release(limit_id, reservation.tag, not started and",
-        "release(limit_id, reservation.tag, false and",
+        "release(limit_id, reservation, not started and",
+        "release(limit_id, reservation, false and",
     ),
     "due-job-joins-backlog": Mutation("broker/lua/lib/classifier.lua", "due = true, "),
     "scan-miscounts-backlog": Mutation(

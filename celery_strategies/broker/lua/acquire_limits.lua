@@ -71,7 +71,7 @@ local function keep_if_held(request)
         return true
       end
       table.remove(reservation.limits, i)
-      limits.release(limit_id, reservation.tag, 1)
+      limits.release(limit_id, reservation, 1)
       break
     end
   end
@@ -122,7 +122,7 @@ if #to_acquire > 0 or next(expiry) then
   reservation.limits = reservation.limits or {}
   for _, limit in ipairs(to_acquire) do
     charged[limit.id] = limit.cost and costs.settle(limit.id, limit.state, job_id, limit.cost)
-    limits.acquire(limit.id, reservation.tag, limit.state, charged[limit.id])
+    limits.acquire(limit.id, reservation, limit.state, charged[limit.id])
     table.insert(reservation.limits, limit.id)
   end
   reservation.limit_expiry, reservation.costs = next(expiry) and expiry or nil, next(charged) and charged or nil

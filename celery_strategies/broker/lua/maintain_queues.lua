@@ -20,11 +20,11 @@ local call = commands.call
 
 -- Return the next message of the tenant whose turn it is in a priority, or nil.
 local function peek_subqueues(queue, priority)
-  local tenant = fair_share.peek(queue, priority)
-  if not tenant then
+  local turn = fair_share.peek(queue, priority)
+  if not turn then
     return nil
   end
-  for _, list in ipairs({ subqueues.get_lists(queue, priority, tenant) }) do
+  for _, list in ipairs({ subqueues.get_lists(queue, priority, turn.tenant) }) do
     local message = call('LINDEX', list, -1)
     if message then
       return message

@@ -30,7 +30,7 @@ for i = 1, #entries, 2 do
   local limit_id, tag = running.parse(entries[i])
   if not limit_id or not holds(tag, limit_id) then
     removed = removed + call('ZREM', keys.running, entries[i])
-    limits.mark_changed(limit_id or '')
+    limits.mark_count_changed(limit_id or '')
   end
 end
 limits.finish()

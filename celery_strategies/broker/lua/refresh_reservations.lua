@@ -45,7 +45,7 @@ local function refresh_limits(reservation)
     if clock.now_ms < ((reservation.limit_expiry or {})[limit_id] or math.huge) then
       limit_ids[#limit_ids + 1] = limit_id
     else
-      limits.release(limit_id, reservation.tag)
+      limits.release(limit_id, reservation)
       is_changed, corrections = true, corrections + 1
     end
   end
@@ -69,8 +69,8 @@ local cursor, fields = unpack(call('HSCAN', worker_key, ARGV[3], 'COUNT', 200))
 for _, reservation in ipairs(reservations.decode_all(worker_id, fields)) do
   reservations.extend_visibility(reservation.tag, visibility_seconds)
   for _, limit_id in ipairs(refresh_limits(reservation)) do
-    if running.add(limit_id, reservation.tag) then
-      limits.mark_changed(limit_id)
+    if running.add(limit_id, ids.parse_subqueue(reservation.subqueue), reservation.tag) then
+      limits.mark_count_changed(limit_id)
       corrections = corrections + 1
     end
   end

@@ -65,7 +65,7 @@ class JobList(NamedTuple):
     tenant: str | None = None
     #: The task limit that throttles these jobs.
     throttled_by: LimitId | None = None
-    #: Within a priority, the subqueue with the lowest value is served next.
+    #: Within a priority, the subqueue with the lowest value has the next turn.
     virtual_finish_time: float = 0
     #: When a limit unblocked this throttled subqueue. Infinite for all other lists.
     unblocked_at: float = math.inf
@@ -384,6 +384,11 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
         for priority in ALL_PRIORITIES
         for member, score in store.scan_items("ZSCAN", store.keys.subqueues(queue, priority))
     }
+    busy = {priority for (priority, _), score in finish_times.items() if score == -math.inf}
+    for priority in busy:  # See lua/lib/fair_share.lua.
+        for entry, _ in store.scan_items("ZSCAN", store.keys.loads(queue, priority)):
+            finish_time, _, _, tenant = entry.decode(errors="replace").split(" ", 3)
+            finish_times[priority, SubqueueId.parse(tenant)] = float(finish_time)
     throttled = [(priority, subqueue) for priority, subqueue in finish_times if subqueue.limit]
     unblocked = execute_batched(
         store,

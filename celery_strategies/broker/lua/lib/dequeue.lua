@@ -59,12 +59,14 @@ local function block(queue, priority, subqueue, limit_id)
   end
 end
 
--- Pop a subqueue's next message and charge its tenant. Returns the message (false if the lists were deleted from
--- outside) and a partial reservation. A throttled subqueue then rejoins its wait list, or is removed if it is empty.
-local function pop_and_charge(queue, priority, subqueue, finish_time)
+-- Pop a subqueue's next message and charge its tenant's turn. With a `tag`, the job counts as running for its tenant.
+-- Returns the message (false if the lists were deleted from outside) and a partial reservation. A throttled subqueue
+-- then rejoins its wait list, or is removed if it is empty.
+local function pop_and_charge(turn, subqueue, tag)
+  local queue, priority = turn.queue, turn.priority
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local stride, weight = fair_share.charge(queue, priority, tenant, finish_time)
   local message, due = subqueues.pop(queue, priority, subqueue)
+  local stride = fair_share.charge(turn, message and tag)
   if throttled_by then
     wait_lists.advance_time(queue, priority, subqueue)
     if subqueues.get_length(queue, priority, subqueue) == 0 then
@@ -74,7 +76,8 @@ local function pop_and_charge(queue, priority, subqueue, finish_time)
       wait_lists.join(queue, priority, subqueue)
     end
   end
-  return message, { subqueue = subqueue, due = due, stride = stride, weight = weight }
+  local held = tag and { ids.tenant_limit(queue, tenant) }
+  return message, { subqueue = subqueue, due = due, stride = stride, weight = turn.header, limits = held }
 end
 
 -- Acquire each limit in `states` that has a rule, and add it to the reservation, which is not saved here. The caller
@@ -82,9 +85,11 @@ end
 local function acquire_limits(reservation, states)
   for limit_id, state in pairs(states) do
     if state.has_rule then
-      limits.acquire(limit_id, reservation.tag, state)
+      limits.acquire(limit_id, reservation, state)
       reservation.limits = reservation.limits or {}
-      table.insert(reservation.limits, limit_id)
+      if reservation.limits[1] ~= limit_id then -- A tenant's limit is there already, with or without a rule.
+        table.insert(reservation.limits, limit_id)
+      end
     end
   end
 end
@@ -92,7 +97,8 @@ end
 -- Pop the next job of the tenant whose turn it is, or else block the subqueue that has the job. Returns the message, a
 -- partial reservation and the states of the limits to acquire, or nil. Either way, marks the limits that it checks as
 -- changed.
-local function serve_tenant(queue, priority, tenant, finish_time, options)
+local function serve_tenant(turn, options, tag)
+  local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
   local subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
   local _, throttled_by = ids.parse_subqueue(subqueue)
   local limit_ids = { throttled_by }
@@ -109,7 +115,7 @@ local function serve_tenant(queue, priority, tenant, finish_time, options)
   elseif not throttled_by and subqueues.is_behind_throttled_job(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else
-    local message, reservation = pop_and_charge(queue, priority, subqueue, finish_time)
+    local message, reservation = pop_and_charge(turn, subqueue, options.tenant_header and tag)
     if message then
       reservation.share_by_time = options.share_by_time
       return message, reservation, states
@@ -119,14 +125,14 @@ end
 
 -- Pop the next job of a priority's subqueues in fair share order, blocking those that must wait. Returns what
 -- serve_tenant() does. Also gives up when `blocks_left` runs out; limits.finish() then wakes the workers.
-local function pop_eligible(queue, priority, options)
+local function pop_eligible(queue, priority, options, tag)
   while true do
-    local tenant, finish_time = fair_share.peek(queue, priority)
-    if not tenant then
+    local turn = fair_share.peek(queue, priority)
+    if not turn then
       return nil
     end
-    local message, reservation, states = serve_tenant(queue, priority, tenant, finish_time, options)
-    subqueues.remove_tenant_if_idle(queue, priority, tenant)
+    local message, reservation, states = serve_tenant(turn, options, tag)
+    subqueues.remove_tenant_if_idle(queue, priority, turn.tenant)
     if message then
       return message, reservation, states
     end
@@ -172,8 +178,8 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   end
   for i, list in ipairs(lists) do
     local priority = priorities:sub(i, i)
-    local message, reservation, states = pop_eligible(queue, priority, options)
-    if not message and blocks_left <= 0 and fair_share.peek(queue, priority) then
+    local message, reservation, states = pop_eligible(queue, priority, options, tag)
+    if not message and blocks_left <= 0 and fair_share.has_eligible(queue, priority) then
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
     local reads_list = not message and has_new and not options.tenant_header

@@ -1,26 +1,36 @@
--- Weighted fair share by self-clocked fair queueing (S. J. Golestani, 1994).
+-- Weighted fair share: tenants take turns, and a tenant that holds more than its share of the slots is passed over.
 --
--- Each priority of a queue has an index in which tenants are scored by the virtual finish time of their next job. The
--- lowest goes next, and its finish time becomes the priority's virtual time. A tenant has one score for all its jobs:
--- its throttled subqueues are listed in the same index, but always as BLOCKED.
+-- Turns follow self-clocked fair queueing (S. J. Golestani, 1994). In each priority of a queue, a tenant has the
+-- virtual finish time of its next job. The lowest goes next, and becomes the priority's virtual time. A tenant's stride
+-- is the virtual time by which one job advances it. At weight 2, it is half that at weight 1.
 --
--- A tenant's stride is the virtual time by which one job advances its score. At weight 2, it is half that at weight 1.
+-- A tenant's load is the number of its running jobs in the queue, divided by its weight. It is passed over if another
+-- tenant, even after starting one more job, would have no higher load. At equal weights, 2 running jobs wait for 1. At
+-- weights 3 and 1, 3 running jobs wait for 0, but 2 do not.
+--
+-- A priority's index lists its subqueues, and the score of a tenant's main subqueue is one of these:
+--   its finish time  if the tenant has no running job
+--   BUSY             if it has. The priority's set `loads` then has an entry for it, scored by its load.
+--   BLOCKED          if it must wait for a limit. Throttled subqueues always have this score.
+-- So a fetch compares the first of the index with the first few of `loads`, however many tenants there are.
+-- admin/fair_share.py is the twin of this module.
 local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
 local keys = require('keys')
 local reservations = require('reservations')
+local running = require('running')
 
--- Virtual times are integers, which Redis parses much faster than fractions. One job (or, when sharing by time, one
--- second) at weight 1 takes UNIT * TIE_RANGE. Every weight up to 16 divides UNIT, so equal shares tie exactly, and the
--- remainder modulo TIE_RANGE breaks the tie.
-local UNIT, TIE_RANGE = 720720, 4096
+local TIE_RANGE = constants.TIE_RANGE
 -- The number of tenants whose mean run time a queue remembers.
 local MAX_RUN_TIMES = 10000
+-- An entry of `loads`: finish time, running jobs, weight, tenant. Equal loads are thus sorted by finish time.
+local ENTRY_FORMAT, ENTRY_PATTERN = '%020.0f %d %s %s', '^(%S+) (%d+) (%S+) (.*)$'
+local BUSY = '-inf'
 
 local fair_share = {
   BLOCKED = 'inf',
-  DEFAULT_STRIDE = UNIT * TIE_RANGE,
+  DEFAULT_STRIDE = constants.TURN_UNITS * TIE_RANGE,
   -- The set of queues in which this script has made a job eligible. limits.finish() wakes their workers.
   activated_queues = {},
 }
@@ -30,26 +40,121 @@ local function weight_field(priority, tenant)
   return 'weight:' .. priority .. ':' .. tenant
 end
 
--- Return a tenant's stride, the priority's current virtual time, and the tenant's weight header, if any. All are
--- numbers. When sharing by time, the stride is for `run_time_ms`, which defaults to the tenant's mean. The stride uses
--- an operator's weight override, else the header, else 1.
-function fair_share.get_stride(queue, priority, tenant, run_time_ms)
-  local fields = { 'time:' .. priority, 'weight_override:' .. tenant, weight_field(priority, tenant), 'share_by_time' }
-  local virtual_time, override, weight, share_by_time = unpack(call('HMGET', keys.state(queue), unpack(fields)))
+-- Return what the queue's state hash says about a tenant in a priority, as a share:
+--   queue, priority, tenant
+--   weight        an operator's override, else the header, else 1. A string, as Redis has it.
+--   header        the weight header as a number, or nil
+--   entry, field  the tenant's entry in `loads` or false, and the field that holds it
+--   virtual_time  the priority's
+--   priorities    the digits of the priorities in which the queue has had tenants
+--   share_by_time
+local function get_share(queue, priority, tenant)
+  local field, header_field = 'load:' .. priority .. ':' .. tenant, weight_field(priority, tenant)
+  local fields =
+    { field, header_field, 'weight_override:' .. tenant, 'time:' .. priority, 'priorities', 'share_by_time' }
+  local stored = call('HMGET', keys.state(queue), unpack(fields))
+  local header, override = tonumber(stored[2]), tonumber(stored[3])
+  return {
+    queue = queue,
+    priority = priority,
+    tenant = tenant,
+    weight = override and stored[3] or header and stored[2] or '1',
+    header = header,
+    entry = stored[1],
+    field = field,
+    virtual_time = tonumber(stored[4]) or 0,
+    priorities = stored[5] or '',
+    share_by_time = stored[6],
+  }
+end
+
+-- Return the stride of a share. When sharing by time, that is for `run_time_ms`, which defaults to the tenant's mean.
+local function compute_stride(share, run_time_ms)
   local size = 1
-  if share_by_time then
-    local tenant_mean, queue_mean = unpack(call('HMGET', keys.run_times(queue), tenant, ids.ALL_TENANTS))
+  if share.share_by_time then
+    local tenant_mean, queue_mean = unpack(call('HMGET', keys.run_times(share.queue), share.tenant, ids.ALL_TENANTS))
     size = (run_time_ms or tonumber(tenant_mean) or tonumber(queue_mean) or 1000) / 1000
   end
-  local units = math.floor(UNIT * size / (tonumber(override) or tonumber(weight) or 1) + 0.5)
-  return TIE_RANGE * math.max(1, units), tonumber(virtual_time) or 0, tonumber(weight)
+  return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / share.weight + 0.5))
+end
+
+-- Return the number of jobs that the tenant of a share is running in its queue.
+local function count_running(share)
+  return running.count(ids.tenant_limit(share.queue, share.tenant))
+end
+
+-- Return the finish time of a share, or nil if its tenant is blocked or not listed. A lost one is the virtual time.
+local function get_finish_time(share)
+  if share.entry then
+    return tonumber(share.entry:match('^%S+'))
+  end
+  local score = fair_share.get_score(share.queue, share.priority, share.tenant)
+  return score == BUSY and share.virtual_time or score ~= fair_share.BLOCKED and tonumber(score) or nil
+end
+
+-- List a tenant as eligible, with a finish time and `count` running jobs.
+local function place(share, finish_time, count)
+  local queue, priority, tenant = share.queue, share.priority, share.tenant
+  local loads = keys.loads(queue, priority)
+  if share.entry then
+    call('ZREM', loads, share.entry)
+  end
+  if count > 0 then
+    local entry = ENTRY_FORMAT:format(finish_time, count, share.weight, tenant)
+    call('ZADD', loads, count / share.weight, entry)
+    call('HSET', keys.state(queue), share.field, entry)
+  elseif share.entry then
+    call('HDEL', keys.state(queue), share.field)
+  end
+  call('ZADD', keys.subqueues(queue, priority), count > 0 and BUSY or finish_time, tenant)
+  if not share.priorities:find(priority, 1, true) then
+    call('HSET', keys.state(queue), 'priorities', share.priorities .. priority)
+  end
+end
+
+-- Add `delta` to the finish time of a tenant that is eligible, and update its load. Does nothing for any other.
+local function reposition(share, delta)
+  local finish_time = get_finish_time(share)
+  if finish_time then
+    place(share, finish_time + delta, count_running(share))
+  end
+end
+
+-- Delete a subqueue's entry in `loads`, if it has one.
+local function delete_entry(queue, priority, subqueue)
+  local field = 'load:' .. priority .. ':' .. subqueue
+  local entry = call('HGET', keys.state(queue), field)
+  if entry then
+    call('ZREM', keys.loads(queue, priority), entry)
+    call('HDEL', keys.state(queue), field)
+  end
+end
+
+-- Return a tenant's weight, as a number.
+function fair_share.get_weight(queue, priority, tenant)
+  return tonumber(get_share(queue, priority, tenant).weight)
+end
+
+-- Return whether a tenant with a load is passed over. `level` is the lowest load that any other tenant would have with
+-- one more job.
+function fair_share.is_passed_over(load, level)
+  return load >= level * constants.LOAD_TOLERANCE
+end
+
+-- Return a tenant's stride, which is for `run_time_ms` when sharing by time.
+function fair_share.get_stride(queue, priority, tenant, run_time_ms)
+  return compute_stride(get_share(queue, priority, tenant), run_time_ms)
 end
 
 -- Remember the weight header of a tenant's message. With `if_absent`, keep a weight from a newer message. Does nothing
 -- if `weight` is nil.
 function fair_share.record_weight(queue, priority, tenant, weight, if_absent)
-  if weight then
-    call(if_absent and 'HSETNX' or 'HSET', keys.state(queue), weight_field(priority, tenant), weight)
+  local share = weight and get_share(queue, priority, tenant)
+  if share and share.header ~= weight and not (if_absent and share.header) then
+    call('HSET', keys.state(queue), weight_field(priority, tenant), weight)
+    if share.entry then
+      reposition(get_share(queue, priority, tenant), 0)
+    end
   end
 end
 
@@ -58,15 +163,69 @@ function fair_share.forget_weight(queue, priority, tenant)
   call('HDEL', keys.state(queue), weight_field(priority, tenant))
 end
 
--- Return the tenant with the lowest virtual finish time and that time as a number, or nil if no tenant is eligible.
-function fair_share.peek(queue, priority)
-  local tenant, finish_time = unpack(call('ZRANGE', keys.subqueues(queue, priority), 0, 0, 'WITHSCORES'))
-  if tenant and finish_time ~= fair_share.BLOCKED then
-    return tenant, tonumber(finish_time)
-  end
+-- Return the first tenant of a priority's index and its score, or nil if no tenant is eligible.
+local function get_first(queue, priority)
+  local tenant, score = unpack(call('ZRANGE', keys.subqueues(queue, priority), '0', '0', 'WITHSCORES'))
+  return score ~= fair_share.BLOCKED and tenant or nil, score
 end
 
--- Return a subqueue's score in the index as a string (a virtual finish time or BLOCKED), or false if it is not listed.
+-- Return whether any tenant of a priority is eligible.
+function fair_share.has_eligible(queue, priority)
+  return get_first(queue, priority) ~= nil
+end
+
+-- Return a share as a turn, which also has the tenant's `finish_time` and the `count` of its running jobs.
+local function build_turn(queue, priority, tenant, finish_time, count)
+  local turn = get_share(queue, priority, tenant)
+  turn.finish_time, turn.count = tonumber(finish_time), tonumber(count)
+  return turn
+end
+
+-- Return the entry that has the lowest finish time among those that are not passed over, or nil. `entries` are sorted
+-- by load. `level` is as for is_passed_over(), from the tenants without an entry.
+local function select_entry(entries, level)
+  local best, best_time = nil, math.huge
+  for i = 1, #entries do
+    local finish_time, count, weight = entries[i]:match(ENTRY_PATTERN)
+    finish_time, count, weight = tonumber(finish_time), tonumber(count), tonumber(weight)
+    if fair_share.is_passed_over(count / weight, level) then
+      break
+    elseif finish_time < best_time then
+      best, best_time = entries[i], finish_time
+    end
+    -- This does not disqualify an earlier entry, whose load is no higher than this one's.
+    level = math.min(level, (count + 1) / weight)
+  end
+  return best, best_time
+end
+
+-- Return the turn of the tenant that goes next in a priority (see build_turn), or nil if no tenant is eligible.
+function fair_share.peek(queue, priority)
+  local first, score = get_first(queue, priority)
+  if not first or score ~= BUSY then
+    return first and build_turn(queue, priority, first, score, 0)
+  end
+  local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
+  local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '1')
+  local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
+  local entries = call('ZRANGE', loads, '0', constants.MAX_CANDIDATES - 1)
+  local entry, finish_time = select_entry(entries, idle and 1 / idle.weight or math.huge)
+  if idle and idle.finish_time <= finish_time then
+    return idle
+  elseif not entry then
+    return build_turn(queue, priority, first, 0, 0) -- `loads` was deleted from outside.
+  end
+  local _, count, _, tenant = entry:match(ENTRY_PATTERN)
+  local turn = build_turn(queue, priority, tenant, finish_time, count)
+  if turn.entry ~= entry then -- The state hash was deleted from outside.
+    call('ZREM', loads, entry)
+    reposition(turn, 0)
+    return fair_share.peek(queue, priority)
+  end
+  return turn
+end
+
+-- Return a subqueue's score in the index as a string, or false if it is not listed.
 function fair_share.get_score(queue, priority, subqueue)
   return call('ZSCORE', keys.subqueues(queue, priority), subqueue)
 end
@@ -75,32 +234,63 @@ end
 -- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
 -- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
 function fair_share.activate(queue, priority, tenant)
-  local index = keys.subqueues(queue, priority)
-  local stride, virtual_time = fair_share.get_stride(queue, priority, tenant)
-  local tie_breaker = math.min(call('ZCARD', index), TIE_RANGE - 1)
-  call('ZADD', index, math.max(virtual_time - TIE_RANGE, 0) + stride + tie_breaker, tenant)
+  local share = get_share(queue, priority, tenant)
+  local tie_breaker = math.min(call('ZCARD', keys.subqueues(queue, priority)), TIE_RANGE - 1)
+  place(share, math.max(share.virtual_time - TIE_RANGE, 0) + compute_stride(share) + tie_breaker, count_running(share))
   fair_share.activated_queues[queue] = true
 end
 
 -- List a subqueue in the index as BLOCKED, so that fetches skip it. Returns whether it was not listed before.
 -- Overwrites any score, and does not put the subqueue on a wait list.
 function fair_share.block(queue, priority, subqueue)
+  delete_entry(queue, priority, subqueue)
   return call('ZADD', keys.subqueues(queue, priority), fair_share.BLOCKED, subqueue) == 1
 end
 
--- Charge the tenant from peek() for one job, and advance the virtual time. Returns the stride and the weight header.
-function fair_share.charge(queue, priority, tenant, finish_time)
-  local stride, virtual_time, weight = fair_share.get_stride(queue, priority, tenant)
-  call('ZADD', keys.subqueues(queue, priority), finish_time + stride, tenant)
-  if finish_time > virtual_time then
-    call('HSET', keys.state(queue), 'time:' .. priority, finish_time - finish_time % TIE_RANGE)
+-- Remove a tenant's main subqueue from the index.
+function fair_share.remove(queue, priority, tenant)
+  delete_entry(queue, priority, tenant)
+  call('ZREM', keys.subqueues(queue, priority), tenant)
+end
+
+-- Update the load of a share's tenant in the other priorities of its queue.
+local function reposition_elsewhere(share)
+  for priority in share.priorities:gmatch('%d') do
+    if priority ~= tostring(share.priority) then
+      reposition(get_share(share.queue, priority, share.tenant), 0)
+    end
   end
-  return stride, weight
+end
+
+-- Charge the turn from peek() for one job, and advance the virtual time. With a `tag`, count that job as running; the
+-- caller must add the tenant's limit to the reservation. Returns the stride.
+function fair_share.charge(turn, tag)
+  local queue, finish_time, stride = turn.queue, turn.finish_time, compute_stride(turn)
+  if finish_time > turn.virtual_time then
+    call('HSET', keys.state(queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
+  elseif turn.virtual_time - finish_time > constants.CATCH_UP_TURNS * turn.count * stride then
+    local credit = constants.CATCH_UP_TURNS * running.count_prefix(ids.tenant_limit(queue, '')) * stride
+    finish_time = math.max(finish_time, turn.virtual_time - credit + finish_time % TIE_RANGE)
+  end
+  place(turn, finish_time + stride, turn.count + (tag and 1 or 0))
+  if tag then
+    running.add(ids.tenant_limit(queue, turn.tenant), turn.tenant, tag)
+    reposition_elsewhere(turn)
+  end
+  return stride
+end
+
+-- Update a tenant's load in all priorities, after the number of its running jobs has changed. `priority` is that of the
+-- job, if known.
+function fair_share.update_load(queue, tenant, priority)
+  local share = get_share(queue, priority or '0', tenant)
+  reposition(share, 0)
+  reposition_elsewhere(share)
 end
 
 -- Add `delta` to the virtual finish time of a tenant. A blocked tenant stays blocked, and an unlisted one unlisted.
 function fair_share.adjust(queue, priority, tenant, delta)
-  call('ZADD', keys.subqueues(queue, priority), 'XX', 'INCR', delta, tenant)
+  reposition(get_share(queue, priority, tenant), delta)
 end
 
 -- Charge a tenant the difference between a finished job's run time and the estimate that the fetch charged. Also update
@@ -117,7 +307,7 @@ function fair_share.charge_run_time(reservation)
   end
   for _, field in ipairs({ tenant, ids.ALL_TENANTS }) do
     local mean = tonumber(call('HGET', run_times, field)) or run_time_ms
-    call('HSET', run_times, field, mean + (run_time_ms - mean) / 8)
+    call('HSET', run_times, field, mean + (run_time_ms - mean) / constants.RUN_TIME_SMOOTHING)
   end
   call('PEXPIRE', run_times, clock.DAY_MS)
 end

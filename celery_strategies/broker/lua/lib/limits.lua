@@ -125,22 +125,31 @@ function limits.charge(limit_id, state, cost)
   changed[limit_id] = true
 end
 
--- Count the job with a delivery tag toward a limit's concurrency, and charge() its cost, by default 1. The caller must
+-- Count a reserved job toward a limit's concurrency, and charge() its cost, by default 1. The caller must
 -- have checked that the limit has capacity.
-function limits.acquire(limit_id, tag, state, cost)
-  running.add(limit_id, tag)
+function limits.acquire(limit_id, reservation, state, cost)
+  running.add(limit_id, ids.parse_subqueue(reservation.subqueue), reservation.tag)
   limits.charge(limit_id, state, cost or 1)
+end
+
+-- Note that the number of a limit's running jobs has changed. For a tenant's limit, so has the tenant's load.
+function limits.mark_count_changed(limit_id)
+  local _, queue, tenant = ids.parse_limit(limit_id)
+  if tenant then
+    fair_share.update_load(queue, tenant)
+  end
+  changed[limit_id] = true
 end
 
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
 -- the limit as changed: finish() unblocks the waiters.
-function limits.release(limit_id, tag, refund)
-  running.remove(limit_id, tag)
+function limits.release(limit_id, reservation, refund)
+  running.remove(limit_id, ids.parse_subqueue(reservation.subqueue), reservation.tag)
   local state = refund and limits.get_state(limit_id)
-  if state and state.interval_ms > 0 then
+  if state and state.interval_ms > 0 and state.next_start > 0 then -- A job may count without having been charged.
     call('HSET', keys.limit(limit_id), 'next_start', state.next_start - refund * state.interval_ms)
   end
-  changed[limit_id] = true
+  limits.mark_count_changed(limit_id)
 end
 
 -- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
@@ -161,7 +170,9 @@ local function unblock_waiters(limit_id)
   local state = limits.get_state(limit_id)
   for _, queue in ipairs(blocked_queues) do
     if state.has_capacity then
-      if not wait_lists.unblock_first(limit_id, queue) then
+      -- A rate is shared by starts. A job that has paid toward one in advance must stay first.
+      local by_load = state.saturated == false and (state.prepaid or 0) == 0
+      if not wait_lists.unblock_next(limit_id, queue, by_load) then
         queues.wake_workers(queue) -- The whole queue was blocked.
       end
     elseif not state.saturated then
@@ -185,7 +196,7 @@ function limits.finish()
   limits.unblock_changed()
   for queue in pairs(fair_share.activated_queues) do
     for priority = 0, constants.LAST_PRIORITY do
-      if fair_share.peek(queue, priority) then
+      if fair_share.has_eligible(queue, priority) then
         queues.wake_workers(queue)
         break
       end

@@ -1,6 +1,8 @@
--- The running jobs of all limits, in one sorted set. Its members are '<limit id>\0<delivery tag>' and have equal
--- scores, so that a range counts the jobs of a limit. Unlike a counter, each member can be checked against its
--- reservation.
+-- The running jobs of all limits, in one sorted set. Its members are '<limit id>\0<tenant>\0<delivery tag>' and have
+-- equal scores, so that a range counts the jobs of a limit, or those of one tenant among them. Unlike a counter, each
+-- member can be checked against its reservation.
+--
+-- In a queue with tenants, every job counts toward its tenant's limit, even if that has no rule. Fair share needs that.
 local call = require('commands').call
 local keys = require('keys')
 
@@ -11,19 +13,29 @@ function running.count(limit_id)
   return call('ZLEXCOUNT', keys.running, '[' .. limit_id .. '\0', '(' .. limit_id .. '\1')
 end
 
+-- Return the number of running jobs of all limits whose ids begin with a prefix.
+function running.count_prefix(prefix)
+  return call('ZLEXCOUNT', keys.running, '[' .. prefix, '(' .. prefix .. '\255')
+end
+
+-- Return the number of a tenant's running jobs that count toward a limit.
+function running.count_tenant(limit_id, tenant)
+  return running.count(limit_id .. '\0' .. tenant)
+end
+
 -- Count a job toward a limit. Returns whether it was not counted before.
-function running.add(limit_id, tag)
-  return call('ZADD', keys.running, '0', limit_id .. '\0' .. tag) == 1
+function running.add(limit_id, tenant, tag)
+  return call('ZADD', keys.running, '0', limit_id .. '\0' .. tenant .. '\0' .. tag) == 1
 end
 
 -- Stop counting a job toward a limit.
-function running.remove(limit_id, tag)
-  call('ZREM', keys.running, limit_id .. '\0' .. tag)
+function running.remove(limit_id, tenant, tag)
+  call('ZREM', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag)
 end
 
 -- Return the limit id and the delivery tag in a member of the set, or nils if it is malformed.
 function running.parse(member)
-  return member:match('^(.*)%z(%Z*)$')
+  return member:match('^(.*)%z%Z*%z(%Z*)$')
 end
 
 -- Return the ids of the limits that begin with a prefix, once for each of their running jobs.

@@ -49,7 +49,7 @@ function settlement.release(reservation, started)
     require('locks').clear_active_job(reservation.queue)
   end
   for _, limit_id in ipairs(reservation.limits or {}) do
-    limits.release(limit_id, reservation.tag, not started and ((reservation.costs or {})[limit_id] or 1))
+    limits.release(limit_id, reservation, not started and ((reservation.costs or {})[limit_id] or 1))
   end
 end
 

@@ -118,7 +118,7 @@ end
 -- has no throttled jobs in the priority either, also forget its weight header.
 function subqueues.remove_tenant_if_idle(queue, priority, tenant)
   if call('EXISTS', keys.unblocked(queue, priority, tenant), subqueues.get_lists(queue, priority, tenant)) == 0 then
-    call('ZREM', keys.subqueues(queue, priority), tenant)
+    fair_share.remove(queue, priority, tenant)
     if not subqueues.has_throttled(queue, tostring(priority), tenant) then
       fair_share.forget_weight(queue, priority, tenant)
     end

@@ -1,12 +1,14 @@
 -- The subqueues that wait for a limit, in one sorted set for each limit and queue. Higher priorities go first.
 --
 -- A tenant limit's wait list is in order of arrival. A task limit's wait list is a fair queue of its own, with a
--- virtual time for each priority, so that tenants share the limit by weight.
+-- virtual time for each priority, so that tenants share the limit by weight. As in fair_share.lua, a tenant that holds
+-- more than its share of the limit's concurrency is passed over.
 local call = require('commands').call
 local clock = require('clock')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
+local running = require('running')
 
 local wait_lists = {}
 
@@ -14,6 +16,8 @@ local wait_lists = {}
 local PRIORITY_SCALE = 1e14
 -- The virtual time that one job costs at weight 1, and at most.
 local DEFAULT_STEP, MAX_STEP = 10080, 1e7
+-- How many waiters with running jobs are compared for one free place.
+local MAX_CANDIDATES = 64
 
 -- Convert a fair share stride to the coarser virtual time of a wait list.
 local function to_step(stride)
@@ -42,14 +46,18 @@ function wait_lists.get_position(queue, priority, subqueue)
   return tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue))) or 0
 end
 
--- Put a throttled subqueue on its task limit's wait list, one stride after the list's virtual time.
+-- Put a throttled subqueue on its task limit's wait list, one stride after the list's virtual time. One that was
+-- passed over may make up some turns.
 function wait_lists.join(queue, priority, subqueue)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
   local virtual_time = tonumber(call('HGET', keys.limit(limit_id), time_field(queue, priority))) or 0
   -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
   local previous = tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
   local tie_breaker = previous and previous % 1 or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
-  local position = virtual_time + to_step(fair_share.get_stride(queue, priority, tenant)) + tie_breaker
+  local step = to_step(fair_share.get_stride(queue, priority, tenant))
+  local lag = virtual_time - math.floor(previous or virtual_time)
+  local credit = lag > 0 and math.min(lag, constants.CATCH_UP_TURNS * running.count(limit_id) * step) or 0
+  local position = virtual_time - credit + step + tie_breaker
   call('HSET', keys.state(queue), position_field(priority, subqueue), position)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
 end
@@ -114,11 +122,39 @@ function wait_lists.forget_position(queue, priority, subqueue)
   call('HDEL', keys.state(queue), position_field(priority, subqueue))
 end
 
--- Take the first subqueue off a limit's wait list, and make its tenant eligible. A throttled subqueue joins its
--- tenant's unblocked set, and is served in the tenant's turn. Returns false if the wait list was empty. The caller must
--- check that the limit has capacity. Calls prune() in either case.
-function wait_lists.unblock_first(limit_id, queue)
-  local waiter = call('ZPOPMIN', keys.wait_list(queue, limit_id))[1]
+-- Return the first member of a limit's wait list whose tenant is not passed over, given its running jobs of the limit.
+-- The search ends at the first tenant that has none, and at the end of the highest priority.
+local function select_by_load(limit_id, queue)
+  local waiters, loads, level = call('ZRANGE', keys.wait_list(queue, limit_id), '0', MAX_CANDIDATES - 1), {}, math.huge
+  for i, waiter in ipairs(waiters) do
+    local priority, subqueue = ids.parse_waiter(waiter)
+    if #waiters == 1 or priority ~= ids.parse_waiter(waiters[1]) then
+      break
+    end
+    local tenant = ids.parse_subqueue(subqueue)
+    local count, weight = running.count_tenant(limit_id, tenant), fair_share.get_weight(queue, priority, tenant)
+    loads[i], level = count / weight, math.min(level, (count + 1) / weight)
+    if count == 0 then
+      break
+    end
+  end
+  for i, load in ipairs(loads) do
+    if not fair_share.is_passed_over(load, level) then
+      return waiters[i]
+    end
+  end
+  return waiters[1]
+end
+
+-- Take the next subqueue off a limit's wait list, and make its tenant eligible: the first, or with `by_load` the first
+-- that is not passed over. A throttled subqueue joins its tenant's unblocked set, and is served in the tenant's turn.
+-- Returns false if the wait list was empty. The caller must check that the limit has capacity. Always calls prune().
+function wait_lists.unblock_next(limit_id, queue, by_load)
+  local key = keys.wait_list(queue, limit_id)
+  local waiter = by_load and select_by_load(limit_id, queue) or call('ZRANGE', key, '0', '0')[1]
+  if waiter then
+    call('ZREM', key, waiter)
+  end
   prune(limit_id, queue)
   if not waiter then
     return false

@@ -34,10 +34,10 @@ local function select_subqueue(priority)
   if not last or score == fair_share.BLOCKED then
     return last
   end
-  local tenant, finish_time = fair_share.peek(queue, priority)
-  call('DEL', keys.unblocked(queue, priority, tenant))
-  fair_share.charge(queue, priority, tenant, finish_time)
-  return tenant
+  local turn = fair_share.peek(queue, priority)
+  call('DEL', keys.unblocked(queue, priority, turn.tenant))
+  fair_share.charge(turn)
+  return turn.tenant
 end
 
 for priority = 0, constants.LAST_PRIORITY do

@@ -1,0 +1,205 @@
+"""Tenants share slots, and not only turns: one that holds more than its share is passed over."""
+
+from __future__ import annotations
+
+import heapq
+import random
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.broker.models import LimitId, SubqueueId, TaskLimit
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
+
+
+@pytest.fixture(autouse=True)
+def _enable_fair_share(fleet: Fleet) -> None:
+    fleet.store.set_queue_options("jobs", FAIR)
+
+
+def fetch_tenants(slot: Slot, count: int) -> str:
+    """Run some short jobs in one slot, and return the first letters of their tenants."""
+    return "".join((slot.fetch() or ".")[0] for _ in range(count))
+
+
+@pytest.mark.parametrize("by_time", [False, True], ids=["by jobs", "by time"])
+@pytest.mark.parametrize("weight", ["", ":0.001", ":0.3", ":3", ":500"])
+def test_short_jobs_keep_the_slot_that_a_long_job_has_left(fleet: Fleet, weight, by_time):
+    """Only the ratios of the weights matter."""
+    fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=by_time))
+    fleet.publish(f"hog*20{weight}")
+    assert fleet.fetch(4) == "hog1 hog2 hog3 hog4"
+    fleet.publish(f"a*4{weight} b*4{weight}")
+    served = fetch_tenants(fleet.slots["hog1"], 9)
+    assert (sorted(served[:8]), served[8]) == (sorted("aaaabbbb"), "h")
+
+
+def test_a_tenant_of_a_tiny_weight_does_not_change_how_the_others_share(fleet: Fleet):
+    fleet.publish("hog*20 tiny*5:0.001")
+    assert fleet.fetch(4) == "hog1 hog2 hog3 hog4"
+    fleet.publish("a*6")
+    assert fetch_tenants(fleet.slots["hog1"], 7) == "aaaaaah"
+
+
+def test_a_late_tenant_gets_every_free_slot_until_it_has_its_share(fleet: Fleet):
+    fleet.publish("a*20")
+    assert fleet.fetch(3) == "a1 a2 a3"
+    fleet.publish("b*20:2")
+    assert fleet.fetch(9) == "b1 b2 b3 b4 b5 b6 a4 b7 b8"
+
+
+def test_the_tenant_with_the_fewest_running_jobs_is_found_among_many(fleet: Fleet):
+    fleet.publish(" ".join(f"t{number:02}-*5" for number in range(40)))
+    fleet.classify()
+    fleet.fetch(80)
+    slot = fleet.slots["t25-1"]
+    assert [slot.fetch() for _ in range(3)] == ["t25-3", "t25-4", "t25-5"]
+
+
+def test_running_jobs_count_on_all_workers_and_in_all_priorities(fleet: Fleet):
+    fleet.heartbeat("other")
+    fleet.publish("a*9 b*9", priority=5)
+    fleet.classify()
+    fleet.publish("a*2", priority=0)
+    others = [fleet.slot(worker="other") for _ in range(2)]
+    assert [each.fetch() for each in others] == ["a10", "a11"]
+    slot = fleet.slot()
+    assert fetch_tenants(slot, 3) == "bbb"
+    for each in others:
+        each.ack()
+    assert fetch_tenants(slot, 5) == "aabab"
+
+
+def test_running_jobs_of_another_queue_do_not_count(fleet: Fleet):
+    fleet.store.set_queue_options("other", FAIR)
+    fleet.publish("a*3", "other")
+    assert fleet.fetch(3, "other") == "a1 a2 a3"
+    fleet.publish("a*2 b*2")
+    assert fleet.drain() == "a4 b1 a5 b2"
+
+
+@pytest.mark.parametrize("settle", [*SETTLEMENTS, "worker has left", "worker was deleted"])
+def test_a_job_stops_counting_however_it_ends(fleet: Fleet, settle: str):
+    fleet.heartbeat("other")
+    fleet.publish("a*9")
+    held, slot = fleet.slot(worker="other"), fleet.slot()
+    assert held.fetch() == "a1"
+    fleet.publish("b*9")
+    assert fetch_tenants(slot, 3) == "bbb"
+    if settle == "worker has left":
+        fleet.store.unregister("other")
+    elif settle == "worker was deleted":
+        fleet.client.delete(KEYS.worker("other"))
+        fleet.store.reconcile_running()
+    else:
+        SETTLEMENTS[settle](fleet.store, held.pop_tag())
+    assert fetch_tenants(slot, 5) == "aabab"
+    slot.ack()
+    assert not fleet.client.exists(KEYS.running, KEYS.loads("jobs", 0))
+
+
+def test_a_tenant_that_was_passed_over_50_times_makes_up_one_turn(fleet: Fleet):
+    fleet.publish("a*50")
+    assert fleet.fetch() == "a1"
+    fleet.publish("b*100 c*100")
+    fleet.classify()
+    slot = fleet.slot()
+    assert fetch_tenants(slot, 100) == "bc" * 50
+    fleet.ack("a1")
+    assert fetch_tenants(slot, 10) == "a" + "abc" * 3
+
+
+@pytest.mark.parametrize("source", ["header", "override"])
+def test_a_new_weight_applies_to_the_running_jobs(fleet: Fleet, source: str):
+    fleet.publish("a*20 b*20")
+    assert fleet.fetch(4) == "a1 b1 a2 b2"
+    if source == "header":
+        fleet.publish("b*1:3")
+    else:
+        fleet.store.set_weight("jobs", "b", 3)
+    assert fleet.fetch(4) == "b3 b4 b5 b6"
+
+
+def test_no_slot_waits_for_a_tenant_that_cannot_run(fleet: Fleet):
+    fleet.store.override_limit(LimitId.for_tenant("jobs", "limited"), LimitRule(1))
+    fleet.store.pause("jobs", "paused", 9e12)
+    fleet.publish("a*9 limited*9 paused*9")
+    assert fleet.fetch(6) == "a1 limited1 a2 a3 a4 a5"
+
+
+@pytest.mark.parametrize("key", ["state", "loads:0", "subqueues:0"])
+def test_every_job_runs_after_a_key_was_deleted(fleet: Fleet, key: str):
+    fleet.publish("a*4 b*4")
+    assert fleet.fetch(4) == "a1 b1 a2 b2"
+    fleet.client.delete(f"strategies:{{jobs}}:{key}")
+    fleet.store.reindex_subqueues("jobs", [(0, SubqueueId(each)) for each in "ab"], dry_run=False)
+    assert sorted(fleet.drain().split()) == ["a3", "a4", "b3", "b4"]
+    fleet.ack("a1 b1 a2 b2")
+    assert not fleet.client.exists(KEYS.subqueues("jobs", 0), KEYS.loads("jobs", 0))
+
+
+def test_short_jobs_keep_the_place_in_a_task_limit_that_a_long_job_has_left(fleet: Fleet):
+    limit, slots = TaskLimit("crm", LimitRule(3)), [fleet.slot() for _ in range(4)]
+    fleet.publish("hog*9")
+    assert [slot.start(limit) for slot in slots] == ["hog1", "hog2", "hog3", None]
+    fleet.publish("a*2 b*2")
+    assert slots[3].start(limit) is None
+    assert [slots[0].start(limit) for _ in range(5)] == ["a1", "b1", "a2", "b2", "hog4"]
+
+
+def test_running_jobs_without_a_task_limit_do_not_count_on_its_wait_list(fleet: Fleet):
+    limit, slot, spare = TaskLimit("crm", LimitRule(1)), fleet.slot(), fleet.slot()
+    fleet.publish("a*3")
+    assert fleet.fetch(3) == "a1 a2 a3"
+    fleet.publish("b*4 a*2")
+    assert [slot.start(limit), spare.start(limit)] == ["b1", None]
+    assert [slot.start(limit) for _ in range(4)] == ["b2", "a4", "b3", "a5"]
+
+
+def count_starts(
+    slots: list[Slot], start: Callable[[Slot], str | None], count: int
+) -> Counter[str]:
+    """Keep slots busy with jobs whose run times vary by a factor of three, and count the starts by tenant."""
+    rng, starts = random.Random(1), Counter[str]()
+    free_at = [(0.0, index) for index in range(len(slots))]
+    for _ in range(count):
+        now, index = free_at[0]
+        starts[(start(slots[index]) or ".")[0]] += 1
+        heapq.heapreplace(free_at, (now + rng.uniform(0.5, 1.5), index))
+    return starts
+
+
+@pytest.mark.parametrize(
+    ("slot_count", "scale"), [*((count, 1) for count in (1, 2, 3, 4, 7, 16)), (4, 0.1), (7, 100)]
+)
+def test_weights_of_3_1_1_hold_within_3_percent(fleet: Fleet, slot_count: int, scale: float):
+    fleet.publish(f"a*400:{3 * scale} b*150:{scale} c*150:{scale}")
+    fleet.classify()
+    workers = ["worker", "second", "third"]
+    for worker in workers:
+        fleet.heartbeat(worker)
+    slots = [fleet.slot(worker=workers[index % 3]) for index in range(slot_count)]
+    starts = count_starts(slots, Slot.fetch, 600)
+    assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
+
+
+@pytest.mark.parametrize("concurrency", [4, 7, 16])
+def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(fleet: Fleet, concurrency: int):
+    limit = TaskLimit("crm", LimitRule(concurrency))
+    fleet.publish("a*400:3 b*150 c*150")
+    fleet.store.override_limit(LimitId.for_task("crm"), LimitRule(0))
+    assert fleet.slot().start(limit) is None
+    fleet.store.override_limit(LimitId.for_task("crm"), None)
+    slots = [fleet.slot() for _ in range(concurrency)]
+    spare = fleet.slot()
+
+    def start(slot: Slot) -> str | None:
+        if all(each.held for each in slots):
+            assert spare.start(limit) is None
+        return slot.start(limit)
+
+    starts = count_starts(slots, start, 600)
+    assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
