@@ -127,7 +127,12 @@ class FairQueue(Generic[Job]):
         candidates += heapq.nsmallest(
             MAX_CANDIDATES,
             self._busy.values(),
-            key=lambda each: (each.running / each.weight, each.finish_time),
+            key=lambda each: (
+                each.running / each.weight,
+                each.finish_time,
+                each.running,
+                each.name,
+            ),
         )
         neediest = min(candidates, key=lambda each: (each.running + 1) / each.weight)
         return min(

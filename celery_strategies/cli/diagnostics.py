@@ -14,13 +14,20 @@ from celery_strategies.admin import (
     run_checks,
     simulate_strategy,
 )
-from celery_strategies.admin.formatting import format_command
+from celery_strategies.admin.formatting import (
+    format_command,
+    format_count,
+    format_duration,
+    format_fraction,
+)
+from celery_strategies.admin.replay import compare_sharing, read_log
 from celery_strategies.cli.options import (
     CLIContext,
     format_example,
     get_actor,
     get_app_option,
     json_option,
+    max_rows_option,
 )
 from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
@@ -86,22 +93,69 @@ def repair(context: CLIContext) -> None:
 
 
 @click.command(epilog=format_example("simulate alerts=2 reports=1 --strategy max_len"))
-@click.argument("backlog", nargs=-1, required=True, metavar="QUEUE=JOBS...")
+@click.argument("backlog", nargs=-1, required=True, metavar="QUEUE=JOBS... | FILE")
 @click.option("--strategy", metavar="NAME", help="Strategy to use instead of the configured one.")
 @click.option(
     "--rank", "ranks", multiple=True, metavar="QUEUE=N", help="Rank of a queue. Lower goes first."
 )
+@click.option(
+    "--slots", type=click.IntRange(min=1), metavar="N", help="Replay FILE on this many slots."
+)
+@max_rows_option
 @click.pass_obj
 def simulate(
+    context: CLIContext,
+    backlog: tuple[str, ...],
+    strategy: str | None,
+    ranks: tuple[str, ...],
+    slots: int | None,
+    max_rows: int,
+) -> None:
+    """Show the order in which a worker would fetch jobs, or how long tenants would wait. Does not need Redis.
+
+    With --slots, FILE is a CSV log of your jobs, with the columns submit_s, tenant, run_s and optionally weight. It is
+    replayed as one FIFO queue, as on stock Celery, and with fair share.
+    """
+    if slots is None:
+        _print_fetches(context, backlog, strategy, ranks)
+    elif len(backlog) > 1 or strategy or ranks:
+        raise click.UsageError("--slots takes one file, and neither --strategy nor --rank")
+    else:
+        _print_replay(backlog[0], slots, max_rows)
+
+
+def _print_replay(path: str, slots: int, max_rows: int) -> None:
+    """Print the waits of a log's tenants, with and without fair share."""
+    with show_progress("Replaying"):
+        rows = compare_sharing(read_log(path), slots)
+    click.echo(f"Time until a job starts (p50 / p95), on {format_count(slots, 'slot')}:")
+    print_table(
+        ("tenant", "jobs", "of run time", "FIFO (stock)", "fair share", "fair share by time"),
+        [
+            (
+                row.name,
+                row.jobs,
+                format_fraction(row.share),
+                *(" / ".join(map(format_duration, waits)) for waits in row.waits.values()),
+            )
+            for row in rows
+        ],
+        max_rows,
+    )
+
+
+def _print_fetches(
     context: CLIContext, backlog: tuple[str, ...], strategy: str | None, ranks: tuple[str, ...]
 ) -> None:
-    """Show the order in which a worker would fetch jobs. Does not need Redis."""
+    """Print the order in which a strategy drains some queues."""
     settings = load_settings(context.app.conf, strategy, ranks)
     lengths = {}
     for argument in backlog:
         queue, _, count = argument.rpartition("=")
         if not queue or not count.isdecimal():
-            raise ImproperlyConfigured(f"{argument}: must be QUEUE=JOBS, as in alerts=2")
+            raise ImproperlyConfigured(
+                f"{argument}: must be QUEUE=JOBS, as in alerts=2. To replay a file, add --slots"
+            )
         lengths[queue] = int(count)
     order = sorted(lengths, key=lambda queue: settings.ranks.get(queue, math.inf))
     fetches = simulate_strategy(settings.strategy, {queue: lengths[queue] for queue in order})

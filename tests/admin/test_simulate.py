@@ -38,4 +38,7 @@ def test_ranks_and_strategy_default_to_the_settings(command, app):
 
 def test_a_malformed_backlog_is_rejected(command):
     output = command("simulate alerts", exit_code=1)
-    assert output == "Error: alerts: must be QUEUE=JOBS, as in alerts=2\n"
+    assert (
+        output
+        == "Error: alerts: must be QUEUE=JOBS, as in alerts=2. To replay a file, add --slots\n"
+    )

@@ -1,0 +1,84 @@
+"""Replaying a log of jobs without Redis."""
+
+from __future__ import annotations
+
+import gzip
+import random
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.admin.fair_share import FairQueue
+from celery_strategies.admin.replay import LoggedJob, read_log, replay_log
+from celery_strategies.errors import StrategiesError
+from tests.broker.fleet import FAIR, Fleet
+
+HEADER = "submit_s,tenant,run_s\n"
+
+
+@pytest.mark.parametrize("by_time", [False, True], ids=["by jobs", "by time"])
+@pytest.mark.parametrize(("tenants", "slot_count"), [(3, 1), (3, 4), (5, 9), (24, 40)])
+def test_the_simulator_starts_the_same_jobs_as_redis(redis, clock, by_time, tenants, slot_count):
+    rng, fleet, queue = random.Random(slot_count), Fleet(redis), FairQueue[str](by_time=by_time)
+    fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=by_time))
+    weights = {f"t{number:02}-": rng.choice([1, 1, 2, 3, 0.5]) for number in range(tenants)}
+    slots, published, running = [fleet.slot() for _ in range(slot_count)], [], {}
+    for now in range(200):
+        if rng.random() < 0.4:
+            tenant, count = rng.choice(list(weights)), rng.randint(1, 6)
+            fleet.publish(f"{tenant}*{count}:{weights[tenant]}")
+            fleet.classify()
+            for _ in range(count):
+                published.append(tenant)
+                queue.add(f"{tenant}{published.count(tenant)}", tenant, weights[tenant])
+        slot = rng.choice(slots)
+        if slot in running:
+            start, started_at = running.pop(slot)
+            queue.finish(start, now - started_at)
+        name, start = queue.start() if queue else (None, None)
+        assert slot.fetch() == name
+        if name:
+            running[slot] = start, now
+        clock.advance(1)
+    fleet.close()
+
+
+def test_short_jobs_wait_for_one_long_job_instead_of_all():
+    jobs = [*[LoggedJob(0, "hog", 60)] * 10, *[LoggedJob(10, "light", 1)] * 3]
+    assert replay_log(jobs, 2, "fifo")[10:] == [290, 290, 291]
+    assert replay_log(jobs, 2, "jobs")[10:] == [50, 51, 52]
+
+
+def test_a_log_may_be_compressed_unsorted_and_have_weights_and_other_columns(tmp_path):
+    path = tmp_path / "log.csv.gz"
+    path.write_bytes(gzip.compress(b"task,run_s,tenant,submit_s,weight\nx,2,a,5.5,3\ny,0,,1,\n"))
+    assert read_log(path) == [LoggedJob(1, "", 0, 1), LoggedJob(5.5, "a", 2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (None, "cannot read"),
+        ("time,tenant\n", "lacks submit_s, run_s"),
+        (HEADER, "has no jobs"),
+        (HEADER + "1,a,1\n2,a,-1\n", "line 3: run_s is '-1', but must be a number from 0"),
+        (HEADER + "noon,a,1\n", "line 2: submit_s is 'noon'"),
+        (HEADER + "1,a\n", "line 2: run_s is ''"),
+        ("submit_s,tenant,run_s,weight\n1,a,1,0\n", "weight is '0'"),
+    ],
+)
+def test_an_invalid_log_is_refused_with_the_reason(tmp_path, text, message):
+    path = tmp_path / "log.csv"
+    if text is not None:
+        path.write_text(text)
+    with pytest.raises(StrategiesError, match=message):
+        read_log(path)
+
+
+def test_the_command_compares_the_waits_of_light_and_heavy_tenants(command, tmp_path):
+    path = tmp_path / "log.csv"
+    path.write_text(HEADER + "0,hog,60\n" * 10 + "10,light,1\n" * 3)
+    lines = [" ".join(line.split()) for line in command(f"simulate {path} --slots 2").splitlines()]
+    assert lines[0] == "Time until a job starts (p50 / p95), on 2 slots:"
+    assert "(1 light tenant) 3 0.5 % 5 min / 5 min 51.0 s / 52.0 s 51.0 s / 52.0 s" in lines
+    assert [line.split()[0] for line in lines[-2:]] == ["hog", "light"]
