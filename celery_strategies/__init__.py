@@ -19,7 +19,7 @@ from celery_strategies.errors import (
 from celery_strategies.install import install
 from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.limits import limit, limits_concurrency
-from celery_strategies.publishing.tenant import NO_TENANT, Publication
+from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
 from celery_strategies.publishing.unique import debounce, unique
 from celery_strategies.version import __version__
 
@@ -38,6 +38,7 @@ __all__ = (
     "Publication",
     "StrategiesError",
     "StrategyConsumerMixin",
+    "Tenant",
     "UniqueKeyError",
     "__version__",
     "debounce",

@@ -20,7 +20,7 @@ class StrategiesError(Exception):
 
 
 class FairShareError(StrategiesError, ValueError):
-    """A job was not published because its tenant, weight or group is invalid.
+    """A job was not published because its tenant, weight, concurrency or group is invalid.
 
     Only raised if ``strategies_strict`` is enabled; otherwise the error is logged.
     """

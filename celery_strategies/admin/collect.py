@@ -472,7 +472,7 @@ class _Collector:
         self, limit_ids: list[LimitId], options: QueueOptions | None = None
     ) -> list[Limit]:
         """Read limits. Redis is not queried if *options* show that their queue has never had a limit."""
-        if options and not options.has_limits:
+        if options and not (options.has_limits or options.has_header_limits):
             records = dict.fromkeys(limit_ids, LimitRecord())
         else:
             records = queries.get_limits(self.store, limit_ids, options)
@@ -493,6 +493,7 @@ class _Collector:
             name=format_limit_name(limit_id),
             concurrency=record.rule.get_concurrency(self.slots[limit_id.queue]),
             percent=record.rule.percent,
+            is_from_header=record.is_from_header,
             interval_ms=record.rule.interval_ms,
             burst=record.rule.burst,
             available_at_ms=record.available_at_ms,

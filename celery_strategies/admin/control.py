@@ -376,6 +376,7 @@ class Control:
             state.options,
             tenant_header=None,
             weight_header=None,
+            concurrency_header=None,
             queue_limit=None,
             tenant_limits={},
             tenant_default_limit=None,

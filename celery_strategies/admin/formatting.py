@@ -106,8 +106,9 @@ def format_resumption(was_paused: bool, remaining: Sequence[str] = ()) -> str:
 
 
 def format_limit_notes(limit: Limit) -> str:
-    """Describe a limit's pause, back-off and costs, if it has any."""
+    """Describe a limit's source, pause, back-off and costs, if it has any."""
     notes = [
+        limit.is_from_header and "set by its jobs",
         limit.paused_until_ms and format_pause(limit.paused_until_ms),
         limit.backoff_until_ms and f"backing off until {format_time(limit.backoff_until_ms)}",
         limit.total_cost is not None and f"weighted: {limit.total_cost:,.0f} units used so far",

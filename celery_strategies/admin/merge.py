@@ -106,10 +106,13 @@ def _merge_limits(parts: list[Limit]) -> Limit:
     """Add up one limit. The rule is that of the first partition that has one, and a pause in any partition counts."""
     costs = [part.total_cost for part in parts if part.total_cost is not None]
     first = next((part for part in parts if part.concurrency or part.interval_ms), parts[0])
-    shares = [part.concurrency or 0 for part in parts if part.percent is not None]
+    # These rules apply in each partition separately.
+    shares = [
+        part.concurrency or 0 for part in parts if part.percent is not None or part.is_from_header
+    ]
     return replace(
         first,
-        concurrency=first.concurrency if first.percent is None else sum(shares),
+        concurrency=sum(shares) if shares else first.concurrency,
         paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
         paused_everywhere_until_ms=max(part.paused_everywhere_until_ms or 0 for part in parts)
         or None,

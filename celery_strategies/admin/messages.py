@@ -13,15 +13,12 @@ from celery_strategies.broker.constants import (
     DUE_AT_PROPERTY,
     MAX_WEIGHT,
     MIN_WEIGHT,
+    OPERATOR_RETRIES_PROPERTY,
     SENT_AT_HEADER,
     SENT_AT_PROPERTY,
     SEQUENCE_HEADER,
 )
-from celery_strategies.broker.models import (
-    BACKOFF_SINCE_PROPERTY,
-    OPERATOR_RETRIES_PROPERTY,
-    Envelope,
-)
+from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope
 from celery_strategies.utils import is_number
 
 

@@ -194,6 +194,8 @@ class Limit:
     running_jobs: list[RunningJob]
     #: The percentage of the queue's slots from which the concurrency follows, if it is not a fixed number.
     percent: float | None = None
+    #: Whether the concurrency is the one that the tenant's newest message carries.
+    is_from_header: bool = False
     #: The end of the tenant's pause in all queues. ``paused_until_ms`` is then at least as late.
     paused_everywhere_until_ms: int | None = None
 

@@ -33,6 +33,10 @@ SENT_AT_PROPERTY = "sent_at"
 SENT_AT_HEADER = "fair_sent"
 #: The message property with the Unix time at which the delay of a debounced call, or of a back-off, ends.
 DUE_AT_PROPERTY = "due_at"
+#: The header of a job whose tenant headers were copied from an earlier job, and so may be out of date.
+INHERITED_HEADER = "fair_inherited"
+#: The message property that counts how often operators have retried a job.
+OPERATOR_RETRIES_PROPERTY = "operator_retries"
 #: The last field of a unique or debounced job's envelope. See ``UniqueMarker``.
 MARKER_FIELD = "unique"
 #: The last byte but one of a message with that field, whose value is a string. Any other message ends with two braces.

@@ -47,6 +47,7 @@ TEMPLATES = {
     "classifier": "{<queue>}:classifier",
     "editor": "{<queue>}:editor",
     "run_times": "{<queue>}:run_times",
+    "header_limits": "{<queue>}:header_limits",
     "timers": "{<queue>}:timers",
     "declarations": "{<queue>}:declarations",
     "unreported": "{<queue>}:unreported",
@@ -195,6 +196,10 @@ class Keys:
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of messages that wait for their ETA."""
         return self._build("scheduled", queue)
+
+    def header_limits(self, queue: str) -> str:
+        """Return the key of the hash with the concurrency limits from the tenants' messages."""
+        return self._build("header_limits", queue)
 
     def timers(self, queue: str) -> str:
         """Return the key of the sorted set of the limits whose rate or pause holds back a queue's jobs."""

@@ -257,6 +257,10 @@ class QueueOptions:
     tenant_default_override: LimitRule | None = None
     #: Whether the queue or a tenant has ever had a limit or a pause. Only scripts set this field.
     has_limits: bool = False
+    #: The header with a tenant's concurrency limit.
+    concurrency_header: str | None = None
+    #: Whether a message of the queue has ever had that header. Only scripts set this field.
+    has_header_limits: bool = False
 
     def encode(self) -> str:
         """Return the options that are set, as JSON."""
@@ -286,8 +290,6 @@ class QueueOptions:
 GENERATION_HEADER = "x-strategies-generation"
 #: The message property with the Unix time at which a job first raised ``Backoff``.
 BACKOFF_SINCE_PROPERTY = "backoff_since"
-#: The message property that counts how often operators have retried a job.
-OPERATOR_RETRIES_PROPERTY = "operator_retries"
 
 
 def with_sequence_header(

@@ -37,6 +37,7 @@ def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
             options,
             tenant_header=settings.fair_key_header,
             weight_header=settings.fair_weight_header,
+            concurrency_header=settings.fair_concurrency_header,
             share_by_time=share_by_time,
             tenant_limits=dict(limits.tenants),
             tenant_default_limit=limits.tenant_default,

@@ -16,8 +16,8 @@ from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_repr, safe_str
 
+from celery_strategies.broker.constants import OPERATOR_RETRIES_PROPERTY
 from celery_strategies.broker.models import (
-    OPERATOR_RETRIES_PROPERTY,
     Failure,
     FailureCause,
     RaisedError,

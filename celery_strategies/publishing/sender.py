@@ -128,11 +128,15 @@ class StrategiesSender:
         headers, is_retry = dict(publication.headers), bool(fields["retries"])
         for spec in self._header_specs:
             resolved = resolve_headers(spec, publication, self._settings, is_retry=is_retry)
-            add_errback_headers(embed, resolved)
+            add_errback_headers(embed, spec.mark_inherited(resolved))
             has_name = headers.pop(spec.name_header, None) is not None
             weight = spec.weight_header
             if has_name and weight and not isinstance(headers.get(weight, 1), (int, float)):
                 # The raw weight may not be serializable. It has been converted or reported.
                 del headers[weight]
+            if has_name and spec.concurrency_header:
+                headers.pop(
+                    spec.concurrency_header, None
+                )  # Likewise. A valid one is in `resolved`.
             headers = {**resolved, **headers}
         options["headers"] = {**headers, SENT_AT_HEADER: round(time.time(), 3)}

@@ -1,4 +1,4 @@
-"""Determine the tenant, weight and group headers of a message.
+"""Determine the tenant, weight, concurrency and group headers of a message.
 
 The sources, in order of precedence, are the headers passed to ``apply_async``, the *resolver* (the
 callable in ``strategies_fair_share`` or ``strategies_group_key``), and the parent job. A retry
@@ -14,14 +14,15 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Literal, NamedTuple, TypeAlias
+from uuid import UUID
 
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
+from celery_strategies.broker.constants import INHERITED_HEADER, MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.validation import suppress_unless_strict
-from celery_strategies.settings import Settings, validate_name
+from celery_strategies.settings import Settings, parse_concurrency, validate_name
 from celery_strategies.upstream import task_stack
 
 Headers: TypeAlias = dict[str, object]
@@ -45,6 +46,31 @@ NO_TENANT: Literal[NoTenant.NO_TENANT] = NoTenant.NO_TENANT
 
 Returning None instead makes the job inherit the tenant of the job that publishes it.
 """
+
+
+class Tenant(NamedTuple):
+    """A tenant with its weight and its concurrency limit, for the `strategies_fair_share` callable to return.
+
+    A plain name, a `(name, weight)` pair and a `(name, weight, concurrency)` triple mean the same.
+
+    Attributes:
+        name: A string, an integer or a UUID.
+        weight: The size of the tenant's share, relative to those of other tenants.
+        concurrency: How many of the tenant's jobs may run at once in the job's queue: an integer of at least 1, or a
+            percentage of the queue's slots such as `"25%"`. With None, the default for all tenants applies. The value
+            of the tenant's newest job also applies to its jobs that are already queued.
+
+    Example:
+        ```python
+        def get_tenant(publication):
+            customer = get_customer(publication.argument("customer_id"))
+            return Tenant(customer.id, concurrency=customer.plan.max_jobs)
+        ```
+    """
+
+    name: str | int | UUID
+    weight: float | Decimal = 1
+    concurrency: int | str | None = None
 
 
 @dataclass(frozen=True)
@@ -109,6 +135,7 @@ class HeaderSpec(NamedTuple):
         resolver: The user's callable, or None if producers set the headers themselves.
         name_header: The header for the tenant or group name.
         weight_header: The header for the weight, or None for groups.
+        concurrency_header: The header for the concurrency limit, or None for groups.
     """
 
     kind: Literal["tenant", "group"]
@@ -116,11 +143,16 @@ class HeaderSpec(NamedTuple):
     resolver: Callable[[Publication], object] | None
     name_header: str
     weight_header: str | None = None
+    concurrency_header: str | None = None
 
     def select_headers(self, headers: Mapping[str, object]) -> Headers:
-        """Return only the name and weight entries of ``headers``."""
-        names = filter(None, (self.name_header, self.weight_header))
+        """Return only the name, weight and concurrency entries of ``headers``."""
+        names = filter(None, (self.name_header, self.weight_header, self.concurrency_header))
         return {name: headers[name] for name in names if name in headers}
+
+    def mark_inherited(self, headers: Headers) -> Headers:
+        """Return a tenant's headers for a later job, whose copy of the concurrency must not replace a newer one."""
+        return {**headers, INHERITED_HEADER: True} if headers and self.kind == "tenant" else headers
 
 
 def get_header_specs(settings: Settings) -> list[HeaderSpec]:
@@ -128,7 +160,11 @@ def get_header_specs(settings: Settings) -> list[HeaderSpec]:
     specs = []
     if settings.fair_share:
         resolver = None if settings.fair_share is True else settings.fair_share
-        headers = (settings.fair_key_header, settings.fair_weight_header)
+        headers = (
+            settings.fair_key_header,
+            settings.fair_weight_header,
+            settings.fair_concurrency_header,
+        )
         specs.append(HeaderSpec("tenant", "strategies_fair_share", resolver, *headers))
     if settings.group_mode or settings.group_key:
         header = settings.group_key_header
@@ -160,7 +196,14 @@ def resolve_headers(
             headers = _get_own_headers(spec, publication)
     elif spec.name_header in publication.headers:
         headers = spec.select_headers(publication.headers)
-    return _get_parent_headers(spec) if headers is None else headers
+    if headers is not None:
+        return headers
+    inherited = _get_parent_headers(spec)
+    return (
+        inherited
+        if spec.concurrency_header in publication.headers
+        else spec.mark_inherited(inherited)
+    )
 
 
 def call_resolver(
@@ -203,8 +246,13 @@ def _get_own_headers(spec: HeaderSpec, publication: Publication) -> Headers | No
     if spec.name_header in explicit:
         source = f"header {spec.name_header} is"
         value = NO_TENANT if explicit[spec.name_header] is None else explicit[spec.name_header]
-        if spec.weight_header and spec.weight_header in explicit:
-            value = value, explicit[spec.weight_header]
+        weight, concurrency = (
+            explicit.get(name or "") for name in (spec.weight_header, spec.concurrency_header)
+        )
+        if concurrency is not None:
+            value = value, weight, concurrency
+        elif weight is not None:
+            value = value, weight
     elif spec.resolver is None:
         return None
     else:
@@ -218,15 +266,15 @@ def _get_own_headers(spec: HeaderSpec, publication: Publication) -> Headers | No
 
 
 def _build_headers(spec: HeaderSpec, value: object) -> Headers | None:
-    """Convert a name or a ``(name, weight)`` pair to headers; raise ValueError if it is invalid.
+    """Convert a name, or a tuple like ``Tenant``, to headers; raise ValueError if it is invalid.
 
     The name None gives None (inherit from the parent job), and ``NO_TENANT`` gives an empty dict.
     """
-    name, weight = value, None
+    name, weight, concurrency = value, None, None
     if spec.weight_header and isinstance(value, (tuple, list)):
-        if len(value) != 2:
-            raise ValueError("must be a name or a (name, weight) pair")
-        name, weight = value
+        if len(value) not in (2, 3):
+            raise ValueError("must be a name, a (name, weight) pair or a Tenant")
+        name, weight, concurrency = (*value, None)[:3]
     if name is None:
         return None
     if name is NO_TENANT:
@@ -238,6 +286,12 @@ def _build_headers(spec: HeaderSpec, value: object) -> Headers | None:
         if not isinstance(weight, (int, float)) or not MIN_WEIGHT <= weight <= MAX_WEIGHT:
             raise ValueError(f"must have a weight from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}")
         headers[spec.weight_header] = weight
+    if spec.concurrency_header and concurrency is not None:
+        try:
+            rule = parse_concurrency(concurrency)
+        except ValueError as error:
+            raise ValueError(f"must have a concurrency that is {error}") from None
+        headers[spec.concurrency_header] = rule.concurrency or str.__str__(concurrency)
     return headers
 
 

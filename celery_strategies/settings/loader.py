@@ -183,7 +183,12 @@ def _find_conflicts(
         yield conflict("heartbeat_interval", f"must be at most a quarter of {lease}")
 
     keys_by_header: dict[str, str] = {}
-    header_settings = ("fair_key_header", "fair_weight_header", "group_key_header")
+    header_settings = (
+        "fair_key_header",
+        "fair_weight_header",
+        "fair_concurrency_header",
+        "group_key_header",
+    )
     # Visit defaults first, so that a duplicate is reported for a setting that the user wrote.
     for name in sorted(header_settings, key=keys.__contains__):
         header = getattr(settings, name)

@@ -19,6 +19,7 @@ CONSUMER_ATTRIBUTES = (
     *("strategy", "ranks", "priority_levels", "polling_interval", "consumer_priority"),
     *("fair_share", "fair_share_by", "fair_key_header", "fair_weight_header", "limits"),
     *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
+    "fair_concurrency_header",
     "heartbeat_interval",
     "partition",
 )
@@ -129,6 +130,7 @@ class Settings:
         fair_share_by: Whether tenants share job starts or run time.
         fair_key_header: Header that holds the tenant.
         fair_weight_header: Header that holds the tenant's weight.
+        fair_concurrency_header: Header that holds the tenant's concurrency limit.
         event_fair_share: The tenant resolver for events, called with topic and payload.
         limits: Limits of tasks, tenants and queues.
         group_mode: "fifo" to run the jobs of each group sequentially.
@@ -155,6 +157,7 @@ class Settings:
     fair_share_by: Literal["jobs", "time"] = "jobs"
     fair_key_header: str = "fair_key"
     fair_weight_header: str = "fair_weight"
+    fair_concurrency_header: str = "fair_concurrency"
     event_fair_share: Callable[[str, Any], object] | None = None
     limits: LimitSettings = field(default_factory=LimitSettings)
     group_mode: Literal["fifo"] | None = None

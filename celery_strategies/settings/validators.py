@@ -306,6 +306,7 @@ VALIDATORS: dict[str, Validator] = {
     "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),
     "fair_key_header": _validate_header_name,
     "fair_weight_header": _validate_header_name,
+    "fair_concurrency_header": _validate_header_name,
     "event_fair_share": _resolve_callable,
     "limits": _parse_limits,
     "group_mode": partial(_validate_choice, choices=("fifo",)),

@@ -34,7 +34,9 @@ from tests.support.redis_server import RedisServer
 
 KEYS = Keys()
 #: The options of a queue with fair share.
-FAIR = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
+FAIR = QueueOptions(
+    tenant_header="fair_key", weight_header="fair_weight", concurrency_header="fair_concurrency"
+)
 #: The ways to end a reservation.
 SETTLEMENTS: dict[str, Callable[[Store, DeliveryTag], bool]] = {
     "ack": Store.ack,

@@ -66,6 +66,11 @@ class Job:
     is_discarded: bool = False
     #: The marker of a unique or debounced job.
     marker: UniqueMarker | None = None
+    #: The header with the tenant's limit, and the time of publication.
+    concurrency: int | str | None = None
+    sent_at: int = 0
+    #: Whether the job has not been fetched since its first publication.
+    is_new: bool = True
 
     state: State = State.QUEUED
     tenant: str | None = None
@@ -133,6 +138,9 @@ class Model:
         self.locks = defaultdict[str, Lock](Lock)
         #: The number of slots that serve each queue.
         self.slots = 0
+        #: The header limit of each tenant. The model does not know when jobs are classified, so the simulation reads
+        #: these from Redis and checks them.
+        self.header_limits: dict[LimitId, LimitRule] = {}
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
 
@@ -234,12 +242,10 @@ class Model:
         options = self.options[limit.queue]
         if limit.name is None:
             return state.override or options.queue_limit
-        rule = (
-            state.override
-            or options.tenant_limits.get(limit.name)
-            or self.limits[LimitId("tenants", limit.queue)].override
-            or options.tenant_default_limit
-        )
+        rule = self.limits[LimitId("tenants", limit.queue)].override or options.tenant_default_limit
+        if header := self.header_limits.get(limit):
+            rule = (rule or header)._replace(concurrency=header.concurrency, percent=header.percent)
+        rule = state.override or options.tenant_limits.get(limit.name) or rule
         if rule and options.ordered and rule.concurrency != 0:
             return rule._replace(concurrency=1, percent=None)
         return rule
@@ -382,7 +388,7 @@ class Model:
 
     def reserve(self, job: Job, worker_id: str, fencing_token: int | None) -> None:
         """Record a fetch, and check its fencing token."""
-        job.state = State.RESERVED
+        job.state, job.is_new = State.RESERVED, False
         for limit in self.get_fetch_limits(job):
             self.acquire(job, limit)
         if self.options[job.queue].tenant_header:  # Even without a rule, for fair share.

@@ -16,7 +16,7 @@ from celery_strategies.broker.scripts import Script, load_script
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = """
-local messages, running, rules, wakeups, holders, loads = {}, {}, {}, {}, {}, {}
+local messages, running, rules, wakeups, holders, loads, headers = {}, {}, {}, {}, {}, {}, {}
 local function add(key, message) table.insert(messages, {message:match('"id": "(.-)"'), key}) end
 for _, key in ipairs(redis.call('KEYS', '*')) do
   assert(key:sub(1, #ARGV[1]) == ARGV[1], key .. ' lacks the prefix')
@@ -46,6 +46,10 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     end
   elseif key:sub(-7) == ':wakeup' then
     wakeups[key] = tonumber(redis.call('GET', key))
+  elseif key:sub(-14) == ':header_limits' then
+    for _, tenant in ipairs(redis.call('HKEYS', key)) do
+      headers[key:match('{(.*)}') .. ' ' .. tenant] = redis.call('HGET', key, tenant)
+    end
   elseif key:find(':unique:', 1, true) then
     holders[key:match('%x+$')] = redis.call('HGET', key, 'id')
   elseif key:find(':limit:', 1, true) then
@@ -53,7 +57,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     rules[key] = (concurrency or interval) and (tonumber(workers) or 1) or nil
   end
 end
-return cjson.encode({messages, running, rules, wakeups, holders, loads})
+return cjson.encode({messages, running, rules, wakeups, holders, loads, headers})
 """
 
 
@@ -72,6 +76,8 @@ class Snapshot(NamedTuple):
     holders: dict[str, str]
     #: Queue, priority, tenant and running jobs, as fetches see them. The index has "busy" in place of a count above 0.
     loads: list[tuple[str, int, str, int | str]]
+    #: ``<time> <concurrency>`` by ``<queue> <tenant>``.
+    header_limits: dict[str, str]
 
 
 @cache

@@ -29,6 +29,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.strategies import Strategy
 from tests.broker.fleet import build_message, get_name
+from tests.broker.header_limits import HeaderLimits
 from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.simulated_store import SimulatedStore, Snapshot
 
@@ -85,6 +86,7 @@ class Simulation:
         store.keys, store.now_us = Keys(random.choice(KEY_NAMES)), START_MS * 1000
         self.store, self.random, self.workers = store, random, workers
         self.model = Model(options, START_MS)
+        self.header_limits = HeaderLimits(self.model, store)
         self.queues = [QueueSpec(name, PRIORITIES) for name in options]
         self.max_deliveries = random.choice([0, 1, 2, 3])
         self.numbers = itertools.count(1)
@@ -112,7 +114,8 @@ class Simulation:
     def publish(self, job: Job) -> None:
         message = json.loads(build_message(job.name, job.tenant_header, job.weight))
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
-        self.log("publish", job, job.marker, *(limit.name for limit in job.limits))
+        self.header_limits.add_headers(job, message["headers"])
+        self.log("publish", job, job.concurrency, job.marker, *(limit.name for limit in job.limits))
         self.seen_weights[job.queue, job.tenant_header].add(job.weight or 1)
         if job.marker:
             self._publish_unique(job, job.marker, message)
@@ -169,6 +172,7 @@ class Simulation:
         job = model.jobs[get_name(reservation.message)] if reservation else None
         self.log("fetch", worker.id, slot, "acks", previous and previous.job.name, "gets", job)
 
+        self.header_limits.read()
         queues = model.order_queues(worker.strategy, worker.last_queue)
         candidates = model.get_candidates(worker.id, queues, is_standby=worker.is_standby)
         backoff_ms = STANDBY_BACKOFF_MS if worker.is_standby else 0
@@ -453,6 +457,7 @@ class Simulation:
     def reconcile(self) -> None:
         """Count running jobs toward new rules, and stop counting those that have exceeded a limit's duration."""
         self.store.reconcile_running()
+        self.header_limits.read()
         for delivery in (each for worker in self.workers for each in worker.deliveries.values()):
             job, run_time = delivery.job, self.model.now - (delivery.started_at or self.model.now)
             for limit in self.model.get_fetch_limits(job):
@@ -515,6 +520,7 @@ class Simulation:
             f"the keys are held by {snapshot.holders}, not {holders}"
         )
         self._read_default_rules(snapshot)
+        self.header_limits.check(snapshot)
         self._check_wakeups(snapshot)
         self._check_loads(snapshot)
 

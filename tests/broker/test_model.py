@@ -125,6 +125,9 @@ class RandomRun(Simulation):
         self.tasks = draw_subset(random, TASKS, 4)
         self.markers = [None, *draw_subset(random, [None, None, *MARKERS], 4)]
         self.weights = {each: draw_subset(random, [None, None, 0.5, 3], 2) for each in TENANTS}
+        self.plans = (
+            draw_subset(random, [None, None, 1, 2, "50%"], 3) if self.chance(0.5) else [None]
+        )
         self.late_acks = draw_subset(random, [True, True, False], 2)
 
     def run(self) -> None:
@@ -174,7 +177,7 @@ class RandomRun(Simulation):
             job.weight = choice(self.weights[job.tenant_header])
             job.limits, job.acks_late = choice(self.tasks), choice(self.late_acks)
             job.eta = self.model.now + choice(DELAYS_MS) if self.chance(0.15) else 0
-            job.marker = choice(self.markers)
+            job.marker, job.concurrency = choice(self.markers), choice(self.plans)
             if job.marker and job.marker.mode == "debounce":
                 self.prepare_debounced(job, job.marker)
             if not self.would_replace_reserved(job):

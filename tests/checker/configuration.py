@@ -50,6 +50,10 @@ class Limit(NamedTuple):
     to: int | None = None
     rate: int | None = None
     burst: int = 1
+    #: A share of the slots, in place of ``to``.
+    percent: int | None = None
+    #: Whether a tenant's jobs carry the limit, in place of the settings.
+    is_header: bool = False
 
     @property
     def is_on_task(self) -> bool:
@@ -58,9 +62,17 @@ class Limit(NamedTuple):
 
     def get_rule(self, *, deployed: bool = False) -> dict[str, Any]:
         """Return the limit in the syntax of the settings. A deploy lowers a concurrency that is a setting."""
+        if self.percent:
+            return {"to": f"{self.percent}%"}
         if self.to:
-            return {"to": self.to - (deployed and not self.is_on_task)}
+            return {"to": self.to - (deployed and not self.is_on_task and not self.is_header)}
         return {"rate": f"{self.rate}/s", "burst": self.burst}
+
+    def get_concurrency(self, slots: int, *, deployed: bool) -> int:
+        """Return how many jobs may run at once in a fleet with so many slots."""
+        if self.percent:
+            return max(1, slots * self.percent // 100)
+        return int(self.get_rule(deployed=deployed)["to"])
 
 
 @dataclass(frozen=True)
@@ -133,7 +145,10 @@ DIMENSIONS: dict[str, tuple[Any, ...]] = {
         Limit("worker", rate=8),
         Limit("tenant", to=2),
         Limit("tenant", rate=10, burst=2),
+        Limit("tenant", to=2, is_header=True),
+        Limit("tenant", percent=50),
         Limit("queue", to=3),
+        Limit("queue", percent=75),
         Limit("queue", rate=20, burst=3),
     ),
     "lease": (3, 5),
@@ -246,7 +261,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         settings["strategies_group_mode"] = "fifo"
     elif config.sharing:
         settings.update(strategies_fair_share=True, strategies_fair_share_by=config.sharing)
-    if config.limit and not config.limit.is_on_task:
+    if config.limit and not (config.limit.is_on_task or config.limit.is_header):
         rule = config.limit.get_rule(deployed=deployed)
         settings["strategies_limits"] = (
             {"queues": {JOBS: rule}} if config.limit.scope == "queue" else {"tenants": {"*": rule}}

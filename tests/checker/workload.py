@@ -91,7 +91,7 @@ class Workload:
         if config.eta:
             self.publish(self.draw_job(**{**whale, "task": "plain"}, countdown=0.3))
         has_few_slots = (
-            config.standby or config.pool == "solo" or (config.limit and config.limit.to)
+            config.standby or config.pool == "solo" or (config.limit and not config.limit.rate)
         )
         duration = 0.15 if has_few_slots else 0.35
         backlog = {self.publish(self.draw_job(**whale, duration=duration)).id for _ in range(28)}
@@ -109,17 +109,28 @@ class Workload:
                 self.publish(self.draw_job(queue=LEDGER, tenant=tenant, priority=0, acks=acks))
 
     def pause(self) -> None:
-        """Pause a queue or a tenant for a moment, while its jobs arrive."""
+        """Pause a queue, or a tenant in one queue or in all, for a moment, while its jobs arrive."""
         tenant = self.rng.choice([None, "whale"]) if self.config.sharing == "jobs" else None
+        everywhere = (
+            "whale" if self.config.sharing in ("jobs", "time") and self.rng.random() < 0.5 else None
+        )
         with connect(self.cluster.app) as store:
             control = Control(self.cluster.app, store)
-            control.pause(JOBS, tenant)
+            if everywhere:
+                control.pause_tenant(everywhere)
+            else:
+                control.pause(JOBS, tenant)
             since = time.time()
             for _ in range(8):
-                self.publish(self.draw_job(queue=JOBS, tenant=tenant))
+                queue = self.rng.choice(QUEUES) if everywhere else JOBS
+                self.publish(self.draw_job(queue=queue, tenant=everywhere or tenant))
             self.sleep(PAUSE)
-            self.cluster.journal.record("pause", since, text=tenant or "")
-            control.resume(JOBS, tenant)
+            text = f"{everywhere} everywhere" if everywhere else tenant or ""
+            self.cluster.journal.record("pause", since, text=text)
+            if everywhere:
+                control.resume_tenant(everywhere)
+            else:
+                control.resume(JOBS, tenant)
 
     def draw_job(self, **fields: Any) -> Job:
         """Return a short job that succeeds, with random values for the fields that are not given."""
@@ -209,6 +220,8 @@ class Workload:
             headers = {"group_key": job.tenant}
         elif job.tenant:
             headers = {"fair_key": job.tenant, "fair_weight": WEIGHTS.get(job.tenant, 1)}
+            if self.config.limit and self.config.limit.is_header:
+                headers["fair_concurrency"] = self.config.limit.to
         return app.signature(
             f"{job.task}.{job.acks}",
             (list(job),),

@@ -62,6 +62,15 @@ MUTATIONS = {
     "queue-limit-wakes-no-worker": Mutation(
         "broker/lua/lib/limits.lua", "queues.wake_workers(queue) -- The whole queue was blocked."
     ),
+    "new-slots-unblock-no-queue": Mutation(
+        "broker/lua/lib/slots.lua", "limits.mark_changed(ids.queue_limit(queue))"
+    ),
+    "header-limit-outlasts-its-tenant": Mutation(
+        "broker/lua/lib/settlement.lua", "if reservation.has_header_limits then", "if false then"
+    ),
+    "resume-everywhere-unblocks-nobody": Mutation(
+        "broker/lua/pause_tenant.lua", "limits.mark_changed(ids.tenant_limit(queue, tenant))"
+    ),
     "unstarted-job-uses-rate": Mutation(
         "broker/lua/lib/settlement.lua",
         "release(limit_id, reservation, not started and",

@@ -69,7 +69,9 @@ def test_resolver_sets_tenant_and_weight(
         (("t", 0), "a tenant must have a weight from 1e-06 to 1e+06"),
         (("t", "3"), "a tenant must have a weight from"),
         (("t", math.nan), "a tenant must have a weight from"),
-        (("t", 1, 2), "a tenant must be a name or a (name, weight) pair"),
+        (("t", 1, 2, 3), "a tenant must be a name, a (name, weight) pair or a Tenant"),
+        (("t", 1, 0), "a tenant must have a concurrency that is an integer of at least 1"),
+        (("t", 1, "101%"), "or a percentage up to 100"),
         (KeyError("tenant"), "strategies_fair_share raised KeyError('tenant') for task add"),
     ],
     ids=repr,
@@ -228,7 +230,7 @@ def test_tenants_work_with_task_protocol_1(broker: Broker, make_app: MakeApp) ->
     run_job(app, app.tasks["add"].delay, fair_key="parent")
     assert [name for name, _ in broker.get_tenants()] == ["acme", "parent"]
     (errback,) = broker.get_messages()[0].embed["errbacks"]
-    assert errback["options"]["headers"] == {"fair_key": "acme"}
+    assert errback["options"]["headers"] == {"fair_key": "acme", "fair_inherited": True}
 
 
 def test_invalid_settings_are_ignored_and_valid_ones_apply(

@@ -82,6 +82,9 @@ for i = 2, #ARGV, 2 do
   if options and options.has_paused_tenants and queues.note_paused_tenants(options) then
     queues.save_options(queue, options) -- The last pause has expired, so fetches need not check any more.
   end
+  if options and options.has_header_limits then
+    require('header_limits').sweep(queue)
+  end
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
   end

@@ -139,6 +139,8 @@ class LimitRecord(NamedTuple):
     backoff_until_ms: int = 0
     #: The sum of the costs of the started jobs. None for a limit without costs.
     total_cost: float | None = None
+    #: Whether the concurrency or the percentage is that of the tenant's messages.
+    is_from_header: bool = False
 
 
 def get_time_ms(store: Store) -> int:
@@ -448,22 +450,45 @@ def get_limits(
     hashes = execute_batched(
         store, [("HMGET", store.keys.limit(each), *LIMIT_FIELDS) for each in limit_ids]
     )
+    headers = _get_header_limits(store, limit_ids) if options and options.has_header_limits else {}
     return {
-        limit_id: _parse_limit(limit_id, values, options)
+        limit_id: _parse_limit(limit_id, values, options, headers.get(limit_id))
         for limit_id, values in zip(limit_ids, hashes, strict=True)
     }
 
 
+def _get_header_limits(store: Store, limit_ids: Sequence[LimitId]) -> dict[LimitId, LimitRule]:
+    """Return the rules of those tenants whose newest message has a concurrency. See ``lua/lib/header_limits.lua``."""
+    tenants = [each for each in limit_ids if each.scope == "tenant"]
+    entries = execute_batched(
+        store,
+        [("HGET", store.keys.header_limits(str(each.queue)), str(each.name)) for each in tenants],
+    )
+    return {
+        limit_id: LimitRule(percent=float(value[:-1]))
+        if value.endswith(b"%")
+        else LimitRule(int(value))
+        for limit_id, entry in zip(tenants, entries, strict=True)
+        if entry and (value := entry.partition(b" ")[2])
+    }
+
+
 def _parse_limit(
-    limit_id: LimitId, values: Sequence[bytes | None], options: QueueOptions | None
+    limit_id: LimitId,
+    values: Sequence[bytes | None],
+    options: QueueOptions | None,
+    header: LimitRule | None,
 ) -> LimitRecord:
-    """Return the state of a limit from the values of its ``LIMIT_FIELDS``."""
+    """Return the state of a limit from the values of its ``LIMIT_FIELDS``, and the rule in its tenant's header."""
     state = {name: float(value) for name, value in zip(LIMIT_FIELDS, values, strict=True) if value}
     concurrency, interval_ms, burst, percent = map(state.get, LimitRule._fields)
+    is_from_header = False
     if options and concurrency is None and interval_ms is None and percent is None:
         concurrency, interval_ms, burst, percent = (
             _get_configured_rule(limit_id, options) or LimitRule()
         )
+        if header and limit_id.name not in options.tenant_limits:
+            concurrency, percent, is_from_header = header.concurrency, header.percent, True
     if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
         concurrency, percent = 1 if concurrency is None else min(concurrency, 1), None
     rule = LimitRule(
@@ -481,6 +506,7 @@ def _parse_limit(
         bool(state.get("override")),
         int(state.get("backoff_until", 0)),
         state.get("total_cost"),
+        is_from_header,
     )
 
 

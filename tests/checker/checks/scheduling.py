@@ -127,6 +127,31 @@ def check_standby(history: History) -> Iterator[Violation]:
                 )
 
 
+def _count_most_slots(history: History, time: float) -> int:
+    """Return how many slots Redis may have counted for a job that starts at a time, with those of dead workers."""
+    delays = history.stalls + find_disruptions(history)
+    return sum(
+        spec.slots
+        for name, spec in history.workers.items()
+        if spec.release != "stock"
+        and history.select("launch", name)[0].time <= time
+        and all(
+            time <= advance(each.time, HEARTBEAT, delays) for each in history.select("exit", name)
+        )
+    )
+
+
+def _count_fewest_slots(history: History, span: Span) -> int:
+    """Return how many slots have certainly served the queues throughout a span."""
+    services = [
+        (history.get_service(name), spec.slots)
+        for name, spec in history.workers.items()
+        if spec.release != "stock" and not spec.standby
+    ]
+    times = [span.start, *(each.end + 1e-6 for each, _ in services if span.contains(each.end))]
+    return min(sum(slots for each, slots in services if each.contains(time)) for time in times)
+
+
 def check_limits(history: History) -> Iterator[Violation]:
     """No concurrency and no rate is exceeded. After a deploy, the new concurrency applies."""
     if not (limit := history.config.limit):
@@ -143,7 +168,10 @@ def check_limits(history: History) -> Iterator[Violation]:
         for index, run in enumerate(runs):
             if not limit.rate:
                 ids = (*(each.job.id for each in runs[:index] if each.end > run.start), run.job.id)
-                if len(ids) > limit.get_rule(deployed=run.start > deployed_at)["to"]:
+                if len(ids) > limit.get_concurrency(
+                    _count_most_slots(history, run.start) if limit.percent else 0,
+                    deployed=run.start > deployed_at,
+                ):
                     yield Violation("G5 concurrency", f"{len(ids)} jobs ran at once", ids)
                 continue
             # Each slot may hold a job that acquired the rate earlier, so this bound holds under any stall.
@@ -166,6 +194,7 @@ def check_pauses(history: History) -> Iterator[Violation]:
     """A job that is published during a pause does not start before the pause ends."""
     for pause, run in itertools.product(history.select("pause"), history.runs):
         is_paused = run.job.queue == JOBS and pause.text in ("", run.job.tenant)
+        is_paused |= pause.text == f"{run.job.tenant} everywhere"
         is_paused |= pause.text == "task" and run.job.task == "pausable"
         if is_paused and all(
             map(get_span(pause).contains, (history.published[run.job.id].start, run.start))
@@ -358,6 +387,9 @@ def _find_blocked_spans(history: History, waiting: Run, occupied: dict[Run, Span
     if limit := history.config.limit:
         limited = group_runs(history.runs, lambda run: get_limit_key(history, run.job))
         deployed = any(span.start < waiting.start for span in history.find_faults("deploy"))
+        slots = _count_fewest_slots(
+            history, Span(history.published[waiting.job.id].start, waiting.start)
+        )
         for key in {get_limit_key(history, run.job) for run in sequence}:
             runs = limited.get(key, [])
             if limit.rate:
@@ -366,7 +398,7 @@ def _find_blocked_spans(history: History, waiting: Run, occupied: dict[Run, Span
                 ]
             else:
                 blocked += find_overlaps(
-                    (occupied[run] for run in runs), limit.get_rule(deployed=deployed)["to"]
+                    (occupied[run] for run in runs), limit.get_concurrency(slots, deployed=deployed)
                 )
     return blocked
 

@@ -26,7 +26,7 @@ local function create_batch(queue, priority, options)
   return setmetatable({ queue = queue, priority = priority, options = options, lists = {}, by_tenant = {} }, Batch)
 end
 
--- Push the messages, record their weight headers, list new tenants in the index, and empty the batch.
+-- Push the messages, record their weights and limits, list new tenants in the index, and empty the batch.
 function Batch:flush()
   local queue, priority = self.queue, self.priority
   for _, list in ipairs(self.lists) do
@@ -38,6 +38,9 @@ function Batch:flush()
     if list.last_weight ~= list.first_weight then
       fair_share.record_weight(queue, priority, tenant, list.last_weight)
     end
+    if list.limit then
+      require('header_limits').record(queue, tenant, list.limit)
+    end
   end
   self.lists, self.by_tenant = {}, {}
 end
@@ -45,7 +48,8 @@ end
 -- Add a message. A retry that returns to its ordered sequence is pushed to the front at once.
 function Batch:add(message)
   local queue, priority = self.queue, self.priority
-  local tenant, weight, retried_in = messages.read_headers(message, self.options)
+  local tenant, weight, retried_in, envelope = messages.read_headers(message, self.options)
+  local limit = envelope and require('header_limits').read(queue, self.options, envelope)
   if
     retried_in
     and retried_in == ids.sequence(queue, priority, tenant)
@@ -64,6 +68,9 @@ function Batch:add(message)
     self.lists[#self.lists + 1], self.by_tenant[tenant] = list, list
   end
   list[#list + 1], list.last_weight = message, weight or list.last_weight
+  if limit and require('header_limits').supersedes(limit, list.limit) then
+    list.limit = limit
+  end
 end
 
 -- Return an iterator over chunks of up to `limit` messages in all, from the oldest end of one of Kombu's lists. A chunk
@@ -124,11 +131,15 @@ end
 -- back of Kombu's list instead.
 function classifier.enqueue_due(queue, priority, message, for_kombu)
   local options = queues.get_options(queue) or {}
-  local tenant, weight = messages.read_headers(message, options)
+  local tenant, weight, _, envelope = messages.read_headers(message, options)
   if for_kombu or queues.keeps_order(options, tenant) then
     subqueues.push_to_kombu(queue, priority, message)
   else
     subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })
+    local limit = envelope and require('header_limits').read(queue, options, envelope, true)
+    if limit then
+      require('header_limits').record(queue, tenant, limit)
+    end
   end
 end
 

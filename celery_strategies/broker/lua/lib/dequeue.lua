@@ -117,7 +117,7 @@ local function serve_tenant(turn, options, tag)
   else
     local message, reservation = pop_and_charge(turn, subqueue, options.tenant_header and tag)
     if message then
-      reservation.share_by_time = options.share_by_time
+      reservation.share_by_time, reservation.has_header_limits = options.share_by_time, options.has_header_limits
       return message, reservation, states
     end
   end

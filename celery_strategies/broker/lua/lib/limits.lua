@@ -41,12 +41,21 @@ function limits.mark_changed(limit_id)
   changed[limit_id] = true
 end
 
--- Return the rule that the queue options give a queue or tenant limit, or nil.
-local function get_configured_rule(options, tenant)
+-- Return the rule of a queue or tenant limit that no operator has overridden, or nil. A rule that names the tenant goes
+-- first. Otherwise the tenant has the default rule, whose concurrency a header replaces.
+local function get_configured_rule(options, queue, tenant)
   if not tenant then
     return options.queue_limit
   end
-  return (options.tenant_limits or {})[tenant] or options.tenant_default_override or options.tenant_default_limit
+  local named = (options.tenant_limits or {})[tenant]
+  local rule = named or options.tenant_default_override or options.tenant_default_limit or {}
+  if options.has_header_limits and not named then
+    local concurrency, percent = require('header_limits').get(queue, tenant)
+    if concurrency or percent then
+      return { concurrency = concurrency, percent = percent, interval_ms = rule.interval_ms, burst = rule.burst }
+    end
+  end
+  return rule
 end
 
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
@@ -66,7 +75,7 @@ function limits.get_state(limit_id, options)
   local paused_until, held_until, backoff_until, debt, prepaid, percent = unpack(stored, 7)
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not percent and not interval_ms then
-    local rule = get_configured_rule(options, tenant) or {}
+    local rule = get_configured_rule(options, queue, tenant) or {}
     concurrency, percent, interval_ms, burst = rule.concurrency, rule.percent, rule.interval_ms, rule.burst
   end
   if queue and tonumber(percent) then

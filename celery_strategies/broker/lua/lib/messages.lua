@@ -24,21 +24,24 @@ local function replace_lone_surrogates(json)
   return (json:gsub('\\u[dD][89a-fA-F]%x%x', '\\ufffd'):gsub('\\U', '\\u'))
 end
 
--- Return a message's headers, or an empty table if it is malformed. The slot that fetches it reports the error.
-local function decode_headers(message)
+-- Return a message without its body. If it is malformed, the result has only empty `headers`, and the slot that fetches
+-- the message reports the error.
+local function decode(message)
   local json = strip_body(message)
   local ok, envelope = pcall(cjson.decode, json)
   if not ok and tostring(envelope):find('unicode', 1, true) then
     ok, envelope = pcall(cjson.decode, replace_lone_surrogates(json))
   end
-  return ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope.headers or {}
+  return ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope or { headers = {} }
 end
 
 -- Return a message's tenant, its weight (nil if absent), and for the retry of an ordered job, that job's sequence id.
 -- `options` name the headers. The tenant is always a string: NO_TENANT if the header is absent or invalid. The weight
--- is a number, clamped to MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive.
+-- is a number, clamped to MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive. The fourth result is the decoded
+-- message, if it is a tenant's and header_limits.read() may have a use for it.
 function messages.read_headers(message, options)
-  local headers = decode_headers(message)
+  local envelope = decode(message)
+  local headers = envelope.headers
   local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
   if type(tenant) == 'number' then
     tenant = string.format('%.0f', tenant)
@@ -46,12 +49,14 @@ function messages.read_headers(message, options)
     tenant = ids.NO_TENANT
   end
   weight = weight and weight > 0 and math.min(constants.MAX_WEIGHT, math.max(constants.MIN_WEIGHT, weight)) or nil
-  return tenant, weight, (tonumber(headers.retries) or 0) > 0 and headers[constants.SEQUENCE_HEADER]
+  local retried_in = (tonumber(headers.retries) or 0) > 0 and headers[constants.SEQUENCE_HEADER]
+  local has_limit = tenant ~= ids.NO_TENANT and (options.has_header_limits or headers[options.concurrency_header])
+  return tenant, weight, retried_in, has_limit and envelope
 end
 
 -- Return the task name in a message's headers, or an empty string.
 function messages.read_task(message)
-  local task = decode_headers(message).task
+  local task = decode(message).headers.task
   return type(task) == 'string' and task:sub(1, constants.MAX_TASK_NAME_BYTES) or ''
 end
 

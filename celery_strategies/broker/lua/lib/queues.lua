@@ -36,7 +36,7 @@ end
 
 -- Return whether a fetch must check the limits and pauses of tenants under these queue options.
 function queues.has_tenant_limits(options)
-  return options.has_limits or options.has_paused_tenants
+  return options.has_limits or options.has_header_limits or options.has_paused_tenants
 end
 
 -- Return whether any priority of a queue has subqueues.

@@ -8,6 +8,7 @@
 --   costs          for limits with a cost: the units that the start has used up
 --   unique         the marker of a message that holds a unique key
 --   share_by_time  true if the tenant is charged for the job's run time
+--   has_header_limits   true if the end of the job may make its tenant's entry in `header_limits` needless
 --   fencing_token  set if the queue has a single active consumer
 --   due            true if the message came from its subqueue's list of due jobs
 --   stride, weight the virtual time that the fetch charged the tenant, and the tenant's weight header

@@ -51,6 +51,9 @@ function settlement.release(reservation, started)
   for _, limit_id in ipairs(reservation.limits or {}) do
     limits.release(limit_id, reservation, not started and ((reservation.costs or {})[limit_id] or 1))
   end
+  if reservation.has_header_limits then
+    require('header_limits').forget_if_idle(reservation.queue, (ids.parse_subqueue(reservation.subqueue)))
+  end
 end
 
 -- Add a reserved message to its tenant's throttled subqueue for a limit: at the front if it came from there. The caller

@@ -164,6 +164,9 @@ function subqueues.delete(queue, priority, subqueue)
     subqueues.remove_throttled(queue, priority, subqueue)
   end
   subqueues.remove_tenant_if_idle(queue, priority, tenant)
+  if call('HEXISTS', keys.header_limits(queue), tenant) == 1 then
+    require('header_limits').forget_if_idle(queue, tenant)
+  end
   return deleted
 end
 
