@@ -32,6 +32,26 @@ groups:
         annotations:
           summary: "A job of {{ $labels.queue }} has been waiting for {{ $value | humanizeDuration }}."
 
+      - alert: CeleryLongWaits
+        expr: >
+          histogram_quantile(0.95, sum by (queue, le) (rate(celery_strategies_wait_seconds_bucket[30m])))
+          > 20 * 60 # the longest acceptable wait
+        for: 5m
+        annotations:
+          summary: "The slowest 5 % of the jobs of {{ $labels.queue }} wait for more than {{ $value | humanizeDuration }}."
+
+      # The value is the tenant's part of the queue's slot time. The condition is that it has crowded out others in more
+      # than half of the scrapes, because a slot that is free for a moment interrupts that.
+      - alert: CeleryTenantCrowdsOutOthers
+        expr: >
+          sum by (queue, tenant) (rate(celery_strategies_tenant_slot_seconds_total[10m]))
+          / on (queue) group_left sum by (queue) (rate(celery_strategies_tenant_slot_seconds_total[10m]))
+          and sum by (queue, tenant) (count_over_time(celery_strategies_tenant_crowding[10m]))
+          > on () group_left sum(count_over_time(celery_strategies_up[10m])) / 2
+        for: 2m
+        annotations:
+          summary: "{{ $labels.tenant }} uses {{ $value | humanizePercentage }} of the slot time of {{ $labels.queue }}, while others wait."
+
       - alert: CeleryQueueStarving
         expr: celery_strategies_starving == 1
         for: 5m

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterator
 from itertools import accumulate
 from typing import NamedTuple, get_args
@@ -15,14 +16,21 @@ from prometheus_client.utils import floatToGoString
 
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
+from celery_strategies.admin.crowding import find_crowding
+from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import JobState, Partition, Queue, Snapshot
+from celery_strategies.admin.usage_series import CounterSelector
 from celery_strategies.broker.stats import RUNTIME_BOUNDS, OutcomeKind
+from celery_strategies.broker.usage.models import WAIT_BOUNDS, Usage
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 
 logger = logging.getLogger(__name__)
 
-#: The label under which the tenants and the limits that have no series of their own are summed.
-OTHERS = "(others)"
+#: The upper bounds of the exported waiting time buckets, in seconds. Each is one of ``WAIT_BOUNDS``.
+EXPORTED_WAIT_BOUNDS = (
+    *(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2, 3, 5, 10, 20, 30, 60, 120, 200, 300, 600),
+    *(1200, 2000, 3000, 6000, 12_000, 25_000, 50_000, 100_000, 250_000, 600_000, math.inf),
+)
 
 
 class Metric(NamedTuple):
@@ -79,6 +87,28 @@ METRICS = {
     ),
     "task_paused": Metric("1 for each paused task.", ("task",)),
     "tenant_backlog": Metric("Waiting, throttled and paused jobs.", ("queue", "tenant")),
+    "tenant_slot_seconds_total": Metric(
+        "Time for which jobs have occupied slots, including the running jobs.",
+        ("queue", "tenant", "partition"),
+        CounterMetricFamily,
+    ),
+    "tenant_starts_total": Metric(
+        "Attempts that have started.", ("queue", "tenant", "partition"), CounterMetricFamily
+    ),
+    "tenant_failures_total": Metric(
+        "Jobs that have failed for good.", ("queue", "tenant", "partition"), CounterMetricFamily
+    ),
+    "tenant_wait_p50_seconds": Metric(
+        "Median wait of the jobs that have started in the last five minutes. Absent if unknown.",
+        ("queue", "tenant"),
+    ),
+    "tenant_wait_p95_seconds": Metric(
+        "The 95th percentile of the same waits.", ("queue", "tenant")
+    ),
+    "tenant_crowding": Metric(
+        "1 for each tenant that holds more than its share of the slots while others wait.",
+        ("queue", "tenant"),
+    ),
     "limit_running_jobs": Metric("Running jobs that count toward a limit.", ("limit",)),
     "limit_backlog": Metric("Queued jobs that a limit applies to.", ("limit",)),
     "limit_backoff_seconds": Metric(
@@ -89,11 +119,13 @@ METRICS = {
     ),
 }
 
-#: The one histogram.
-RUNTIME_NAME, RUNTIME = (
-    "runtime_seconds",
-    Metric("Run time of the attempts that have ended.", ("task",)),
-)
+#: All histograms, named in the same way.
+HISTOGRAMS = {
+    "runtime_seconds": Metric("Run time of the attempts that have ended.", ("task",)),
+    "wait_seconds": Metric(
+        "Time from the publication or the ETA of a job to its start, if known.", ("queue",)
+    ),
+}
 
 #: A key of ``METRICS``, the label values, and the value.
 _Sample = tuple[str, tuple[str, ...], float]
@@ -110,9 +142,15 @@ class MetricsCollector(Collector):
     def __init__(self, app: Celery, max_series: int) -> None:
         self.app = app
         self.max_series = max_series
+        self._selector = CounterSelector(max_series)
 
     def collect(self) -> list[MetricFamily]:
         """Return all metrics. Without Redis, return only ``up``: zeros would make an autoscaler stop workers."""
+        with self._selector.lock:
+            return self._collect()
+
+    def _collect(self) -> list[MetricFamily]:
+        """Take a snapshot, and convert it."""
         families = {
             name: family(f"celery_strategies_{name}", description, labels=labels)
             for name, (description, labels, family) in METRICS.items()
@@ -128,7 +166,11 @@ class MetricsCollector(Collector):
             families[name].add_metric(labels, value)
         if not snapshot.partitions:
             families = {name: each for name, each in families.items() if "partition" not in name}
-        return [*families.values(), _build_runtime_histogram(snapshot)]
+        return [
+            *families.values(),
+            _build_runtime_histogram(snapshot),
+            _build_wait_histogram(snapshot),
+        ]
 
     def _iter_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
         """Yield every sample of a snapshot."""
@@ -136,14 +178,13 @@ class MetricsCollector(Collector):
         yield "up", (), 1
         yield "workers", (), len(workers)
         yield "slots", (), sum(worker.slots for worker in workers)
-        partitions = snapshot.partitions.values()
-        # A total that lacks a partition would make an autoscaler stop workers, and a counter go back.
-        incomplete = {name for each in partitions if each.snapshot is None for name in each.queues}
-        for queue in snapshot.queues.values():
-            if queue.name not in incomplete:
-                yield from self._iter_queue_samples(snapshot, queue)
-        for partition in partitions:
+        for queue in _get_complete_queues(snapshot):
+            yield from self._iter_queue_samples(snapshot, queue)
+            yield from self._iter_usage_samples(snapshot, queue)
+        for partition in snapshot.partitions.values():
             yield from _iter_partition_samples(partition)
+        for crowding in find_crowding(snapshot)[: self.max_series]:
+            yield "tenant_crowding", (crowding.queue, _get_label(crowding.tenant)), 1
         for task in snapshot.tasks.values():
             if task.paused_until_ms:
                 yield "task_paused", (task.name,), 1
@@ -192,11 +233,52 @@ class MetricsCollector(Collector):
                 )
         tenants = list(queue.tenants.values()) if queue.has_tenants else []
         for tenant in tenants[: self.max_series]:
-            # Prometheus treats an empty label as absent.
-            yield "tenant_backlog", (queue.name, tenant.name or ""), tenant.backlog
+            yield "tenant_backlog", (queue.name, _get_label(tenant.name)), tenant.backlog
         if others := tenants[self.max_series :]:
             backlog = sum(tenant.backlog for tenant in others)
             yield "tenant_backlog", (queue.name, OTHERS), backlog
+
+    def _iter_usage_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
+        """Yield the counters of a queue's heaviest tenants and of the others, and the recent waits of the same."""
+        # Each partition names its own tenants. A sum would decrease whenever one of them drops a tenant.
+        parts = {name: each.snapshot for name, each in snapshot.partitions.items()} or {
+            "": snapshot
+        }
+        named: set[str | None] = set()
+        for partition, part in parts.items():
+            own = part.queues.get(queue.name) if part else None
+            if own is None or not own.usage_counters.tenants:
+                continue
+            counters = self._selector.select((partition, queue.name), own.usage_counters, own.usage)
+            named.update(counters.tenants)
+            series = {_get_label(name): usage for name, usage in counters.tenants.items()}
+            for label, usage in {**series, OTHERS: counters.others}.items():
+                labels = queue.name, label, partition
+                yield "tenant_slot_seconds_total", labels, usage.slot_seconds
+                yield "tenant_starts_total", labels, usage.starts
+                yield "tenant_failures_total", labels, usage.failures
+        recent = {OTHERS: Usage.add_up([queue.usage.others])}
+        for name, usage in queue.usage.tenants.items():
+            recent.setdefault(_get_label(name) if name in named else OTHERS, Usage()).add(usage)
+        for label, usage in recent.items():
+            if (p50 := usage.p50_wait) is not None and (p95 := usage.p95_wait) is not None:
+                yield "tenant_wait_p50_seconds", (queue.name, label), p50
+                yield "tenant_wait_p95_seconds", (queue.name, label), p95
+
+
+def _get_label(tenant: str | None) -> str:
+    """Return the label of a tenant. Prometheus treats an empty label as absent, and refuses a series that repeats."""
+    return f"{tenant}\n" if tenant == OTHERS else tenant or ""
+
+
+def _get_complete_queues(snapshot: Snapshot) -> list[Queue]:
+    """Return the queues whose partitions are all reachable.
+
+    A total that lacks a partition would make an autoscaler stop workers, and a counter go back.
+    """
+    unreachable = (each for each in snapshot.partitions.values() if each.snapshot is None)
+    incomplete = {name for each in unreachable for name in each.queues}
+    return [queue for queue in snapshot.queues.values() if queue.name not in incomplete]
 
 
 def _count_wanted_slots(snapshot: Snapshot, queue: Queue) -> int:
@@ -217,8 +299,7 @@ def _iter_partition_samples(partition: Partition) -> Iterator[_Sample]:
 
 def _build_runtime_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
     """Return the run times of the tasks that have any."""
-    name = f"celery_strategies_{RUNTIME_NAME}"
-    histogram = HistogramMetricFamily(name, RUNTIME.description, labels=RUNTIME.labels)
+    histogram = _create_histogram("runtime_seconds")
     for task in snapshot.tasks.values():
         totals = task.activity.totals
         if totals.runtime_buckets:
@@ -228,3 +309,21 @@ def _build_runtime_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
             buckets = list(zip(map(floatToGoString, RUNTIME_BOUNDS), counts, strict=True))
             histogram.add_metric((task.name,), buckets, totals.runtime_total)
     return histogram
+
+
+def _build_wait_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
+    """Return the waiting times of all queues. Those without any have zeros, so that a rate includes the first job."""
+    histogram = _create_histogram("wait_seconds")
+    for queue in _get_complete_queues(snapshot):
+        total = queue.usage_counters.total
+        counts = accumulate(total.wait_buckets[index] for index in range(len(WAIT_BOUNDS)))
+        by_bound = dict(zip(WAIT_BOUNDS, counts, strict=True))
+        buckets = [(floatToGoString(bound), by_bound[bound]) for bound in EXPORTED_WAIT_BOUNDS]
+        histogram.add_metric((queue.name,), buckets, total.wait_total)
+    return histogram
+
+
+def _create_histogram(name: str) -> HistogramMetricFamily:
+    """Return one of ``HISTOGRAMS`` without samples."""
+    description, labels, _ = HISTOGRAMS[name]
+    return HistogramMetricFamily(f"celery_strategies_{name}", description, labels=labels)

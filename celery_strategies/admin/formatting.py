@@ -14,6 +14,8 @@ from celery_strategies.broker.stats import RUNTIME_BOUNDS
 
 #: Stands for a figure that is unknown, or has nothing to be computed from.
 UNKNOWN = "-"
+#: Stands for the sum of the tenants, or of the limits, that are not listed by name.
+OTHERS = "(others)"
 SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 

@@ -15,7 +15,9 @@ from celery_strategies.install import add_worker_options
 
 #: Subcommand name -> the module of this package that defines it.
 COMMANDS = {
-    **dict.fromkeys(("status", "tasks", "tenants", "limits", "explain", "audit-log"), "inspect"),
+    **dict.fromkeys(("status", "tasks"), "inspect"),
+    "tenants": "tenants",
+    **dict.fromkeys(("limits", "explain", "audit-log"), "inspect"),
     **dict.fromkeys(("jobs", "dead-letters"), "jobs"),
     **dict.fromkeys(("pause", "resume", "weight", "limit", "purge"), "control"),
     **dict.fromkeys(("retention", "rollback"), "control"),

@@ -1,4 +1,4 @@
-"""Read-only commands: ``status``, ``tenants``, ``limits``, ``explain``, ``tasks`` and ``audit-log``."""
+"""Read-only commands: ``status``, ``limits``, ``explain``, ``tasks`` and ``audit-log``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,6 @@ from celery_strategies.admin.formatting import (
     format_rate,
     format_runtime,
     format_task,
-    format_tenant,
     format_throughput,
     format_time,
 )
@@ -211,59 +210,6 @@ def _format_notes(snapshot: Snapshot, queue: Queue) -> str:
     if queue.standby:
         notes.append(f"standby: {', '.join(worker.name for worker in queue.standby)}")
     return "; ".join(notes)
-
-
-@click.command(epilog=format_example("tenants reports"))
-@click.argument("queue_name", metavar="[QUEUE]", required=False)
-@max_rows_option
-@json_option
-@click.pass_obj
-def tenants(context: CLIContext, queue_name: str | None, max_rows: int, as_json: bool) -> None:
-    """Show the job counts of each tenant, in all queues or in QUEUE."""
-    with connect(context.app) as store:
-        snapshot = collect_snapshot(context.app, store)
-    queues = [queue for queue in snapshot.select_queues(queue_name) if queue.has_tenants]
-    if as_json:
-        print_json({queue.name: list(queue.tenants.values()) for queue in queues})
-        return
-    if not queues:
-        click.echo("No tenants: start a worker with the setting strategies_fair_share.")
-    for queue in queues:
-        _print_tenants(queue, max_rows)
-
-
-def _print_tenants(queue: Queue, max_rows: int) -> None:
-    """Print the table of a queue's tenants."""
-    title = f"{queue.name}: {format_count(len(queue.tenants), 'tenant')}"
-    if queue.unclassified:
-        title += f", and {format_count(queue.unclassified)} not yet classified by tenant"
-    print_line(title)
-    rows = [
-        (
-            format_tenant(tenant.name),
-            tenant.waiting,
-            tenant.throttled,
-            tenant.paused,
-            tenant.running,
-            format_latency(tenant.latency),
-            f"{tenant.weight:g}",
-            format_concurrency(tenant.limit),
-            format_pause(tenant.limit.paused_until_ms) if tenant.limit.paused_until_ms else None,
-        )
-        for tenant in queue.tenants.values()
-    ]
-    headers = (
-        "tenant",
-        "waiting",
-        "throttled",
-        "paused",
-        "running",
-        "latency",
-        "weight",
-        "limit",
-        "",
-    )
-    print_table(headers, rows, max_rows)
 
 
 @click.command()

@@ -6,6 +6,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
+from celery_strategies.admin import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
 from celery_strategies.settings import LimitRule
@@ -78,3 +79,63 @@ def test_only_the_up_metric_is_exported_without_redis(app, caplog):
     app.conf.broker_url = "redis://127.0.0.1:1/0"
     assert scrape(app) == {("up",): 0}
     assert "Cannot collect metrics: Redis is unreachable" in caplog.text
+
+
+def select(metrics, name):
+    """Return the values of a metric of the queue ``jobs`` by tenant."""
+    return {labels[-1]: value for labels, value in metrics.items() if labels[0] == name}
+
+
+def test_usage_is_exported_by_tenant_with_a_histogram_of_waits(app, send, make_worker, clock):
+    worker = make_worker(slots=2, strategies_fair_share=True)
+    assert scrape(app)["wait_seconds_count", "jobs"] == 0
+    send("a", "jobs", "work", 1, tenant="whale")
+    worker.run_for(clock, 5)
+    send("b", "jobs", "fail", tenant="(others)")
+    clock.advance(45)
+    worker.drain()
+    metrics = scrape(app, 20)
+    names = "whale", "(others)\n", "(others)"
+    for name, values in {
+        "slot_seconds": (50, 0, 0),
+        "starts": (1, 1, 0),
+        "failures": (0, 1, 0),
+    }.items():
+        assert select(metrics, f"tenant_{name}_total") == dict(zip(names, values, strict=True))
+    assert metrics["tenant_wait_p50_seconds", "jobs", "(others)\n"] == 45
+    assert metrics["tenant_wait_p95_seconds", "jobs", "whale"] < 0.001
+    buckets = [metrics["wait_seconds_bucket", bound, "jobs"] for bound in ("30.0", "60.0", "+Inf")]
+    assert (buckets, metrics["wait_seconds_sum", "jobs"]) == ([1, 2, 2], 45)
+
+
+def test_with_fewer_series_no_counter_jumps_when_tenants_change_places(
+    app, send, make_worker, clock
+):
+    worker, collector = make_worker(strategies_fair_share=True), MetricsCollector(app, 1)
+
+    def run(tenant, seconds):
+        send("a", "jobs", "work", 1, tenant=tenant)
+        worker.run_for(clock, seconds, interval=seconds)
+        worker.finish()
+        worker.drain()
+        [family] = (each for each in collector.collect() if "tenant_slot_seconds" in each.name)
+        return {sample.labels["tenant"]: sample.value for sample in family.samples}
+
+    assert run("acme", 10) == {"acme": 0, "(others)": 0}
+    assert run("acme", 10) == {"acme": 10, "(others)": 0}
+    assert run("bolt", 5) == {"acme": 10, "(others)": 5}
+    assert run("bolt", 30) == {"bolt": 30, "(others)": 5}
+    assert set(select(scrape(app), "tenant_wait_p95_seconds")) == {"bolt", "(others)"}
+    with connect(app) as store:
+        store.connection.execute("DEL", *store.keys.usage("jobs"))
+    assert run("bolt", 2) == {"bolt": 32, "(others)": 5}
+
+
+def test_a_tenant_that_crowds_out_another_is_named(app, send, make_worker, clock):
+    worker = make_worker(slots=4, strategies_fair_share=True)
+    send("a b c d", "jobs", "work", 1, tenant="whale")
+    worker.run_for(clock, 5)
+    assert select(scrape(app), "tenant_crowding") == {}
+    send("e", tenant="minnow")
+    worker.run_for(clock, 5)
+    assert select(scrape(app), "tenant_crowding") == {"whale": 1}

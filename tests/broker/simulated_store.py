@@ -21,7 +21,7 @@ local function add(key, message) table.insert(messages, {message:match('"id": "(
 for _, key in ipairs(redis.call('KEYS', '*')) do
   assert(key:sub(1, #ARGV[1]) == ARGV[1], key .. ' lacks the prefix')
   local kind = redis.call('TYPE', key).ok
-  if kind == 'list' or key:sub(-10) == ':scheduled' then
+  if kind == 'list' and key:sub(-14) ~= ':usage_reports' or key:sub(-10) == ':scheduled' then
     for _, message in ipairs(redis.call(kind == 'list' and 'LRANGE' or 'ZRANGE', key, 0, -1)) do add(key, message) end
   elseif kind == 'stream' then
     for _, entry in ipairs(redis.call('XRANGE', key, '-', '+')) do add(key, table.concat(entry[2])) end

@@ -32,6 +32,7 @@ from tests.broker.fleet import build_message, get_name
 from tests.broker.header_limits import HeaderLimits
 from tests.broker.model import Job, Model, State, scale_rule
 from tests.broker.simulated_store import SimulatedStore, Snapshot
+from tests.broker.usage_model import UsageModel
 
 START_MS = 1_800_000_000_000
 LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
@@ -93,6 +94,7 @@ class Simulation:
         self.history: list[str] = []
         #: Calls that must change nothing if they arrive again.
         self.sent_calls: list[Callable[[], object]] = []
+        self.usage = UsageModel(store)
         #: The dead letters that have not taken the failure path, each with the end of its claim.
         self.unreported: dict[str, int] = {}
         #: The snapshot after the last empty fetch, for each queue whose workers have not been woken since.
@@ -395,6 +397,7 @@ class Simulation:
 
     def _fail(self, job: Job) -> None:
         job.state, self.unreported[job.name] = State.DEAD, 0
+        self.usage.add_failure(job.queue, job.tenant)
 
     def requeue(self, worker: Worker, slot: int, reason: RequeueReason) -> None:
         is_ordered = bool(worker.deliveries[slot].reservation.sequence_id)

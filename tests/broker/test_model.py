@@ -33,6 +33,7 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations import browse, queries
 from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
 from celery_strategies.broker.operations.editing import Edit, Planner, QueueEditor
+from celery_strategies.broker.usage.storage import fold_reports
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet, get_name
@@ -140,6 +141,7 @@ class RandomRun(Simulation):
             self.pause_or_resume_everywhere: 2,
             self.change_options: 2,
             self.report_failure: 2,
+            self.report_usage: 4,
             self.retry_dead_letter: 1,
             self.lose_running_counts: 2,
             self.set_weight: 1,
@@ -321,6 +323,19 @@ class RandomRun(Simulation):
                 self.store.confirm_failure(failure)
                 del self.unreported[name]
 
+    def report_usage(self) -> None:
+        """Send a report, and sometimes fold the list. Either call may be repeated, and the report also much later."""
+        queue, choice = self.draw_queue(), self.random.choice
+        call = self.usage.report(choice(self.workers).id, queue, choice(self.tenants))
+        self.store.loses_next_reply = self.chance(0.3)
+        call()
+        self.sent_calls.append(call)
+        self.usage.check(queue)
+        if self.chance(0.4):
+            self.store.loses_next_reply = self.chance(0.3)
+            fold_reports(self.store, queue)
+            self.usage.check(queue)
+
     def retry_dead_letter(self) -> None:
         queue = self.draw_queue()
         for letter in next(MessageReader(self.store).iter_failed(queue), [])[:1]:
@@ -501,6 +516,7 @@ class RandomRun(Simulation):
         self.store.maintain_queues(self.queues)
         self.stop(self.workers[0])
         for queue in self.model.options:
+            self.usage.check(queue)
             for tenant in self.tenants:
                 self.store.set_weight(queue, tenant, None)
             for name in execute("HKEYS", keys.state(queue)):

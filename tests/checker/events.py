@@ -21,7 +21,7 @@ EventKind: TypeAlias = Literal[
     # A call for which an earlier job stands, with the call's number as its attempt, and a run that raised Backoff.
     "merged", "backoff",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
-    "result", "failed", "dead_letter", "leftover",
+    "result", "failed", "dead_letter", "leftover", "usage",
 ]  # fmt: skip
 #: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process, and
 #: ``backoff`` raises ``Backoff`` once.

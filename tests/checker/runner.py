@@ -9,7 +9,7 @@ from typing import Any
 
 from celery import states
 
-from celery_strategies.admin import Jobs, JobSelector, Snapshot, collect_snapshot, connect
+from celery_strategies.admin import Jobs, JobSelector, Snapshot, Usage, collect_snapshot, connect
 from celery_strategies.broker.operations.browse import FailedMessage
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import Configuration
@@ -143,6 +143,10 @@ def _record_final_state(workload: Workload) -> None:
             journal.record(
                 kind, letter.order[0] / 1000, job=job.id, text=letter.error or letter.reason
             )
+    for queue in _take_snapshot(cluster).queues.values():
+        for tenant, usage in (queue.usage_counters.tenants or {None: Usage()}).items():
+            figures = {"tenant": tenant, "starts": usage.starts, "slot_seconds": usage.slot_seconds}
+            journal.record("usage", text=queue.name, fields=figures)
     for server in cluster.get_primaries():
         _record_leftover_keys(cluster, server.client)
 

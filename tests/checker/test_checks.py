@@ -370,3 +370,23 @@ def test_no_job_starts_during_a_backoff(start):
 @pytest.mark.parametrize("cost", [1, 12])
 def test_costs_count_toward_a_rate(cost):
     expect(Builder().run_many(20, 1, 0.05, task="metered", cost=cost), "G5 cost", unless=cost == 1)
+
+
+@pytest.mark.parametrize(
+    ("starts", "seconds", "rule"),
+    [
+        (0, 2, "usage starts"),
+        (2, 2, "usage starts"),
+        (1, 1, "usage seconds"),
+        (1, 4, "usage seconds"),
+    ],
+)
+def test_usage_agrees_with_the_runs_unless_a_fault_follows_them(starts, seconds, rule):
+    def build(starts, seconds):
+        figures = {"tenant": "acme", "starts": starts, "slot_seconds": seconds}
+        history = Builder().publish("a", tenant="acme").run("a", 0, 2)
+        return history.add(30, "usage", fields=figures)
+
+    assert not build(1, 2.1).check()
+    assert build(starts, seconds).check() == {rule}
+    assert not build(starts, seconds).kill(3, "container").check()

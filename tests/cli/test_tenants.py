@@ -64,3 +64,41 @@ def test_the_table_is_truncated_to_max_rows(command, send, store, fake_worker):
 
 def test_a_hint_is_printed_without_fair_share(command):
     assert "the setting strategies_fair_share" in command("tenants")
+
+
+def test_usage_is_listed_heaviest_first_for_the_chosen_period(command, send, make_worker, clock):
+    worker = make_worker(strategies_fair_share=True)
+    send("a", "jobs", "work", 1, tenant="whale")
+    worker.drain()
+    send("b c", "jobs", "fail", tenant="minnow")
+    worker.run_for(clock, 45, interval=45)
+    worker.finish()
+    worker.drain()
+    title, *rows = (" ".join(line.split()) for line in command("tenants").splitlines()[-4:])
+    assert re.fullmatch(r"Usage of jobs since .* \(45.0 s\)", title)
+    assert rows == [
+        "tenant slot time share mean slots starts failures p50 wait p95 wait",
+        "whale 45.0 s 100.0 % 1.00 1 0 0 ms 0 ms",
+        "minnow 0 ms 0.0 % 0.00 2 2 45.0 s 45.0 s",
+    ]
+    assert command("tenants -n 1").splitlines()[-1].startswith("(others) ")
+    clock.advance(3600)
+    assert "whale" not in command("tenants")
+    whale, minnow = json.loads(command("tenants --last 2h --json"))["jobs"]
+    assert (whale["name"], whale["usage"]["slot_seconds"], whale["usage"]["share"]) == (
+        "whale",
+        45,
+        1,
+    )
+    assert (minnow["usage"]["failures"], minnow["usage"]["p50_wait"]) == (2, 45)
+    assert "at most 24h" in command("tenants --last 2d", exit_code=2)
+
+
+def test_the_json_of_many_tenants_adds_up(command, send, make_worker):
+    worker = make_worker(strategies_fair_share=True)
+    for number in range(55):
+        send("a", tenant=f"t{number}")
+    worker.drain()
+    *named, others = json.loads(command("tenants --json"))["jobs"]
+    assert (len(named), others["name"], others["usage"]["starts"]) == (50, "(others)", 5)
+    assert others.keys() == named[0].keys()

@@ -11,9 +11,20 @@ import pytest
 from celery import chord
 from prometheus_client import CollectorRegistry
 
-from celery_strategies.admin import Jobs, JobSelector, JobState, collect_snapshot, connect
+from celery_strategies.admin import (
+    Jobs,
+    JobSelector,
+    JobState,
+    Usage,
+    UsageByTenant,
+    collect_snapshot,
+    collect_usage_history,
+    connect,
+)
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.storage import fold_reports, send_reports
 from celery_strategies.cluster.placement import place_worker
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import Settings
@@ -47,9 +58,9 @@ def register(store, name, queue="jobs"):
     store.classify(name, QueueSpec(queue))
 
 
-def get_metric(app, name, **labels):
+def get_metric(app, name, tenants=10, **labels):
     registry = CollectorRegistry()
-    registry.register(MetricsCollector(app, 10))
+    registry.register(MetricsCollector(app, tenants))
     return registry.get_sample_value(f"celery_strategies_{name}", labels)
 
 
@@ -112,6 +123,22 @@ def test_figures_are_totals_and_each_partition_has_its_own(
     assert "in partition b" in get_page(app, tmp_path, "/workers")
     assert "Partition c" in get_page(app, tmp_path, "/job?id=report")
     assert "partition c has 1 job and no worker" in get_page(app, tmp_path, "/")
+
+
+def test_usage_is_added_up_but_each_partition_exports_its_own_counters(app, map_queues, store):
+    map_queues(jobs=["a", "b"])
+    for name, seconds in {"a": 1, "b": 2}.items():
+        register(store(name), name)
+        report = UsageByTenant(tenants={"acme": Usage(seconds, 1), name: Usage(starts=1)})
+        send_reports(store(name), name, 1, {"jobs": encode_report(report)})
+        assert name == "a" or fold_reports(store(name), "jobs")
+    with connect(app) as default:
+        queue = collect_snapshot(app, default).queues["jobs"]
+        history = UsageByTenant.add_up(collect_usage_history(default, "jobs", 300))
+    assert queue.tenants["acme"].usage == queue.usage_counters.tenants["acme"] == Usage(3, 2)
+    assert queue.usage.total == history.total == Usage(3, 4)
+    labels = {"queue": "jobs", "tenant": "acme", "partition": "b"}
+    assert get_metric(app, "tenant_slot_seconds_total", tenants=20, **labels) == 2
 
 
 def test_a_percentage_of_a_spread_queue_is_a_share_of_each_partition(

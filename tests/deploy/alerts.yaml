@@ -81,6 +81,37 @@ tests:
           - exp_labels: { queue: mail }
             exp_annotations: { summary: mail has more failed jobs than the retention keeps. }
 
+  - name: A heavy tenant alerts only if it keeps crowding out others
+    interval: 1m
+    input_series:
+      - { series: 'celery_strategies_up', values: 1x60 }
+      - { series: 'celery_strategies_tenant_slot_seconds_total{queue="mail", tenant="whale"}', values: 0+180x60 }
+      - { series: 'celery_strategies_tenant_slot_seconds_total{queue="mail", tenant="(others)"}', values: 0+60x60 }
+      - { series: 'celery_strategies_tenant_slot_seconds_total{queue="quiet", tenant="alone"}', values: 0+240x60 }
+      - { series: 'celery_strategies_tenant_crowding{queue="mail", tenant="whale"}', values: _x10 1 1 _x18 1 1 _ 1 1 1 _ 1x20 }
+    alert_rule_test:
+      - { eval_time: 16m, alertname: CeleryTenantCrowdsOutOthers }
+      - eval_time: 40m
+        alertname: CeleryTenantCrowdsOutOthers
+        exp_alerts:
+          - exp_labels: { queue: mail, tenant: whale }
+            exp_annotations: { summary: "whale uses 75% of the slot time of mail, while others wait." }
+
+  - name: Long waits
+    interval: 1m
+    input_series:
+      - { series: 'celery_strategies_wait_seconds_bucket{queue="mail", le="1200.0"}', values: 0+90x60 }
+      - { series: 'celery_strategies_wait_seconds_bucket{queue="mail", le="2000.0"}', values: 0+95x60 }
+      - { series: 'celery_strategies_wait_seconds_bucket{queue="mail", le="+Inf"}', values: 0+200x60 }
+      - { series: 'celery_strategies_wait_seconds_bucket{queue="fast", le="1200.0"}', values: 0+99x60 }
+      - { series: 'celery_strategies_wait_seconds_bucket{queue="fast", le="+Inf"}', values: 0+100x60 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: CeleryLongWaits
+        exp_alerts:
+          - exp_labels: { queue: mail }
+            exp_annotations: { summary: The slowest 5 % of the jobs of mail wait for more than 33m 20s. }
+
   - name: Redis is down
     interval: 1m
     input_series:

@@ -88,9 +88,10 @@ def test_a_due_job_scales_workers_up_from_zero(start, query):
     wait_until(lambda: worker.has_printed("Hello soon"), "the job has run")
 
 
-def test_every_grafana_panel_has_data(prometheus, query, start_worker, send, log):
+def test_every_grafana_panel_has_data(prometheus, query, start_worker, app, send, log):
+    app.conf.strategies_fair_share = True  # The producer then records the time of publication.
     dashboard = json.loads((DEPLOY / "dashboard.json").read_text())
-    start_worker(strategies_fair_share=True, strategies_limits={"tenants": {"*": {"to": 1}}})
+    start_worker(strategies_limits={"tenants": {"*": {"to": 1}}})
     send("done", tenant="whale")
     send("a b c", "jobs", "work", 60, tenant="whale")
     log.wait(2)

@@ -15,7 +15,7 @@ import pytest
 from celery.bin.worker import worker
 
 import celery_strategies
-from celery_strategies.admin.exporter import METRICS, RUNTIME, RUNTIME_NAME
+from celery_strategies.admin.exporter import HISTOGRAMS, METRICS
 from celery_strategies.cli import COMMANDS, strategies
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.install import OPTION_GROUP
@@ -85,7 +85,7 @@ def test_setting_examples_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_every_metric_is_documented() -> None:
     assert read_table("metrics.md") == [
         [f"`celery_strategies_{name}`", ", ".join(map("`{}`".format, labels)), description]
-        for name, (description, labels, _) in {**METRICS, RUNTIME_NAME: RUNTIME}.items()
+        for name, (description, labels, _) in {**METRICS, **HISTOGRAMS}.items()
     ]
 
 

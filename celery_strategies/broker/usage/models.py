@@ -101,8 +101,10 @@ class Usage:
         Args:
             fraction: Between 0 and 1, such as 0.99 for the 99th percentile.
         """
+        if len(self.wait_buckets) == 1:
+            return self.mean_wait  # This is exact for a tenant that has started a single job.
         remaining = fraction * self.wait_buckets.total()
-        for bucket, count in sorted((+self.wait_buckets).items()):
+        for bucket, count in sorted(self.wait_buckets.items()):
             if remaining <= count:
                 lower, upper = WAIT_BOUNDS[bucket - 1] if bucket else 0, WAIT_BOUNDS[bucket]
                 return lower if upper == math.inf else lower + (upper - lower) * remaining / count

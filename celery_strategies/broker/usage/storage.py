@@ -157,7 +157,7 @@ def _parse_entry(entry: bytes) -> UsageByTenant:
     kind, _, rest = entry.partition(b" ")
     if kind == b"failures":
         return _parse_failures(
-            [each.encode() for each in json.loads(rest.decode(errors="replace"))]
+            [str(each).encode() for each in json.loads(rest.decode(errors="replace"))]
         )
     return decode_report(int(kind), rest)
 

@@ -1,0 +1,154 @@
+"""The ``tenants`` command: each tenant's jobs, and what it has used."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+
+import click
+
+from celery_strategies.admin import Usage, UsageByTenant, collect_snapshot, connect
+from celery_strategies.admin.formatting import (
+    OTHERS,
+    format_concurrency,
+    format_count,
+    format_duration,
+    format_fraction,
+    format_latency,
+    format_pause,
+    format_runtime,
+    format_tenant,
+    format_time,
+)
+from celery_strategies.admin.snapshot import Queue, Tenant
+from celery_strategies.broker.usage.models import MAX_PERIOD
+from celery_strategies.cli.options import (
+    CLIContext,
+    Duration,
+    format_example,
+    json_option,
+    max_rows_option,
+)
+from celery_strategies.cli.output import Cell, print_json, print_line, print_table
+
+
+@click.command(epilog=format_example("tenants reports --last 2h"))
+@click.argument("queue_name", metavar="[QUEUE]", required=False)
+@click.option(
+    "--last",
+    "period",
+    type=Duration(),
+    default="5m",
+    show_default=True,
+    help="The period of the usage, at most 24h.",
+)
+@max_rows_option
+@json_option
+@click.pass_obj
+def tenants(
+    context: CLIContext, queue_name: str | None, period: float, max_rows: int, as_json: bool
+) -> None:
+    """Show the job counts and the usage of each tenant, in all queues or in QUEUE."""
+    if not 0 < period <= MAX_PERIOD:
+        raise click.BadParameter("must be more than 0s and at most 24h", param_hint="--last")
+    with connect(context.app) as store:
+        snapshot = collect_snapshot(context.app, store, period)
+    queues = [queue for queue in snapshot.select_queues(queue_name) if queue.has_tenants]
+    if as_json:
+        print_json({queue.name: _describe_tenants(queue) for queue in queues})
+        return
+    if not queues:
+        click.echo("No tenants: start a worker with the setting strategies_fair_share.")
+    for queue in queues:
+        _print_jobs(queue, max_rows)
+        if queue.usage.total != Usage():
+            _print_usage(queue.name, queue.usage, max_rows)
+
+
+def _describe_tenants(queue: Queue) -> list[dict[str, object]]:
+    """Return a queue's tenants for JSON. If some usage has no name, a last entry has that and nothing else."""
+    usage, names = queue.usage, [each.name for each in fields(Tenant)]
+    entries = [
+        {name: getattr(tenant, name) for name in names}
+        | {"usage": tenant.usage and _describe_usage(usage, tenant.usage)}
+        for tenant in queue.tenants.values()
+    ]
+    if usage.others != Usage():
+        counts = dict.fromkeys(("waiting", "throttled", "paused", "running"), 0)
+        others = {"name": OTHERS, "usage": _describe_usage(usage, usage.others)}
+        entries.append({**dict.fromkeys(names), **counts, **others})
+    return entries
+
+
+def _describe_usage(period: UsageByTenant, usage: Usage) -> dict[str, object]:
+    """Return the figures of one part of a queue's usage. Times are in seconds."""
+    return {
+        "period": period.seconds,
+        "slot_seconds": round(usage.slot_seconds, 6),
+        "share": period.get_share(usage),
+        "starts": usage.starts,
+        "failures": usage.failures,
+        "mean_wait": usage.mean_wait,
+        "p50_wait": usage.p50_wait,
+        "p95_wait": usage.p95_wait,
+    }
+
+
+def _print_usage(queue: str, period: UsageByTenant, max_rows: int) -> None:
+    """Print the table of a queue's usage, heaviest tenant first. The rows that do not fit are summed."""
+    click.echo()
+    print_line(
+        f"Usage of {queue} since {format_time(period.start_ms)} ({format_duration(period.seconds)})"
+    )
+    shown = period.keep_heaviest(max_rows or len(period.tenants))
+    parts = [(format_tenant(name), usage) for name, usage in shown.tenants.items()]
+    if shown.others != Usage():
+        parts.append((OTHERS, shown.others))
+    rows: list[tuple[Cell, ...]] = [
+        (
+            name,
+            format_runtime(usage.slot_seconds),
+            format_fraction(period.get_share(usage)),
+            f"{period.get_mean_slots(usage):,.2f}",
+            usage.starts,
+            usage.failures,
+            format_runtime(usage.p50_wait),
+            format_runtime(usage.p95_wait),
+        )
+        for name, usage in parts
+    ]
+    headers = ("tenant", "slot time", "share", "mean slots", "starts", "failures")
+    print_table((*headers, "p50 wait", "p95 wait"), rows)
+
+
+def _print_jobs(queue: Queue, max_rows: int) -> None:
+    """Print the table of a queue's tenants with their jobs."""
+    title = f"{queue.name}: {format_count(len(queue.tenants), 'tenant')}"
+    if queue.unclassified:
+        title += f", and {format_count(queue.unclassified)} not yet classified by tenant"
+    print_line(title)
+    rows = [
+        (
+            format_tenant(tenant.name),
+            tenant.waiting,
+            tenant.throttled,
+            tenant.paused,
+            tenant.running,
+            format_latency(tenant.latency),
+            f"{tenant.weight:g}",
+            format_concurrency(tenant.limit),
+            format_pause(tenant.limit.paused_until_ms) if tenant.limit.paused_until_ms else None,
+        )
+        for tenant in queue.tenants.values()
+    ]
+    headers = (
+        "tenant",
+        "waiting",
+        "throttled",
+        "paused",
+        "running",
+        "latency",
+        "weight",
+        "limit",
+        "",
+    )
+    print_table(headers, rows, max_rows)

@@ -1,0 +1,65 @@
+"""The usage that Redis shows at the end, compared with the runs of the history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tests.checker.history import HANDOVER, History, Run, Violation, get_span
+from tests.checker.spans import Span, advance
+
+#: Seconds within which a worker that can reach Redis reports a run, or notices that its child has died.
+REPORT_DELAY = 2.5
+#: The faults that stop a sidecar's reports for some time, or make Redis forget those that it has received.
+DELAYING_FAULTS = ("freeze_sidecar", "kill_sidecar")
+FORGETTING_FAULTS = ("kill_sidecar", "redis_restart", "redis_failover", "redis_flush")
+
+
+def check_usage(history: History) -> Iterator[Violation]:
+    """Each tenant's starts and slot-seconds are those of its runs, apart from the last moments before a fault."""
+    if not history.select("usage"):
+        return
+    counted = [each.fields or {} for each in history.select("usage")]
+    # Whatever ends a job from outside may do so after its start, but before its first line.
+    unseen = sum(
+        history.workers[each.worker].slots
+        for each in history.losses
+        if each.worker in history.workers
+    )
+    unseen += sum(job.behavior in ("terminate", "overrun") for job in history.jobs.values())
+    # The queues are added up, because an operator may have moved a job.
+    for tenant in {each["tenant"] for each in counted} | {run.job.tenant for run in history.runs}:
+        runs = [run for run in history.runs if run.job.tenant == tenant]
+        safe = [run for run in runs if not _may_be_unreported(history, run)]
+        own = [each for each in counted if each["tenant"] == tenant]
+        starts, seconds = (sum(each[name] for each in own) for name in ("starts", "slot_seconds"))
+        if not len(safe) <= starts <= len(runs) + unseen:
+            message = f"{tenant} has {starts} starts for {len(safe)} to {len(runs)} runs"
+            yield Violation("usage starts", message)
+        least = sum(run.end - run.start for run in safe if run.is_complete)
+        most = sum(_get_longest_duration(history, run) for run in runs) + unseen * REPORT_DELAY
+        if not least - 0.01 <= seconds <= most:
+            message = f"{tenant} has {seconds:.2f} slot-seconds for {least:.2f} to {most:.2f} s"
+            yield Violation("usage seconds", message)
+
+
+def _may_be_unreported(history: History, run: Run) -> bool:
+    """Return whether a fault may have come between a part of a run and its report."""
+    worker = run.worker
+    delays = history.stalls + history.outages[worker]
+    delays += history.extend(history.find_faults(*DELAYING_FAULTS, worker=worker), REPORT_DELAY)
+    unreported = Span(run.start - HANDOVER, advance(run.end, REPORT_DELAY, delays))
+    faults = history.find_faults(*FORGETTING_FAULTS, worker=worker)
+    faults += [get_span(each) for each in history.select("died", worker) if each.text != "child"]
+    faults += [
+        get_span(each)
+        for each in history.select("exit", worker)
+        if any(outage.contains(each.time) for outage in history.outages[worker])
+    ]
+    return any(map(unreported.overlaps, faults))
+
+
+def _get_longest_duration(history: History, run: Run) -> float:
+    """Return for how long a run may have held its slot."""
+    delays = history.stalls + history.outages[run.worker]
+    margin = HANDOVER if run.is_complete and not run.losses else REPORT_DELAY
+    return advance(run.postrun or run.end, margin, delays) - advance(run.start, -HANDOVER, delays)
