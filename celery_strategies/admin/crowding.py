@@ -140,11 +140,19 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
         waiters = [*crowding.waiters, *(first.waiters if first else ())]
         waiters.sort(key=lambda waiter: -waiter.seconds)
         by_tenant[crowding.tenant] = replace(first or crowding, waiters=waiters)
-    # A queue that is spread over several partitions cannot have limits.
+    # A queue that is spread over several partitions can have no limit but a percentage.
     homes = Counter(name for partition in snapshot.partitions.values() for name in partition.queues)
     return [
-        replace(each, limit=None) if homes[each.queue] > 1 else each for each in by_tenant.values()
+        replace(each, limit=None)
+        if homes[each.queue] > 1 and not _is_only_percentage(each.limit or {})
+        else each
+        for each in by_tenant.values()
     ]
+
+
+def _is_only_percentage(options: dict[str, str]) -> bool:
+    """Return whether the options of a limit are a percentage without a rate."""
+    return all(value.endswith("%") for value in options.values())
 
 
 def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Iterator[Crowding]:

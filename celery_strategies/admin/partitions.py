@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import count
 
@@ -100,6 +100,22 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
             )
             yield Finding("partitions", message, "set it again with `celery strategies retention`")
         yield from _check_pauses(snapshot, partition)
+    yield from _check_header_limits(snapshot)
+
+
+def _check_header_limits(snapshot: Snapshot) -> Iterator[Finding]:
+    """Warn about fixed limits in the headers of a spread queue's jobs. No worker can refuse those when it starts."""
+    homes = Counter(name for partition in snapshot.partitions.values() for name in partition.queues)
+    for queue in snapshot.queues.values():
+        limits = [tenant.limit for tenant in queue.tenants.values()]
+        count = sum(limit.is_from_header and limit.percent is None for limit in limits)
+        if count and homes[queue.name] > 1:
+            message = (
+                f"the jobs of {format_count(count, 'tenant')} in {queue.name} set a concurrency limit, "
+                f"which applies in each of the queue's {homes[queue.name]} partitions separately"
+            )
+            hint = "return a percentage from the tenant function, or map the queue to one partition"
+            yield Finding("partitions", message, hint, is_error=False)
 
 
 def get_drain_command(partition: Partition, queue: str) -> str:
@@ -142,4 +158,4 @@ def _check_pauses(snapshot: Snapshot, partition: Partition) -> Iterator[Finding]
 
 def _get_pauses(snapshot: Snapshot) -> dict[LimitId, str]:
     """Return the names of the paused queues, tenants and tasks."""
-    return {each.id: each.name for each in snapshot.get_active_limits() if each.paused_until_ms}
+    return {each.id: each.name for each in snapshot.get_active_limits() if each.has_own_pause}

@@ -21,7 +21,8 @@ def add_errback_headers(embed: dict[str, Any], headers: Mapping[str, object]) ->
 
     Args:
         embed: The part of the message body that holds the callbacks. Modified in place.
-        headers: The headers to add. An errback's own headers take precedence.
+        headers: The headers to add, of which the first names the tenant or group. An errback's own headers take
+            precedence, and one that has another name gets none of these.
     """
     if not headers:
         return
@@ -39,8 +40,10 @@ def _copy_with_headers(signature: SignatureDict, headers: Mapping[str, object]) 
         tasks = [_copy_with_headers(task, headers) for task in signature["kwargs"]["tasks"]]
         return {**signature, "kwargs": {**signature["kwargs"], "tasks": tasks}}
     options = signature.get("options") or {}
-    merged = {**headers, **(options.get("headers") or {})}
-    return {**signature, "options": {**options, "headers": merged}}
+    own, name_header = options.get("headers") or {}, next(iter(headers))
+    if own.get(name_header, headers[name_header]) != headers[name_header]:
+        return signature  # Another tenant must not get this one's weight and limit.
+    return {**signature, "options": {**options, "headers": {**headers, **own}}}
 
 
 def _copy_with_errback_headers(

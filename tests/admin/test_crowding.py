@@ -12,7 +12,7 @@ from celery_strategies.admin import Control, collect_snapshot
 from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import INDEFINITELY, Partition
-from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec
 from celery_strategies.settings import LimitRule
 
 TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
@@ -206,13 +206,16 @@ def test_short_jobs_count_only_if_the_other_queue_stands_still(fleet, app, store
     assert [each.tenant for each in find_crowding(snapshot)] == ["acme"]
 
 
-def test_no_limit_is_suggested_for_a_queue_that_is_spread_over_partitions(fleet, app, store):
+@pytest.mark.parametrize("has_rate", [False, True])
+def test_only_a_percentage_is_suggested_for_a_queue_that_is_spread(fleet, app, store, has_rate):
+    if has_rate:
+        store.override_limit(LimitId.for_tenant("jobs", "acme"), LimitRule(None, 1, burst=100))
     idle = collect_snapshot(app, store)
     fleet.run("acme", 4)
     fleet.enqueue("bolt")
     fleet.clock.advance(5)
     parts = {"a": idle, "b": collect_snapshot(app, store)}
     cluster = merge_partitions([Partition(name, None, ("jobs",), parts[name]) for name in parts])
-    assert [(each.held, each.slots, each.command) for each in find_crowding(cluster)] == [
-        (4, 4, None)
+    assert [(each.held, each.slots, each.limit) for each in find_crowding(cluster)] == [
+        (4, 4, None if has_rate else {"to": "75%"})
     ]

@@ -156,6 +156,23 @@ def test_a_percentage_of_a_spread_queue_is_a_share_of_each_partition(
     assert "spread over" in command("limit jobs --to 50% --rate 1/s", 1)
 
 
+def test_doctor_reports_limits_and_pauses_that_do_not_span_the_partitions(
+    map_queues, store, send, command
+):
+    map_queues(jobs=["a", "b"])
+    send(" ".join("x" * 40), headers={"fair_key": "acme", "fair_concurrency": 2})
+    send("y", headers={"fair_key": "bolt", "fair_concurrency": 1})
+    for name in "ab":
+        register(store(name), name)
+    command("pause --tenant bolt")
+    map_queues(jobs=["a", "b"], reports="c")
+    findings = get_findings(command)
+    assert [each for each in findings if "paused" in each] == [
+        "bolt in all queues is paused, but not in partition c"
+    ]
+    assert any("2 tenants in jobs set a concurrency limit" in each for each in findings)
+
+
 def test_changes_apply_in_every_partition(app, map_queues, store, send, command):
     map_queues(jobs=["a", "b"], reports="c")
     send(" ".join("x" * 40), tenant="acme")

@@ -14,6 +14,7 @@ from celery_strategies.cluster.partitions import PartitionMap, get_partition_map
 from celery_strategies.cluster.placement import (
     place_worker,
     validate_placement,
+    validate_spread_queue,
     validate_stock_worker,
 )
 from celery_strategies.cluster.routes import find_spanning_limits, get_task_queue
@@ -118,6 +119,19 @@ def test_the_tasks_of_a_limit_must_be_routed_to_one_partition(app, routes, is_re
     assert ["limit crm would apply separately" in str(each) for each in errors] == [
         True
     ] * is_refused
+
+
+@pytest.mark.parametrize(
+    ("section", "name"), [("queues", "jobs"), ("tenants", "*"), ("tenants", "a")]
+)
+def test_a_spread_queue_can_have_a_percentage_but_no_rate(section, name):
+    def validate(**rule):
+        settings = load_settings({"strategies_limits": {section: {name: rule}}})
+        validate_spread_queue(Queue("jobs"), settings, PartitionMap({"partitions": MAPPING}))
+
+    validate(to="50%")
+    with pytest.raises(ImproperlyConfigured, match="must be one partition"):
+        validate(to="50%", rate="1/s")
 
 
 def test_looking_up_a_route_adds_no_queue_and_survives_a_router_that_needs_arguments(app):

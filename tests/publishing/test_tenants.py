@@ -221,6 +221,7 @@ def test_errbacks_carry_the_tenant(broker: Broker, make_app: MakeApp) -> None:
         signature["options"]["headers"] for signature in (single, *both["kwargs"]["tasks"], *chord)
     ]
     assert [headers["fair_key"] for headers in all_headers] == ["acme", "acme", "own", "acme"]
+    assert all_headers[2] == {"fair_key": "own"}
     assert errback.options == {}
 
 

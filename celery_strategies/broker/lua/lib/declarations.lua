@@ -28,6 +28,7 @@ function declarations.apply(queue, encoded, worker_id)
   if options.concurrency_header then
     options.has_header_limits = previous.has_header_limits or call('EXISTS', keys.header_limits(queue)) == 1 or nil
   else
+    options.has_header_limits = nil
     call('UNLINK', keys.header_limits(queue))
   end
   queues.note_paused_tenants(options)
