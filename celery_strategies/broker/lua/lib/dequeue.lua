@@ -115,7 +115,9 @@ local function serve_tenant(turn, options, tag)
   elseif not throttled_by and subqueues.is_behind_throttled_job(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else
-    local message, reservation = pop_and_charge(turn, subqueue, options.tenant_header and tag)
+    -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
+    local is_counted = options.tenant_header or (states[ids.tenant_limit(queue, tenant)] or {}).has_rule
+    local message, reservation = pop_and_charge(turn, subqueue, is_counted and tag or nil)
     if message then
       reservation.share_by_time, reservation.has_header_limits = options.share_by_time, options.has_header_limits
       return message, reservation, states
