@@ -494,6 +494,7 @@ class RandomRun(Simulation):
         for limit, state in list(self.model.limits.items()):
             if state.override:
                 self.set_override(limit, None)
+                self.check()  # Also tells the model that a task limit now has no stored rule.
         for worker in self.workers:
             self.stop(worker)
         del self.workers[1:]
