@@ -390,3 +390,25 @@ def test_usage_agrees_with_the_runs_unless_a_fault_follows_them(starts, seconds,
     assert not build(1, 2.1).check()
     assert build(starts, seconds).check() == {rule}
     assert not build(starts, seconds).kill(3, "container").check()
+
+
+def test_a_job_that_ended_at_its_time_limit_does_not_prove_that_no_slot_was_free():
+    history = Builder().publish("slow", result="FAILURE TimeLimitExceeded", behavior="overrun")
+    history.run("slow", 0).publish("busy").run("busy", 0.2)
+    history.publish("a", 0.9, result="FAILURE WorkerLostError", acks="early").kill(1, "main")
+    assert "G7 blame" not in history.dead_letter("a", 1.1, "worker lost: w1@checker exited").check()
+
+
+@pytest.mark.parametrize("percent", [50, 75])
+def test_a_percent_limit_is_a_share_of_all_slots(percent):
+    history = Builder(limit=Limit("queue", percent=percent))
+    for job, worker in (("a", "w1"), ("b", "w1"), ("c", "w2")):
+        history.publish(job).run(job, 0, 1, worker)
+    expect(history, "G5 concurrency", unless=percent == 75)
+
+
+@pytest.mark.parametrize("tenant", ["whale", "minnow"])
+def test_a_pause_in_all_queues_holds_back_only_its_tenant(tenant):
+    history = Builder(sharing="jobs").add(0, "pause", end=2, text="whale everywhere")
+    history.publish("a", 1, queue="ledger", tenant=tenant).run("a", 1.1, 1.2)
+    expect(history, "pause", unless=tenant == "minnow")

@@ -131,6 +131,7 @@ def _find_possible_losses(history: History, job: Job, before: float) -> set[Loss
         busy = sum(
             loss in run.losses and run.start <= loss.span.start and not run.is_complete
             for run in history.runs
+            if run.job.behavior not in ("overrun", "terminate")  # These end without a record.
         )
         slots = 1 if loss.part == "child" else history.workers[loss.worker].slots
         may_be_fetching = busy < slots or loss.part == "lease"
