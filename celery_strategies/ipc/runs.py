@@ -86,7 +86,7 @@ class RunLog:
             if (job := state.running_job) and (run := state.run) and state.running_job == job:
                 running[slot, job] = run
         for record in self._take_records():
-            with suppress(ValueError):  # A write may have been cut short.
+            with suppress(ValueError, IndexError):  # A write may have been cut short.
                 index, number, ended_at, run = record.split(b" ", 3)
                 running.pop((int(index), int(number)), None)
                 yield self._measure(int(index), int(number), run, float(ended_at), now)
@@ -113,6 +113,9 @@ class RunLog:
         # A slot may have chosen this file just before the last switch, and written to it just after.
         late = _read_from(idle, worker.run_file_offset)
         os.ftruncate(idle, 0)
+        worker.run_file_offset = (
+            0  # In case this process is killed before it has read the other file.
+        )
         worker.run_file = 1 - worker.run_file
         latest = _read_from(active, 0)
         worker.run_file_offset = len(latest)

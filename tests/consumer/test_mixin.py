@@ -12,6 +12,7 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from celery_strategies import ImproperlyConfigured
+from celery_strategies.admin import collect_snapshot, connect
 from celery_strategies.broker.models import RequeueReason
 from celery_strategies.broker.store import Store
 from tests.consumer.program import Program
@@ -261,3 +262,13 @@ def test_a_program_can_define_its_own_strategy(publish, run_program, log, monkey
     publish("b", "1")
     run_program()
     assert log.read() == ["b:1", "a:1", "a:2"]
+
+
+def test_a_programs_messages_count_as_usage_of_their_tenants(app, publish, run_program, clock):
+    publish("a", "a1 a2", headers={"fair_key": "acme"}, sent_at=clock.time() - 4)
+    publish("a", "a3", "reject", headers={"fair_key": "bolt"})
+    run_program(fair_share=True)
+    with connect(app) as store:
+        usage = collect_snapshot(app, store).queues["a"].usage.tenants
+    figures = {name: (each.starts, each.failures, each.p50_wait) for name, each in usage.items()}
+    assert figures == {"acme": (2, 0, 4), "bolt": (1, 1, None)}

@@ -48,6 +48,12 @@ MUTATIONS = {
         "fetched_at[a] > fetched_at[b]",
         "fetched_at[a] < fetched_at[b]",
     ),
+    "repeated-report-counts-twice": Mutation(
+        "broker/lua/report_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
+    ),
+    "failure-loses-its-tenant": Mutation(
+        "broker/lua/lib/stats.lua", "record_failure(queue, subqueue)", "record_failure(queue)"
+    ),
     "bystander-is-blamed": Mutation(
         "broker/lua/unregister.lua", "started_count == 1", "started_count >= 1"
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import Mock
 
 import pytest
 
@@ -228,6 +229,23 @@ def test_a_run_that_a_slot_writes_to_the_previous_file_is_not_lost(worker, send,
     assert [os.fstat(fd).st_size for fd in worker.context.config.run_fds] == [0, 0]
 
 
+def test_a_record_that_was_cut_short_spoils_no_later_report(worker, send, read):
+    for fd in worker.context.config.run_fds:
+        os.write(fd, b"0 17\0" + b"999 1 2.0 1.0 0 jobs\n\0")
+    send("a", tenant="acme")
+    worker.drain()
+    assert read().usage.total.starts == 1
+
+
+def test_a_large_fleet_reports_less_often(worker, monkeypatch):
+    monkeypatch.setattr(reporter.time, "monotonic", lambda: 0)
+    usage_reporter = reporter.UsageReporter(worker.context)
+    for competitors, interval in {0: 1, 99: 1, 999: 10}.items():
+        usage_reporter.on_heartbeat(Mock(competitors=competitors))
+        usage_reporter.finish(worker.context.store)
+        assert usage_reporter.next_run == interval
+
+
 def test_many_queues_are_reported_in_several_calls(app, make_worker, send, monkeypatch):
     monkeypatch.setattr(reporter, "BATCH_SIZE", 2)
     worker = make_worker("a,b,c")
@@ -282,7 +300,7 @@ def test_every_pool_reports_running_and_finished_jobs(app, start_worker, send, r
 
 
 @pytest.mark.slow
-def test_the_run_of_a_killed_child_ends(start_worker, send, read, log):
+def test_the_run_of_a_killed_child_counts(start_worker, send, read, log):
     start_worker(strategies_fair_share=True)
     send("a", "jobs", "die", 2, tenant="acme")
     wait_until(lambda: read().usage.total.starts == 3)

@@ -140,6 +140,8 @@ class Timeline:
     intervals: dict[int, UsageByTenant] = field(default_factory=dict)
     #: For the intervals that may still grow.
     scores: dict[int, Scores] = field(default_factory=dict)
+    #: The stored form of the intervals that had ended, until one is needed. A fold rarely needs any.
+    ended_rows: dict[int, list[Any]] = field(default_factory=dict)
 
     def add(self, report: UsageByTenant) -> None:
         """Count a report in the interval in which it ends, except for the slot-seconds of earlier intervals.
@@ -163,7 +165,7 @@ class Timeline:
 
     def _add_to_interval(self, start_ms: int, report: UsageByTenant) -> None:
         """Add a report to one interval, and move the tenants that no longer have a score to its ``others``."""
-        interval = self.intervals.setdefault(start_ms, UsageByTenant())
+        interval = self.intervals[start_ms] = self._get_interval(start_ms)
         previous = self.scores.get(start_ms) or _add_scores({}, interval.tenants)
         self.scores[start_ms] = scores = _add_scores(previous, report.tenants)
         for name, usage in report.tenants.items():
@@ -172,11 +174,17 @@ class Timeline:
         for name in interval.tenants.keys() - scores.keys():
             interval.others.add(interval.tenants.pop(name))
 
+    def _get_interval(self, start_ms: int) -> UsageByTenant:
+        """Return one interval, which may be empty."""
+        if row := self.ended_rows.pop(start_ms, None):
+            self.intervals[start_ms] = _load_period(0, 0, *row)
+        return self.intervals.get(start_ms) or UsageByTenant()
+
     def get_intervals(self, start_ms: int, now_ms: int, created_ms: int) -> list[UsageByTenant]:
         """Return all intervals that overlap a period, oldest first. None begins before the ledger or ends after now."""
         found = []
         for each_ms in self._list_starts(min(now_ms, max(start_ms, created_ms)), now_ms):
-            usage = self.intervals.get(each_ms) or UsageByTenant()
+            usage = self._get_interval(each_ms)
             end_ms = min(now_ms, each_ms + 1000 * self.resolution.interval)
             begin_ms = min(end_ms, max(each_ms, created_ms))
             interval = UsageByTenant(begin_ms, end_ms, usage.tenants, usage.others)
@@ -186,14 +194,15 @@ class Timeline:
     def encode(self, now_ms: int) -> bytes:
         """Return the form in which Redis stores the timeline, without the intervals and names that are not kept."""
         *ended, current = self._list_starts(0, now_ms)
-        rows = []
-        for start_ms in (*ended, current):
-            if interval := self.intervals.get(start_ms):
-                scores = self.scores.get(start_ms, {})
-                if start_ms != current:
-                    interval, scores = interval.keep_heaviest(self.resolution.names), {}
-                rounded = [(name, round(score, 3)) for name, score in scores.items()]
-                rows.append([start_ms, rounded, *_dump_period(interval)])
+        rows: list[list[Any]] = []
+        for start_ms in ended:
+            if row := self.ended_rows.get(start_ms):
+                rows.append([start_ms, None, *row])
+            elif interval := self.intervals.get(start_ms):
+                heaviest = interval.keep_heaviest(self.resolution.names)
+                rows.append([start_ms, None, *_dump_period(heaviest)])
+        scores = [(name, round(score, 3)) for name, score in self.scores.get(current, {}).items()]
+        rows.append([current, scores, *_dump_period(self._get_interval(current))])
         return _compress(rows)
 
     @classmethod
@@ -201,8 +210,11 @@ class Timeline:
         """Reverse :meth:`encode`."""
         timeline = cls(resolution)
         for start_ms, scores, tenants, others in _decompress(encoded):
-            timeline.intervals[start_ms] = _load_period(0, 0, tenants, others)
-            timeline.scores[start_ms] = dict(scores)
+            if scores is None:
+                timeline.ended_rows[start_ms] = [tenants, others]
+            else:
+                timeline.intervals[start_ms] = _load_period(0, 0, tenants, others)
+                timeline.scores[start_ms] = dict(scores)
         return timeline
 
 
@@ -279,7 +291,7 @@ def _load_usage(values: Iterable[Any]) -> Usage:
 
 
 def _compress(value: object) -> bytes:
-    return zlib.compress(json.dumps(value, separators=(",", ":")).encode())
+    return zlib.compress(json.dumps(value, separators=(",", ":")).encode(), level=3)
 
 
 def _decompress(encoded: bytes) -> Any:

@@ -66,8 +66,7 @@ class Usage:
         self.starts += other.starts
         self.failures += other.failures
         self.wait_total += other.wait_total
-        for bucket, count in other.wait_buckets.items():
-            self.wait_buckets[bucket] += count
+        self.wait_buckets.update(other.wait_buckets)
 
     def add_start(self, wait: float | None) -> None:
         """Count a start after *wait* seconds. None means that the waiting time is unknown."""

@@ -1,6 +1,6 @@
 """Keep usage in Redis.
 
-A report is only appended to its queue's list, which takes Redis the same time for any number of jobs and tenants.
+A report is only appended to its queue's list, and its size is bounded, whatever the number of jobs and tenants.
 After every ``REPORTS_PER_FOLD`` reports, the worker that has sent the last one *folds* the list into the ledger. A
 reader adds the reports that are still in the list by itself.
 """
