@@ -198,11 +198,15 @@ def test_a_report_counts_once_if_the_connection_fails(worker, send, read, monkey
     assert read().usage.total.starts == 2
 
 
+@pytest.mark.parametrize("was_reported", [True, False])
 def test_a_job_that_ends_while_the_sidecar_reads_counts_once(
-    worker, send, clock, read, monkeypatch
+    worker, send, clock, read, monkeypatch, was_reported
 ):
     send("a", "jobs", "work", 1, tenant="acme")
-    worker.run_for(clock, 2)
+    worker.step()
+    clock.advance(2)
+    if was_reported:
+        worker.run_sidecar()
     read_from = runs._read_from
 
     def finish_and_read(fd, offset):
