@@ -14,9 +14,9 @@ def publish_load(second: int) -> None:
         # Acme's long exports take three slots. It has no backlog, but the others must share the fourth.
         for _ in range(3):
             tasks.export_data.delay("Acme", 40)
-        # The rate limit of this task throttles most of these jobs.
-        for _ in range(50):
-            tasks.sync_contact.delay("Coil")
+        # The rate limit of this task always keeps some of these jobs throttled.
+        for _ in range(20 if second else 30):
+            tasks.sync_contact.delay()
     # The light customers need about 1.4 slots, so they catch up only when Acme's exports have ended.
     for customer in random.choices(LIGHT_CUSTOMERS, weights=(8, 4, 3, 2, 1, 1, 1, 1), k=3):
         tasks.export_data.delay(customer, random.uniform(0.3, 0.5))

@@ -42,10 +42,10 @@ def send_email(customer: str | None = None, address: str = "ann@example.com") ->
 
 
 @app.task
-@limit(rate="1/s")
-def sync_contact(customer: str) -> None:
-    """Call an API that allows one request a second."""
-    simulate_work(customer[0])
+@limit(rate="20/m")
+def sync_contact() -> None:
+    """Call an API that allows 20 requests a minute."""
+    simulate_work("contact")
 
 
 @app.task

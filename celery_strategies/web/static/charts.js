@@ -1,8 +1,8 @@
 // Draw each element with a data-chart attribute (see charts.py) with uPlot. A null value is a gap in the line.
 
-const HEIGHT = 150;
 const plots = new Map();
 
+const getHeight = (element) => Number(getComputedStyle(element).getPropertyValue("--height")) || 150;
 const formatNumber = (value) => value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 function formatSeconds(seconds) {
@@ -58,7 +58,7 @@ function createPlot(element, chart) {
   const isCount = unit === "jobs" || unit === "slots";
   const options = {
     width: element.clientWidth,
-    height: HEIGHT,
+    height: getHeight(element),
     padding: [10, 24, 0, 0],
     cursor: { y: false, drag: { x: false }, points: isStacked ? { show: false } : {} },
     scales: { y: { range: (_, low, high) => [0, 1.1 * (high || 1)] } },
@@ -104,7 +104,7 @@ export function drawCharts() {
     }
     const { plot } = chart;
     plot.batch(() => {
-      plot.setSize({ width: element.clientWidth, height: HEIGHT });
+      plot.setSize({ width: element.clientWidth, height: getHeight(element) });
       plot.setData([data.times, ...stack(data.lines)]);
       plot.setScale("x", { min: data.range[0], max: data.range[1] });
     });

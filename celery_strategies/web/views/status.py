@@ -76,7 +76,7 @@ def show_queue() -> Response:
         queue=queue,
         charts=load_charts(Subject(queue.name), snapshot.now_ms),
         tenants=build_table(
-            snapshot.find_tenants(queue.name),
+            sorted(snapshot.find_tenants(queue.name), key=lambda row: -row[1].running),
             columns.TENANT_COLUMNS,
             is_paused=lambda row: row[1].limit.paused_until_ms,
             prefix="tenants_",
