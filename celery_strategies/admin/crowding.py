@@ -22,7 +22,8 @@ from typing import NamedTuple
 
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration, format_rate
-from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot
+from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot, Tenant
+from celery_strategies.errors import truncate_line
 from celery_strategies.settings import ALL_TENANTS
 
 #: A shorter wait harms nobody.
@@ -59,6 +60,8 @@ class Crowding:
     waiters: list[Waiter]
     #: The options of ``limit`` that would leave room for them, such as ``{"to": "50%"}``. None if no limit would.
     limit: dict[str, str] | None
+    #: Whether it already has a limit that is lower than what it holds.
+    is_limited: bool = False
 
     @property
     def message(self) -> str:
@@ -73,7 +76,7 @@ class Crowding:
         listed = " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
         wait = format_duration(self.waiters[0].seconds)
         return (
-            f"{self.tenant} holds {self.held:,} of {self.slots:,} slots in {self.queue}, while {listed} "
+            f"{truncate_line(self.tenant)} holds {self.held:,} of {self.slots:,} slots in {self.queue}, while {listed} "
             + (f"have waited up to {wait}" if names[1:] else f"has waited {wait}")
         )
 
@@ -92,12 +95,15 @@ class Crowding:
     @property
     def hint(self) -> str:
         """The remedy."""
+        if self.is_limited:
+            return "wait for its running jobs to end: its limit already allows fewer"
         return self.command or f"add slots for {self.waiters[0].queue}"
 
     def _describe(self, waiter: Waiter) -> str:
         if waiter.tenant is None:
             return f"queue {waiter.queue}"
-        return waiter.tenant if waiter.queue == self.queue else f"{waiter.tenant} in {waiter.queue}"
+        name = truncate_line(waiter.tenant)
+        return name if waiter.queue == self.queue else f"{name} in {waiter.queue}"
 
 
 class _Party(NamedTuple):
@@ -177,9 +183,12 @@ def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Iterator[Crowding]:
             <= count / weights[party]
         ]
         if harmed and _is_lasting(snapshot, queue, own):
-            [(name, in_queue)] = Counter(job.queue for job in own).most_common(1)
-            limit = _suggest_limit(snapshot.queues[name], party.tenant, in_queue)
-            yield Crowding(party.tenant, name, count, len(jobs), harmed, limit)
+            [(name, _)] = Counter(job.queue for job in own).most_common(1)
+            home = snapshot.queues[name]
+            tenant = home.tenants[party.tenant]
+            is_limited = tenant.running > (tenant.limit.concurrency or math.inf)
+            limit = None if is_limited else _suggest_limit(home, tenant)
+            yield Crowding(party.tenant, name, count, len(jobs), harmed, limit, is_limited)
 
 
 def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
@@ -223,16 +232,18 @@ def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob]) ->
     return max(longest, contended.stalled_seconds) >= MIN_WAIT_SECONDS
 
 
-def _suggest_limit(queue: Queue, tenant: str, held: int) -> dict[str, str] | None:
+def _suggest_limit(queue: Queue, tenant: Tenant) -> dict[str, str] | None:
     """Return a limit that frees some of the slots that a tenant holds in a queue, as a percentage of its slots."""
-    target = held - math.ceil(CUT * held)
+    target = tenant.running - math.ceil(CUT * tenant.running)
     slots = sum(worker.slots for worker in queue.consumers)
-    if not target or tenant == ALL_TENANTS:  # The command would take that name for all tenants.
+    if (
+        not target or tenant.name == ALL_TENANTS
+    ):  # The command would take that name for all tenants.
         return None
     is_percent = target < slots <= 100 * target
     options = {"to": f"{math.ceil(100 * target / slots)}%" if is_percent else str(target)}
     # The command replaces the tenant's whole rule, so it must repeat the rate.
-    current = queue.tenants[tenant].limit
+    current = tenant.limit
     if rate := format_rate(current.interval_ms):
         options.update(rate=rate, burst=str(current.burst))
     return options

@@ -335,7 +335,8 @@ class ReservationRecord(NamedTuple):
     @classmethod
     def parse(cls, text: str | bytes) -> ReservationRecord:
         """Parse the value of a slot's field."""
-        record = json.loads(text)
+        # A tenant from a foreign producer need not be valid UTF-8.
+        record = json.loads(text.decode(errors="replace") if isinstance(text, bytes) else text)
         return cls(
             DeliveryTag.parse(record["tag"]),
             record["queue"],

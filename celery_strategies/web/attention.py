@@ -73,7 +73,7 @@ def _check_crowding(snapshot: Snapshot) -> Iterator[Problem]:
                 limit_url=build_url("control", action="limit", **target),
             )
         else:
-            yield replace(problem, hint=f"To relieve them, {each.hint}")
+            yield replace(problem, hint=each.hint[0].upper() + each.hint[1:])
 
 
 def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:

@@ -205,9 +205,10 @@ class Sharing:
         points, point_times = self.charts.points, [point.time for point in self.charts.points]
         for step, following in zip_longest(self._steps, self._steps[1:]):
             named = [step.tenants.get(name, 0) for name in names]
-            inside = points[
-                bisect_left(point_times, step.start) : bisect_left(point_times, step.end)
-            ]
+            first = (
+                step.start - step.start % self.range.period.resolution
+            )  # A step can be shorter than a point.
+            inside = points[bisect_left(point_times, first) : bisect_left(point_times, step.end)]
             peak = _get_max(point.running for point in inside) if self.charts.is_coarse else None
             row = [
                 *named,
@@ -241,7 +242,7 @@ class Sharing:
             for step in map(_build_step, self._intervals)
             if step.start < until and step.end - step.start >= MIN_STEP_SECONDS
         ]
-        return [*dropwhile(lambda step: not step.total, earlier), *steps]
+        return [*dropwhile(lambda step: not step.total, earlier), *steps] or earlier
 
     def _read_samples(self) -> list[Step]:
         """Return a step for each of the finest points. It lasts until the next one, unless there is a gap."""

@@ -5,14 +5,18 @@ from __future__ import annotations
 import json
 import shlex
 from dataclasses import replace
+from types import SimpleNamespace
 
+import click
 import pytest
+from click.testing import CliRunner
 
 from celery_strategies.admin import Control, collect_snapshot
 from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import INDEFINITELY, Partition
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec
+from celery_strategies.cli import strategies
 from celery_strategies.settings import LimitRule
 
 TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
@@ -96,6 +100,33 @@ def test_the_suggested_command_keeps_the_rate_of_the_tenant(fleet, app, store):
     fleet.run("acme", 4)
     fleet.enqueue("bolt")
     assert fleet.find()[0].command.endswith("acme --to 75% --rate 100/m --burst 5")
+
+
+def test_a_limit_that_has_just_been_lowered_is_not_raised_again(fleet, app, store):
+    fleet.run("acme", 4)
+    fleet.enqueue("bolt")
+    Control(app, store).set_limit("jobs", "acme", LimitRule(concurrency=1))
+    [crowding] = fleet.find()
+    assert crowding.hint.endswith("its limit already allows fewer")
+    assert crowding.command is None
+
+
+def test_the_limit_counts_the_jobs_on_other_workers_too(fleet, fake_worker):
+    fleet.run("acme", 4)
+    fleet.worker = fake_worker("web2", "jobs", slots=4)
+    fleet.run("acme", 4)
+    fleet.enqueue("bolt", queue="reports")
+    [crowding] = fleet.find()
+    assert (crowding.held, crowding.slots, crowding.limit) == (4, 4, {"to": "75%"})
+
+
+def test_doctor_prints_the_command_with_the_app_that_it_was_given(fleet, clock, app):
+    fleet.run("acme", 4)
+    fleet.enqueue("bolt")
+    clock.advance(5)
+    root = click.Group(params=[click.Option(["-A", "app"])], commands={"strategies": strategies})
+    result = CliRunner().invoke(root, "-A proj strategies doctor", obj=SimpleNamespace(app=app))
+    assert "-> celery -A proj strategies limit jobs acme --to 75%" in result.output
 
 
 def test_a_lone_tenant_may_fill_every_slot(fleet):

@@ -193,3 +193,37 @@ def test_a_long_name_has_one_row(report, client, send_for_tenants):
     send_for_tenants({name: 1})
     [row] = client.read_rows(f"tenants?search={name}")
     assert row.startswith(f"{name} jobs 60.0 s 100.0 % ")
+
+
+@pytest.mark.parametrize(
+    "name", [b"\xff\xfe", b"\\u001b[2J", b"*", b"y" * 100_000], ids=lambda name: repr(name[:9])
+)
+def test_a_hostile_name_breaks_neither_the_history_nor_a_page(
+    name, app, clock, client, redis, send, send_for_tenants, fake_worker
+):
+    app.conf.imports = ["celery_strategies"]
+    send("a b c d", tenant="NAME")
+    messages = [each.encode().replace(b"NAME", name) for each in redis.client.lpop("jobs", 4)]
+    redis.client.lpush("jobs", *messages)
+    web1 = fake_worker()
+    send_for_tenants({})
+    assert all(web1.fetch(slot) for slot in range(4))
+    send_for_tenants({"bolt": 1})
+    clock.advance(5)
+    assert "is crowding out others" in client.read()
+    assert "crowded out others" in client.read("tenants?search=%00%ff")
+    [incident] = client.dashboard.usage.get_incidents(0, 2**40)
+    assert len(incident.message) < 500
+
+
+def test_a_coarse_chart_has_the_peak_and_the_capacity_of_each_step(
+    report, client, store, send, fake_worker
+):
+    client.read()
+    report(3 * 3600, {"acme": 1})
+    send("a b c")
+    assert all(fake_worker().fetch(slot) for slot in range(3))
+    client.read()
+    report(100, {"acme": 1})
+    chart = read_chart(client, "tenants?period=24 h")
+    assert (chart["peak"][-1], chart["capacity"][-1]) == (3, 4)
