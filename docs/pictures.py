@@ -75,7 +75,7 @@ PAGES = {
     },
 }
 DOCUMENTED_PAGES = ("overview", "tenants", "failed-jobs", "job")
-SIZES = {"": (1280, 760), "-phone": (390, 1300)}
+SIZES = {"": (1280, 830), "-phone": (390, 1300)}
 #: Long enough to fill the charts, and for the heavy tenant to crowd out the others.
 LOAD_SECONDS = 90
 
@@ -178,7 +178,11 @@ def main(folder: Path, docs_only: bool) -> None:
                 project="docs.pictures",
             )
             stack.enter_context(closing(worker))
-        dashboard = stack.enter_context(closing(DashboardServer(home, redis.url, settings)))
+        # The dashboard shows the app's name in the commands that it suggests.
+        (home / "shop.py").write_text("from docs.pictures import app")
+        command = ("-m", "celery", "-A", "shop", "strategies", "web")
+        dashboard = DashboardServer(home, redis.url, settings, command=command)
+        stack.enter_context(closing(dashboard))
         stop = Event()
         publisher = Thread(target=publish, args=(app, stop))
         publisher.start()
@@ -187,7 +191,7 @@ def main(folder: Path, docs_only: bool) -> None:
         time.sleep(LOAD_SECONDS / 2)
         make_changes(app)
         time.sleep(LOAD_SECONDS / 2)
-        browser = stack.enter_context(start_browser())
+        browser = stack.enter_context(start_browser("--hide-scrollbars"))
         take_pictures(DashboardPage(browser, dashboard.address), app, folder, docs_only)
 
 

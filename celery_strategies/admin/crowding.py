@@ -4,8 +4,10 @@ A queue that has no free slot is *contended*. A tenant crowds out others there i
 
 - It holds a quarter or more of the slots that serve the queue. Its jobs in other queues count too, if they run on the
   same workers. Whether it has a backlog does not matter.
-- That is more than its weighted share among those that hold or wait for these slots, rounded up.
+- That is more than its weighted share among those that hold or wait for these slots, rounded up. Of several such
+  tenants, only the one that holds most is named.
 - Another tenant has waited ``MIN_WAIT_SECONDS`` for a slot, and holds at most half as many for its weight.
+- It is not a matter of a moment: see :func:`_is_lasting`.
 
 For example, Acme holds three of four slots, Bolt holds one, and Bolt's next job has waited five seconds. With equal
 weights, Acme's share is two slots, so it crowds out Bolt. With a weight of 3, it does not.
@@ -33,7 +35,7 @@ MIN_FRACTION = 0.25
 #: The remedy takes this part of its slots away from a tenant.
 CUT = 0.25
 #: A message names this many of those who wait, and counts the others.
-MAX_NAMED = 3
+MAX_NAMED = 2
 
 
 class Waiter(NamedTuple):
@@ -71,7 +73,7 @@ class Crowding:
         for waiter in self.waiters:
             parties.setdefault(_Party.of(waiter.tenant, waiter.queue), waiter)
         names = [self._describe(waiter) for waiter in parties.values()]
-        if len(names) > MAX_NAMED:
+        if len(names) > MAX_NAMED + 1:
             names[MAX_NAMED:] = [format_count(len(names) - MAX_NAMED, "other")]
         listed = " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
         wait = format_duration(self.waiters[0].seconds)
@@ -130,7 +132,7 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
         snapshot: A recent snapshot. One is enough: the rule needs no history.
 
     Returns:
-        One entry for each such tenant. The one that holds the largest part of the slots is first.
+        One entry for each such tenant. The one that holds most slots is first.
     """
     # Each partition has its own workers.
     parts = [each.snapshot for each in snapshot.partitions.values() if each.snapshot] or [snapshot]
@@ -138,10 +140,10 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
         crowding
         for part in parts
         for queue in part.queues.values()
-        for crowding in _find_in_queue(part, queue)
+        if (crowding := _find_in_queue(part, queue))
     ]
     by_tenant: dict[str, Crowding] = {}
-    for crowding in sorted(found, key=lambda each: (-each.held / each.slots, each.tenant)):
+    for crowding in sorted(found, key=lambda each: (-each.held, each.slots, each.tenant)):
         first = by_tenant.get(crowding.tenant)
         waiters = [*crowding.waiters, *(first.waiters if first else ())]
         waiters.sort(key=lambda waiter: -waiter.seconds)
@@ -161,34 +163,38 @@ def _is_only_percentage(options: dict[str, str]) -> bool:
     return all(value.endswith("%") for value in options.values())
 
 
-def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Iterator[Crowding]:
-    """Yield the tenants that crowd out those who wait in one queue."""
+def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
+    """Return the tenant that crowds out those who wait in one queue, if any."""
     jobs = _get_contended_jobs(snapshot, queue)
     waiters = _find_waiters(queue) if jobs else []
     held = Counter(_Party.of(job.tenant, job.queue) for job in jobs)
     owners = [(job.tenant, job.queue) for job in jobs] + [each[:2] for each in waiters]
     weights = {_Party.of(*owner): _get_weight(snapshot, *owner) for owner in owners}
     total_weight = sum(weights.values())
-    for party, count in held.items():
+    over_share = [
+        (count, party.tenant)
+        for party, count in held.items()
         # Rounding first keeps 3.0000000000000004 from becoming 4.
-        share = math.ceil(round(len(jobs) * weights[party] / total_weight, 6))
-        if party.tenant is None or count <= share or count < MIN_FRACTION * len(jobs):
-            continue
-        own = [job for job in jobs if job.tenant == party.tenant]
-        harmed = [
-            waiter
-            for waiter in waiters
-            if waiter.seconds >= MIN_WAIT_SECONDS
-            and 2 * held[other := _Party.of(waiter.tenant, waiter.queue)] / weights[other]
-            <= count / weights[party]
-        ]
-        if harmed and _is_lasting(snapshot, queue, own):
-            [(name, _)] = Counter(job.queue for job in own).most_common(1)
-            home = snapshot.queues[name]
-            tenant = home.tenants[party.tenant]
-            is_limited = tenant.running > (tenant.limit.concurrency or math.inf)
-            limit = None if is_limited else _suggest_limit(home, tenant)
-            yield Crowding(party.tenant, name, count, len(jobs), harmed, limit, is_limited)
+        if party.tenant and count > math.ceil(round(len(jobs) * weights[party] / total_weight, 6))
+    ]
+    count, name = max(over_share, default=(0, ""))
+    if not count or count < MIN_FRACTION * len(jobs):
+        return None
+    usage = {party: held[party] / weight for party, weight in weights.items()}
+    harmed = [
+        waiter
+        for waiter in waiters
+        if waiter.seconds >= MIN_WAIT_SECONDS
+        and 2 * usage[_Party.of(waiter.tenant, waiter.queue)] <= usage[_Party(name, None)]
+    ]
+    own = [job for job in jobs if job.tenant == name]
+    if not harmed or not _is_lasting(snapshot, queue, own, len(jobs)):
+        return None
+    home = snapshot.queues[Counter(job.queue for job in own).most_common(1)[0][0]]
+    tenant = home.tenants[name]
+    is_limited = tenant.running > (tenant.limit.concurrency or math.inf)
+    limit = None if is_limited else _suggest_limit(home, tenant)
+    return Crowding(name, home.name, count, len(jobs), harmed, limit, is_limited)
 
 
 def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
@@ -223,13 +229,15 @@ def _get_weight(snapshot: Snapshot, name: str | None, queue: str) -> float:
     return tenant.weight if tenant else 1
 
 
-def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob]) -> bool:
+def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob], slots: int) -> bool:
     """Return whether a tenant holds its slots for more than a moment.
 
-    Short jobs of two queues that take turns are often split three to one by chance.
+    Short jobs are often split three to one by chance. They count only if they hold most of the slots while the
+    contended queue stands still.
     """
     longest = (snapshot.now_ms - min(job.started_at_ms for job in jobs)) / 1000
-    return max(longest, contended.stalled_seconds) >= MIN_WAIT_SECONDS
+    is_blocking = 2 * len(jobs) > slots and contended.stalled_seconds >= MIN_WAIT_SECONDS
+    return longest >= MIN_WAIT_SECONDS or is_blocking
 
 
 def _suggest_limit(queue: Queue, tenant: Tenant) -> dict[str, str] | None:
@@ -240,8 +248,12 @@ def _suggest_limit(queue: Queue, tenant: Tenant) -> dict[str, str] | None:
         not target or tenant.name == ALL_TENANTS
     ):  # The command would take that name for all tenants.
         return None
-    is_percent = target < slots <= 100 * target
-    options = {"to": f"{math.ceil(100 * target / slots)}%" if is_percent else str(target)}
+    # The roundest percentage that gives the target. A percent limit is rounded down.
+    percents = (each for step in (25, 10, 5, 1) for each in range(step, 100, step))
+    percent = next(
+        (each for each in percents if 0 <= target - slots * each // 100 <= slots // 100), None
+    )
+    options = {"to": f"{percent}%" if percent else str(target)}
     # The command replaces the tenant's whole rule, so it must repeat the rate.
     current = tenant.limit
     if rate := format_rate(current.interval_ms):

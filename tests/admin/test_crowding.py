@@ -129,6 +129,15 @@ def test_doctor_prints_the_command_with_the_app_that_it_was_given(fleet, clock, 
     assert "-> celery -A proj strategies limit jobs acme --to 75%" in result.output
 
 
+@pytest.mark.parametrize(("slots", "held", "to"), [(16, 12, "60%"), (200, 135, "50%")])
+def test_the_suggested_percentage_is_round(make_fleet, slots, held, to):
+    fleet = make_fleet(slots)
+    fleet.run("acme", held)
+    fleet.run("bolt", slots - held)
+    fleet.enqueue("coil")
+    assert [(each.tenant, each.limit) for each in fleet.find()] == [("acme", {"to": to})]
+
+
 def test_a_lone_tenant_may_fill_every_slot(fleet):
     fleet.run("acme", 4)
     fleet.enqueue("acme", 20)
@@ -207,7 +216,7 @@ def test_queues_that_share_workers_are_crowded_too(fleet):
         fleet.enqueue(tenant, queue=queue)
     [crowding] = fleet.find()
     assert crowding.message.endswith(
-        "bolt in jobs, queue mail, coil and 1 other have waited up to 9.0 s"
+        "bolt in jobs, queue mail and 2 others have waited up to 9.0 s"
     )
     assert crowding.command == "celery strategies limit reports acme --to 75%"
 
@@ -235,6 +244,17 @@ def test_short_jobs_count_only_if_the_other_queue_stands_still(fleet, app, store
     assert find_crowding(snapshot) == []
     snapshot.queues["reports"] = replace(snapshot.queues["reports"], stalled_seconds=5)
     assert [each.tenant for each in find_crowding(snapshot)] == ["acme"]
+
+
+def test_short_jobs_in_half_of_the_slots_are_not_why_a_queue_stands_still(fleet, app, store):
+    for tenant in ("bolt", "coil", "dune"):
+        fleet.enqueue(tenant, queue="reports")
+    fleet.clock.advance(5)
+    for tenant, count in (("acme", 2), ("echo", 1), ("fern", 1)):
+        fleet.run(tenant, count)
+    snapshot = collect_snapshot(app, store)
+    snapshot.queues["reports"] = replace(snapshot.queues["reports"], stalled_seconds=5)
+    assert find_crowding(snapshot) == []
 
 
 @pytest.mark.parametrize("has_rate", [False, True])
