@@ -24,7 +24,7 @@ from celery_strategies.web.usage_history import Interval, add_up_queues
 MAX_AREAS, COLORS = 5, 10
 #: The overview lists this many tenants: half of them for their slots, and the others for their waits.
 MAX_LISTED = 6
-#: Workers report their usage a second or two late, so a shorter interval would be drawn as a dip.
+#: Workers report their usage a second or two late, so a shorter interval would be a dip. It continues the one before.
 MIN_STEP_SECONDS = 15
 
 
@@ -237,11 +237,13 @@ class Sharing:
         """The steps of the chart. Intervals are too long for the finest period, which has the samples of snapshots."""
         steps = [] if self.charts.is_coarse else self._read_samples()
         until = steps[0].start if steps else self.range.end
-        earlier = [
-            step._replace(start=max(step.start, self.range.start), end=min(step.end, until))
-            for step in map(_build_step, self._intervals)
-            if step.start < until and step.end - step.start >= MIN_STEP_SECONDS
-        ]
+        earlier: list[Step] = []
+        for step in map(_build_step, self._intervals):
+            start, end = max(step.start, self.range.start), min(step.end, until)
+            if step.end - step.start >= MIN_STEP_SECONDS and start < end:
+                earlier.append(step._replace(start=start, end=end))
+            elif earlier and earlier[-1].end == start < end:
+                earlier[-1] = earlier[-1]._replace(end=end)
         return [*dropwhile(lambda step: not step.total, earlier), *steps] or earlier
 
     def _read_samples(self) -> list[Step]:

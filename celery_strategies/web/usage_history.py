@@ -42,6 +42,8 @@ MAX_SEEN, MAX_INCIDENTS = 100_000, 5000
 MAX_FOUND = 1000
 #: All that a tenant does to others within such an interval is one incident.
 INCIDENT_SECONDS = 600
+#: An incident that was over sooner is not worth a mention afterwards.
+MIN_INCIDENT_SECONDS = 5
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS copies (length INTEGER, time INTEGER, copied_at INTEGER, PRIMARY KEY (length, time));
@@ -82,7 +84,7 @@ SELECT_INCIDENTS = """
 SELECT tenant, queue, message, since, until, max(wait) FROM (
     SELECT *, min(first) OVER same AS since, max(last) OVER same AS until
     FROM incidents WHERE last >= ? AND first < ? WINDOW same AS (PARTITION BY tenant)
-) GROUP BY tenant ORDER BY max(wait) DESC
+) WHERE until - since >= ? GROUP BY tenant ORDER BY max(wait) DESC
 """
 
 
@@ -231,7 +233,10 @@ class UsageHistory:
     def get_incidents(self, start: int, end: int) -> list[Incident]:
         """Return one entry for each tenant that has crowded out others in a range, the worst first."""
         with self._history.open_transaction() as database:
-            return [Incident(*row[:-1]) for row in database.execute(SELECT_INCIDENTS, (start, end))]
+            return [
+                Incident(*row[:-1])
+                for row in database.execute(SELECT_INCIDENTS, (start, end, MIN_INCIDENT_SECONDS))
+            ]
 
     def search_tenants(self, text: str) -> dict[tuple[str, str], int]:
         """Return when the tenants whose names contain a text were last active, by queue and name."""

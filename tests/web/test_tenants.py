@@ -53,6 +53,9 @@ def test_the_first_overview_names_the_heavy_tenant_and_the_remedy(crowd, client)
 
 def test_the_tenant_is_named_again_an_hour_after_it_has_stopped(crowd, client, clock, store):
     client.read()
+    assert "crowded out" not in client.read("tenants")  # So far, it may be a matter of a moment.
+    clock.advance(5)
+    client.read()
     during = f"from={format_time(clock.time() - 60)}&to={format_time(clock.time() + 60)}"
     store.purge("jobs", [0])
     for tag in crowd:
@@ -178,12 +181,13 @@ def test_the_lighter_tenants_are_summed(report, client):
 
 
 def test_the_time_in_which_nothing_was_recorded_is_a_gap(report, clock, build_client):
-    client = build_client()
     for _ in range(2):
         report(3600, {"acme": 2})
+        client = build_client()
         client.read()
+        client.dashboard.sampler.stop()
         report(3 * 86_400, {})
-    values = read_chart(client, "tenants?period=7 days")["acme"]
+    values = read_chart(build_client(), "tenants?period=7 days")["acme"]
     assert (values[0], values.count(2), None in values) == (2, 4, True)  # Two for each step.
 
 
@@ -211,6 +215,7 @@ def test_a_hostile_name_breaks_neither_the_history_nor_a_page(
     send_for_tenants({"bolt": 1})
     clock.advance(5)
     assert "is crowding out others" in client.read()
+    clock.advance(5)
     assert "crowded out others" in client.read("tenants?search=%00%ff")
     [incident] = client.dashboard.usage.get_incidents(0, 2**40)
     assert len(incident.message) < 500
@@ -227,3 +232,10 @@ def test_a_coarse_chart_has_the_peak_and_the_capacity_of_each_step(
     report(100, {"acme": 1})
     chart = read_chart(client, "tenants?period=24 h")
     assert (chart["peak"][-1], chart["capacity"][-1]) == (3, 4)
+
+
+@pytest.mark.parametrize("seconds", [1, 12, 40])
+def test_the_chart_joins_earlier_usage_to_its_own_samples(report, client, seconds):
+    report(120 + seconds, {"acme": 2})
+    *earlier, _, _ = read_chart(client)["acme"]
+    assert set(earlier) == {2}

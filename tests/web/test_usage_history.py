@@ -105,7 +105,11 @@ def test_the_file_keeps_only_the_latest_tenants_and_nothing_for_ever(
             snapshot, [Crowding(f"t{number}", "jobs", 3, 4, [Waiter("b", "jobs", 3)], None)]
         )
     assert [name for _, name in usage.search_tenants("ünï")] == ["Ünï5", "Ünï4", "Ünï3"]
-    assert len(usage.get_incidents(MIDNIGHT, MIDNIGHT + DAY)) == 2
+    with history.open_transaction() as database:
+        assert database.execute("SELECT tenant FROM incidents ORDER BY last").fetchall() == [
+            ("t4",),
+            ("t5",),
+        ]
     usage.add_snapshot(replace(idle, now_ms=1000 * (MIDNIGHT + 31 * DAY)), [])
     with history.open_transaction() as database:
         for table in ("copies", "usage", "seen", "incidents"):
