@@ -166,7 +166,7 @@ def _is_only_percentage(options: dict[str, str]) -> bool:
 def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
     """Return the tenant that crowds out those who wait in one queue, if any."""
     jobs = _get_contended_jobs(snapshot, queue)
-    waiters = _find_waiters(queue) if jobs else []
+    waiters = list(_find_waiters(queue, snapshot.now_ms)) if jobs else []
     held = Counter(_Party.of(job.tenant, job.queue) for job in jobs)
     owners = [(job.tenant, job.queue) for job in jobs] + [each[:2] for each in waiters]
     weights = {_Party.of(*owner): _get_weight(snapshot, *owner) for owner in owners}
@@ -210,17 +210,17 @@ def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
     ]
 
 
-def _find_waiters(queue: Queue) -> list[Waiter]:
-    """Return who has a job that lacks only a slot."""
+def _find_waiters(queue: Queue, now_ms: int) -> Iterator[Waiter]:
+    """Yield who has a job that lacks only a slot."""
     if queue.has_tenants:
-        waits = {name: tenant.slot_wait for name, tenant in queue.tenants.items()}
+        waits = [(name, each.slot_wait, each.limit) for name, each in queue.tenants.items()]
     else:
-        waits = {None: queue.latency}
-    return [
-        Waiter(name, queue.name, wait.seconds)
-        for name, wait in waits.items()
-        if wait and wait.seconds
-    ]
+        waits = [(None, queue.latency, queue.limit)]
+    for name, wait, limit in waits:
+        if wait and wait.seconds:
+            # Until its rate allowed a start, the job was not waiting for a slot.
+            allowed_ms = now_ms - max(limit.available_at_ms, queue.limit.available_at_ms)
+            yield Waiter(name, queue.name, min(wait.seconds, allowed_ms / 1000))
 
 
 def _get_weight(snapshot: Snapshot, name: str | None, queue: str) -> float:

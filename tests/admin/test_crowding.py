@@ -194,6 +194,15 @@ def test_waiting_for_a_limit_or_a_pause_is_not_being_crowded_out(fleet, app, sto
     assert fleet.find() == []
 
 
+def test_only_the_wait_since_a_rate_has_allowed_a_start_counts(fleet, app, store):
+    Control(app, store).set_limit("jobs", "bolt", LimitRule(None, 60_000))
+    fleet.run("acme", 3)
+    fleet.run("bolt", 1)
+    fleet.enqueue("bolt", 5)
+    assert fleet.find(after=61) == []
+    assert round(fleet.find(after=4)[0].waiters[0].seconds) == 5
+
+
 def test_a_tenant_that_fills_the_limit_of_its_queue_is_named(fleet, app, store):
     Control(app, store).set_limit("jobs", None, LimitRule(concurrency=2))
     fleet.run("acme", 2)
