@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from celery_strategies.broker.models import DeliveryTag
 from tests.checker.configuration import LEDGER, Configuration, WorkerSpec
 from tests.checker.events import Event, EventKind, Job
 from tests.checker.spans import Span, advance, find_overlaps, measure
@@ -61,6 +62,8 @@ class Run:
     #: The last time at which the job was certainly running.
     end: float
     is_complete: bool = False
+    #: The slot and the time of the fetch.
+    tag: DeliveryTag | None = None
     #: When Celery had finished with a complete run, or its process died before that.
     postrun: float | None = None
     #: The losses that may have happened between this run's fetch and its ack.
@@ -225,6 +228,9 @@ class History:
                     event.pid,
                     event.time,
                     event.time,
+                    tag=DeliveryTag.parse(tag)
+                    if (tag := (event.fields or {}).get("tag"))
+                    else None,
                 )
             elif event.kind == "postrun":
                 runs[key].postrun = event.time

@@ -17,6 +17,7 @@ from celery import Celery, Task, signals
 
 from celery_strategies import Backoff, limit
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY
+from celery_strategies.execution.current import get_current_delivery
 from tests.checker.configuration import (
     BACKOFF_DELAY,
     RETRY_DELAY,
@@ -52,7 +53,9 @@ def perform(task: Task, job: Job) -> Iterator[float]:
     # The token distinguishes two runs of one job in one process.
     # The arguments of a debounced job are those of a later call.
     run = {"job": task.request.id, "attempt": task.request.retries, "text": os.urandom(2).hex()}
-    record("start", **run, fields={"call": job.call} if job.task == "debounced" else None)
+    delivery = get_current_delivery()
+    tag = delivery and delivery.reservation.tag.encode()
+    record("start", **run, fields={"call": job.call, "tag": tag})
     if job.behavior == "poison" and spec.release != "stock":
         record("died", job=job.id, text="child" if spec.pool == "prefork" else "main")
         os.kill(os.getpid(), signal.SIGKILL)

@@ -35,6 +35,8 @@ def run_seed(config: Configuration, folder: Path) -> None:
         workload.require(cluster.is_ready, "all workers are ready")
         (_measure_recovery if config.measure_recovery else _run_faults)(workload)
         is_drained = _drain(workload)
+        if is_drained:
+            _record_leftover_counts(cluster)
         spec = cluster.get_own_workers()[-1].spec
         _stop_workers(workload)
         if is_drained and _has_jobs(_take_snapshot(cluster)):
@@ -149,6 +151,20 @@ def _record_final_state(workload: Workload) -> None:
             journal.record("usage", text=queue.name, fields=figures)
     for server in cluster.get_primaries():
         _record_leftover_keys(cluster, server.client)
+
+
+def _record_leftover_counts(cluster: Cluster) -> None:
+    """Record what still counts as running when all jobs have ended, before the workers' exit can hide it."""
+    keys = [
+        key
+        for server in cluster.get_primaries()
+        for pattern in ("*strategies:running", "*}:loads:*")
+        for key in server.client.keys(pattern)
+    ]
+    # A job that has outlived its lease may have published a retry since.
+    for key in keys if keys and _is_idle(cluster) else ():
+        if any(server.client.keys(key) for server in cluster.get_primaries()):
+            cluster.journal.record("leftover", text=key)
 
 
 def _record_leftover_keys(cluster: Cluster, client: Any) -> None:

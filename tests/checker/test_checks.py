@@ -223,6 +223,13 @@ def test_a_tenant_gets_ahead_only_by_its_weight(sharing, rival):
     expect(history.run_many(15, 0.1, 0.05, tenant=rival), "G5 fairness", unless=rival == "premium")
 
 
+@pytest.mark.parametrize("rival", ["whale", "premium"])
+def test_a_tenant_that_holds_more_than_its_share_starts_no_job(rival):
+    history = Builder(sharing="jobs").publish("long", tenant=rival).run("long", 0.01, 2, "w2")
+    history.publish("a", tenant="minnow").run("a", 1.4, 1.41).run_many(3, 0.1, 0.1, tenant=rival)
+    expect(history, "G5 share of slots", unless=rival == "premium")
+
+
 @pytest.mark.parametrize(("deaths", "has_company"), [(1, False), (2, False), (2, True)])
 def test_only_a_repeated_sole_suspect_is_poison(deaths, has_company):
     history = Builder().publish("a", result="FAILURE WorkerLostError")

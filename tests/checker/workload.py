@@ -98,6 +98,9 @@ class Workload:
         self.wait(lambda: quick <= self.ended and backlog & self.ended, 2)
         for _ in range(8):
             self.publish(self.draw_job(**rng.choice(others)))
+        # If tenants only took turns, each of these short jobs would wait for a long one.
+        for _ in range(16 if config.sharing in ("jobs", "time") else 0):
+            self.publish(self.draw_job(**others[0], duration=0))
         self.publish_mixed(4)
         self.wait(lambda: backlog <= self.ended, 4)
 

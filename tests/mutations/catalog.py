@@ -95,6 +95,12 @@ MUTATIONS = {
     "burst-builds-up-in-backoff": Mutation(
         "broker/lua/lib/limits.lua", "backoff_until + interval_ms * (burst - 1)", "backoff_until"
     ),
+    "no-tenant-is-passed-over": Mutation(
+        "broker/lua/lib/fair_share.lua", "load >= level * constants.LOAD_TOLERANCE", "false"
+    ),
+    "ended-job-keeps-its-load": Mutation(
+        "broker/lua/lib/limits.lua", "fair_share.update_load(queue, tenant)"
+    ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/lib/wait_lists.lua",
         "to_step(fair_share.get_stride(queue, priority, tenant))",
