@@ -1,4 +1,4 @@
-"""The project that the benchmarks run, for Celery, Huey and Dramatiq: one task that does nothing, or sleeps."""
+"""The project that the benchmarks run, for Celery, Huey and Dramatiq: tasks that do nothing, or sleep."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import redis
 URL = os.environ["BENCHMARK_REDIS"]
 #: The Redis list to which sampled jobs append their completion time, as a Unix timestamp.
 TIMES_KEY = "benchmark:times"
-
+#: The Redis hash with the start time of each job of a replayed log, by its number.
+STARTS_KEY = "benchmark:starts"
 
 #: Production settings store each job's result, and acknowledge a job after it has run.
 PRODUCTION = "BENCHMARK_PRODUCTION" in os.environ
@@ -54,5 +55,13 @@ else:
         app.conf.task_ignore_result = True
     app.conf.update(json.loads(os.environ.get("BENCHMARK_SETTINGS", "{}")))
     send = app.task(name="job")(job).delay
+    client = redis.Redis.from_url(URL)
+
+    @app.task(name="logged_job")
+    def logged_job(number: int, seconds: float) -> None:
+        """Record the start of a job of a replayed log, and sleep."""
+        client.hset(STARTS_KEY, str(number), str(time.time()))
+        time.sleep(seconds)
+
     if "BENCHMARK_MARK_READY" in os.environ:
         signals.worker_ready.connect(lambda **_: job(mark=True), weak=False)

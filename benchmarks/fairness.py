@@ -1,0 +1,211 @@
+"""Replay logs of jobs on real workers, and compare how long light tenants wait here and on stock Celery.
+
+    python3 benchmarks/fairness.py [--log FILE [--every 16] [--speed 4000] [--slots 64]] [--plot FILE] [CASE ...]
+
+The built-in cases take about three minutes, and need a machine that does nothing else. FILE is a CSV file with the
+columns submit_s, tenant and run_s, as for `celery strategies simulate`. Its jobs sleep on one worker's thread slots.
+
+A light tenant uses less than an equal part of all run time. A job that has not started when the log ends counts with
+its wait until then, so a long wait is a lower bound.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+HERE = Path(__file__).resolve().parent
+sys.path[0] = str(HERE.parent)
+
+from tools import environment  # noqa: E402
+
+if __name__ == "__main__":
+    environment.activate("benchmarks")
+
+from celery import Celery  # noqa: E402
+from matplotlib.figure import Figure  # noqa: E402
+
+from benchmarks import speed  # noqa: E402
+from celery_strategies.admin.replay import LoggedJob, Waits, find_light_tenants, read_log  # noqa: E402
+from celery_strategies.errors import StrategiesError  # noqa: E402
+from tests.support.redis_server import RedisServer  # noqa: E402
+from tests.support.waiting import wait_until  # noqa: E402
+
+STARTS_KEY = "benchmark:starts"
+#: The label and the colour of each worker, by its name in ``speed.build_tools``.
+WORKERS = {"celery": ("stock Celery", "#9aa0a6"), "tenants": ("celery-strategies", "#2f6fde")}
+#: The seconds for which the built-in cases publish.
+DURATION = 25
+
+
+class Case(NamedTuple):
+    """A log, and how to replay it."""
+
+    title: str
+    jobs: list[LoggedJob]
+    slots: int = 4
+    pool: str = "prefork"
+    #: How many seconds of the log pass in one real second.
+    speed: float = 1
+
+
+class Result(NamedTuple):
+    """What one worker has made of a case. Times are seconds of the log."""
+
+    #: For each job of a light tenant: when it was submitted, and how long it has waited.
+    waits: list[tuple[float, float]]
+    #: The fraction of the slots' time that jobs have used.
+    utilization: float
+
+    @property
+    def percentiles(self) -> Waits:
+        """The light tenants' waits."""
+        return Waits.summarize(wait for _, wait in self.waits)
+
+
+def draw_jobs(tenant: str, rate: float, run_time: float) -> Iterator[LoggedJob]:
+    """Yield a tenant's jobs, which arrive at random at a mean rate."""
+    random, now = Random(tenant), 0.0
+    while (now := now + random.expovariate(rate)) < DURATION:
+        yield LoggedJob(now, tenant, run_time * random.uniform(0.5, 1.5))
+
+
+def build_cases() -> dict[str, Case]:
+    """Return the built-in cases. In each, four light tenants send a job of 50 ms every second."""
+    light = [job for number in range(4) for job in draw_jobs(f"light {number}", 1, 0.05)]
+    random = Random(1)
+    heavy = {
+        "flood": ("Flood: 1,500 jobs of 50 ms at once", [LoggedJob(2, "heavy", 0.05)] * 1500),
+        "trickle": ("Trickle: no backlog, slots half used", list(draw_jobs("heavy", 9, 0.2))),
+        "long": (
+            "Long jobs: 40 jobs of 5 to 7 s at once",
+            [LoggedJob(2, "heavy", random.uniform(5, 7)) for _ in range(40)],
+        ),
+    }
+    return {name: Case(title, sorted(light + jobs)) for name, (title, jobs) in heavy.items()}
+
+
+def publish(app: Celery, case: Case) -> list[float]:
+    """Publish each job at its time, and return the Unix times at which that has happened."""
+    began, first, times = time.time(), case.jobs[0].submitted_at, []
+    for number, job in enumerate(case.jobs):
+        time.sleep(max(0, began + (job.submitted_at - first) / case.speed - time.time()))
+        times.append(time.time())
+        headers = {"fair_key": job.tenant, "fair_weight": job.weight}
+        arguments = (number, job.run_time / case.speed)
+        app.send_task("logged_job", arguments, queue="jobs", headers=headers)
+    if (delay := times[-1] - began - (case.jobs[-1].submitted_at - first) / case.speed) > 1:
+        sys.exit(f"The producer fell behind by {delay:.1f} s: lower --speed, or raise --every")
+    return times
+
+
+def measure(case: Case, worker: str) -> Result:
+    """Replay a case on a new Redis server and a new worker."""
+    tool = speed.build_tools(case.slots)[f"{worker} {case.pool}"]
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        server = stack.enter_context(closing(RedisServer(folder)))
+        process = stack.enter_context(speed.run_worker(tool, server.url, folder / "worker.log"))
+        app = stack.enter_context(Celery(broker=server.url, set_as_current=False))
+        app.send_task("logged_job", (-1, 0), queue="jobs")
+        wait_until(lambda: server.client.exists(STARTS_KEY), "the worker runs jobs", 30)
+        wait_until(lambda: speed.is_idle(process), "the worker has finished starting", 30)
+        published = publish(app, case)
+        time.sleep(0.1)  # So that the last job can start.
+        end, started = time.time(), server.client.hgetall(STARTS_KEY)
+    starts = [min(end, float(started.get(str(number), end))) for number in range(len(case.jobs))]
+    light, waits, used = find_light_tenants(case.jobs), [], 0.0
+    for job, published_at, start in zip(case.jobs, published, starts, strict=True):
+        used += min(job.run_time / case.speed, end - start)
+        if job.tenant in light or not light:
+            waits.append(
+                ((published_at - published[0]) * case.speed, (start - published_at) * case.speed)
+            )
+    return Result(waits, used / case.slots / (end - published[0]))
+
+
+def select_unit(seconds: float) -> tuple[str, float]:
+    """Return the name and the length of a unit in which a time is easy to read."""
+    units = (("hours", 3600), ("minutes", 60), ("seconds", 1), ("ms", 0.001))
+    return next((unit for unit in units if seconds >= 3 * unit[1]), units[-1])
+
+
+def format_time(seconds: float) -> str:
+    """Format a wait with about two digits."""
+    name, length = select_unit(seconds)
+    return f"{seconds / length:.{int(seconds < 10 * length)}f} {name}"
+
+
+def draw(results: Mapping[str, Mapping[str, Result]], path: Path) -> None:
+    """Save a plot with a panel for each title, and in each a dot for each job of a light tenant."""
+    figure = Figure(figsize=(8, 3.1 * len(results)), layout="constrained")
+    axes = figure.subplots(len(results), squeeze=False)[:, 0]
+    for panel, (title, by_worker) in zip(axes, results.items(), strict=True):
+        points = [point for result in by_worker.values() for point in result.waits]
+        x_unit, y_unit = (select_unit(max(values)) for values in zip(*points, strict=True))
+        for worker, result in by_worker.items():
+            label, color = WORKERS[worker]
+            p50, p95 = map(format_time, result.percentiles)
+            x, y = zip(
+                *((at / x_unit[1], wait / y_unit[1]) for at, wait in result.waits), strict=True
+            )
+            panel.scatter(x, y, s=9, color=color, label=f"{label}: median {p50}, p95 {p95}")
+        panel.set(
+            title=title, xlabel=f"submitted, in {x_unit[0]}", ylabel=f"waited, in {y_unit[0]}"
+        )
+        panel.set_ylim(top=1.3 * panel.get_ylim()[1])
+        panel.legend(loc="upper left", frameon=False, markerscale=2)
+        panel.spines[["top", "right"]].set_visible(False)
+    figure.savefig(path, dpi=120)
+
+
+def main() -> None:
+    """Replay the cases selected on the command line, and print the results."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
+    cases = build_cases()
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument(
+        "cases", nargs="*", metavar="CASE", help=f"default without --log: {' '.join(cases)}"
+    )
+    parser.add_argument("--log", type=Path, help="replay this file")
+    parser.add_argument(
+        "--every", type=int, default=16, help="replay only every Nth job of the file"
+    )
+    parser.add_argument("--speed", type=float, default=4000, help="how many times as fast")
+    parser.add_argument("--slots", type=int, default=64, help="for the file")
+    parser.add_argument("--title", help="of the file's plot")
+    parser.add_argument("--plot", type=Path, default=Path("fairness.png"))
+    args = parser.parse_args()
+    if unknown := set(args.cases) - cases.keys():
+        parser.error(f"unknown case: {', '.join(sorted(unknown))}")
+    selected = [cases[name] for name in args.cases or (() if args.log else cases)]
+    if args.log:
+        try:
+            jobs = read_log(args.log)[:: args.every]
+        except StrategiesError as error:
+            parser.error(str(error))
+        selected.append(Case(args.title or args.log.name, jobs, args.slots, "threads", args.speed))
+    results = {}
+    for case in selected:
+        print(f"{case.title}, on {case.slots} slots. The light tenants have waited:", flush=True)
+        results[case.title] = {worker: measure(case, worker) for worker in WORKERS}
+        for worker, result in results[case.title].items():
+            p50, p95 = map(format_time, result.percentiles)
+            used = f"slots used {result.utilization:.0%}"
+            print(f"  {WORKERS[worker][0]:18} p50 {p50:13} p95 {p95:13} {used}", flush=True)
+    draw(results, args.plot)
+    print(f"Wrote {args.plot}")
+
+
+if __name__ == "__main__":
+    main()
