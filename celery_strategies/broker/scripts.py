@@ -6,9 +6,9 @@ that a script shares with Python, so that no value is written twice:
 - ``constants.LOCK_TTL_MS`` is replaced with that value from ``constants.py``,
 - ``models.Placement.FRONT`` with the value of that member of an enum in ``models.py``,
 - ``kombu_names.SEP`` with that field of ``KombuNames``,
-- and ``keys.jobs`` is generated from ``TEMPLATES`` in ``keys.py``.
+- and ``keys.state(queue)`` with the concatenation that its entry of ``TEMPLATES`` in ``keys.py`` describes.
 
-A literal costs a call nothing, unlike a table or an argument. A misspelled name fails here, before Redis runs anything.
+A literal costs a call nothing, unlike a table or a function. A misspelled name fails here, before Redis runs anything.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import hashlib
 import re
 from enum import Enum
 from functools import cache
+from itertools import zip_longest
 from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
@@ -39,6 +40,9 @@ _FIRST_WRITE = "redis.call('DEL', KEYS[#KEYS])"
 #: The names that ``lib/keys.lua`` defines by itself.
 _OTHER_KEYS = ("unacked", "unacked_index", "kombu_list", "displaced")
 _COMMENT_LINE = re.compile(r"^ *--.*$", re.MULTILINE)
+#: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
+_ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"
+_KEY = re.compile(rf"(?<![\w.])keys\.(\w+)(?:\(({_ARGUMENT}(?:,{_ARGUMENT})*)\))?")
 
 
 class Script(NamedTuple):
@@ -52,10 +56,14 @@ class Script(NamedTuple):
 def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
     """Return ``lua/<name>.lua``, preceded by the prelude and by every module that it needs."""
     body = read_source(name)
-    modules = {"define_key": ""}
+    modules: dict[str, str] = {}
     _collect_modules(body, modules)
-    modules["define_key"] = _generate_keys("".join([body, *modules.values()]))
-    loaders = [f"loaders.{module} = function()\n{text}end\n" for module, text in modules.items()]
+    # Redis runs the whole script in every call, and one function is created faster than one for each module.
+    branches = (
+        f"if name == '{module}' then\n{_presize_table(module, text)}end\n"
+        for module, text in modules.items()
+    )
+    loader = f"function load_module(name)\n{''.join(branches)}end\n"
     prelude = read_source("lib/prelude")
     if name in PRODUCER_SCRIPTS:
         # Redis refuses this write when it is full, as it does a plain publish.
@@ -63,7 +71,8 @@ def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
             _FIRST_WRITE,
             f"redis.call('LPUSHX', KEYS[#KEYS], '')\n{_FIRST_WRITE}",
         )
-    source = _insert_values("".join([prelude, *loaders, body]), kombu_names)
+    code = _COMMENT_LINE.sub("", prelude + loader + body)
+    source = _insert_values(_KEY.sub(_expand_key, code), kombu_names)
     return Script(source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
 
 
@@ -101,28 +110,36 @@ def _to_literal(value: object) -> str:
     raise TypeError(f"A script cannot use the value {value!r}")
 
 
-def _generate_keys(source: str) -> str:
-    """Return a Lua module that defines, by name, each key that *source* uses.
+def _expand_key(match: re.Match[str]) -> str:
+    """Return the Lua expression for a match of ``_KEY``.
 
     Raises:
-        KeyError: A key has no template.
+        KeyError: The key has no template.
+        ValueError: The key has the wrong number of arguments.
     """
-    names = re.findall(r"(?<![\w.])keys\.(\w+)", _COMMENT_LINE.sub("", source))
-    lines = ["local root = ARGV[1] .. constants.KEY_ROOT", "return function(name)"]
-    for name in dict.fromkeys(name for name in names if name not in _OTHER_KEYS):
-        # The parts alternate between text and the names of parameters.
-        parts = PARAMETER.split(TEMPLATES[name])
-        terms = [part if i % 2 else _to_literal(part) for i, part in enumerate(parts) if part]
-        key = " .. ".join(["root", *terms])
-        if parameters := parts[1::2]:
-            key = f"function({', '.join(parameters)}) return {key} end"
-        lines.append(f"  if name == '{name}' then return {key} end")
-    return "\n".join([*lines, "end", ""])
+    name, arguments = match[1], match[2] or ""
+    if name in _OTHER_KEYS:
+        return match[0]
+    # The parts alternate between text and the names of parameters.
+    texts, values = PARAMETER.split(TEMPLATES[name])[::2], re.findall(_ARGUMENT, arguments)
+    if len(values) != len(texts) - 1:
+        raise ValueError(f"{match[0]} does not fit the template {TEMPLATES[name]}")
+    terms = ["key_root"]
+    for text, value in zip_longest(texts, values):
+        terms += filter(None, (text and _to_literal(text), value and f"({value.strip()})"))
+    return f"({' .. '.join(terms)})"
+
+
+def _presize_table(module: str, source: str) -> str:
+    """Return a module whose table is created with a field for each of its functions. Growing a table is slow."""
+    names = re.findall(rf"^function {module}\.(\w+)", source, re.MULTILINE)
+    opening = f"\nlocal {module} = {{"
+    return source.replace(opening, opening + "".join(f" {name} = false," for name in names))
 
 
 def _collect_modules(source: str, modules: dict[str, str]) -> None:
     """Add the text of each module that *source* requires, directly or indirectly, to *modules*."""
-    for name in re.findall(r"require\('(\w+)'\)", source):
+    for name in re.findall(r"require(?:_lazily)?\('(\w+)'\)", source):
         if name not in modules:
             modules[name] = read_source(f"lib/{name}")
             _collect_modules(modules[name], modules)

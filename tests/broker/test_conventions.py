@@ -23,6 +23,7 @@ from tests.support.worker import ROOT
 def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     for section in ("ARGV", "Returns", "Safe to repeat"):
         assert f"\n-- {section}: " in read_source(name)
+    assert not re.search(r"\bkeys\[", load_script(name).source), "a key's name cannot be computed"
     first_call = re.search(r"redis\.call\(.*", load_script(name).source)[0]
     command = "LPUSHX" if name in PRODUCER_SCRIPTS else "DEL"
     assert first_call.startswith(f"redis.call('{command}', KEYS[#KEYS]")
@@ -38,6 +39,15 @@ def test_a_script_with_a_misspelled_name_cannot_be_loaded(name, monkeypatch):
     )
     with pytest.raises((AttributeError, KeyError), match=name.rpartition(".")[2]):
         load_script(name)
+
+
+def test_a_script_with_a_key_that_lacks_an_argument_cannot_be_loaded(monkeypatch):
+    body = "return keys.subqueues(ids.broadcast_queue(ARGV[2], 0))"
+    monkeypatch.setattr(
+        scripts, "read_source", lambda file: body if file == "wrong" else read_source(file)
+    )
+    with pytest.raises(ValueError, match="does not fit the template"):
+        load_script("wrong")
 
 
 def test_only_broker_and_cluster_send_redis_commands():

@@ -8,7 +8,7 @@ local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local subqueues = require('subqueues')
-local wait_lists = require('wait_lists')
+local wait_lists = require_lazily('wait_lists')
 
 local call = commands.call
 
@@ -24,7 +24,7 @@ local blocks_left = 100
 -- The second result is the tenant's first unblocked subqueue, if any. In an ordered sequence, unblocked jobs precede
 -- due ones.
 local function select_subqueue(queue, priority, tenant, options)
-  local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), 0, 0)[1]
+  local unblocked = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1]
   if not unblocked then
     return tenant
   end

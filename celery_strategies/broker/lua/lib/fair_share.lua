@@ -25,7 +25,7 @@ local TIE_RANGE = constants.TIE_RANGE
 -- The number of tenants whose mean run time a queue remembers.
 local MAX_RUN_TIMES = 10000
 -- An entry of `loads`: finish time, running jobs, weight, tenant. Equal loads are thus sorted by finish time.
-local ENTRY_FORMAT, ENTRY_PATTERN = '%020.0f %d %s %s', '^(%S+) (%d+) (%S+) (.*)$'
+local ENTRY_FORMAT, FINISH_TIME_DIGITS = '%020.0f %d %s %s', 20
 local BUSY = '-inf'
 
 local fair_share = {
@@ -49,10 +49,11 @@ end
 --   priorities    the digits of the priorities in which the queue has had tenants
 --   share_by_time
 local function get_share(queue, priority, tenant)
+  priority = '' .. priority
   local field, header_field = 'load:' .. priority .. ':' .. tenant, weight_field(priority, tenant)
-  local fields =
-    { field, header_field, 'weight_override:' .. tenant, 'time:' .. priority, 'priorities', 'share_by_time' }
-  local stored = call('HMGET', keys.state(queue), unpack(fields))
+  local override_field, time_field = 'weight_override:' .. tenant, 'time:' .. priority
+  local stored =
+    call('HMGET', keys.state(queue), field, header_field, override_field, time_field, 'priorities', 'share_by_time')
   local header, override = tonumber(stored[2]), tonumber(stored[3])
   return {
     queue = queue,
@@ -106,9 +107,11 @@ local function place(share, finish_time, count)
   elseif share.entry then
     call('HDEL', keys.state(queue), share.field)
   end
-  call('ZADD', keys.subqueues(queue, priority), count > 0 and BUSY or finish_time, tenant)
-  if not share.priorities:find(priority, 1, true) then
-    call('HSET', keys.state(queue), 'priorities', share.priorities .. priority)
+  if count == 0 or not share.entry then
+    call('ZADD', keys.subqueues(queue, priority), count > 0 and BUSY or finish_time, tenant)
+    if not share.priorities:find(priority, 1, true) then
+      call('HSET', keys.state(queue), 'priorities', share.priorities .. priority)
+    end
   end
 end
 
@@ -174,6 +177,16 @@ function fair_share.has_eligible(queue, priority)
   return get_first(queue, priority) ~= nil
 end
 
+-- Return whether a tenant is eligible in any priority of a queue.
+function fair_share.has_any_eligible(queue)
+  for priority in (call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS):gmatch('%d') do
+    if get_first(queue, priority) then
+      return true
+    end
+  end
+  return false
+end
+
 -- Return a share as a turn, which also has the tenant's `finish_time` and the `count` of its running jobs.
 local function build_turn(queue, priority, tenant, finish_time, count)
   local turn = get_share(queue, priority, tenant)
@@ -184,17 +197,19 @@ end
 -- Return the entry that has the lowest finish time among those that are not passed over, or nil. `entries` are sorted
 -- by load. `level` is as for is_passed_over(), from the tenants without an entry.
 local function select_entry(entries, level)
-  local best, best_time = nil, math.huge
+  local best, best_time, previous = nil, math.huge, nil
   for i = 1, #entries do
-    local finish_time, count, weight = entries[i]:match(ENTRY_PATTERN)
-    finish_time, count, weight = tonumber(finish_time), tonumber(count), tonumber(weight)
-    if fair_share.is_passed_over(count / weight, level) then
-      break
-    elseif finish_time < best_time then
-      best, best_time = entries[i], finish_time
+    -- An entry with the same running jobs and weight as the one before has a later finish time, and is not parsed.
+    if not previous or entries[i]:find(previous, FINISH_TIME_DIGITS + 1, true) ~= FINISH_TIME_DIGITS + 1 then
+      local finish_time, share, count, weight = entries[i]:match('^(%S+)( (%d+) (%S+) )')
+      if fair_share.is_passed_over(count / weight, level) then
+        break
+      elseif tonumber(finish_time) < best_time then
+        best, best_time = entries[i], tonumber(finish_time)
+      end
+      -- This does not disqualify an earlier entry, whose load is no higher than this one's.
+      level, previous = math.min(level, (count + 1) / weight), share
     end
-    -- This does not disqualify an earlier entry, whose load is no higher than this one's.
-    level = math.min(level, (count + 1) / weight)
   end
   return best, best_time
 end
@@ -208,14 +223,15 @@ function fair_share.peek(queue, priority)
   local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
   local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '1')
   local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
-  local entries = call('ZRANGE', loads, '0', constants.MAX_CANDIDATES - 1)
-  local entry, finish_time = select_entry(entries, idle and 1 / idle.weight or math.huge)
+  local level = idle and 1 / idle.weight or math.huge
+  local entries = call('ZRANGEBYSCORE', loads, '0', '(' .. level, 'LIMIT', '0', constants.MAX_CANDIDATES)
+  local entry, finish_time = select_entry(entries, level)
   if idle and idle.finish_time <= finish_time then
     return idle
   elseif not entry then
     return build_turn(queue, priority, first, 0, 0) -- `loads` was deleted from outside.
   end
-  local _, count, _, tenant = entry:match(ENTRY_PATTERN)
+  local count, tenant = entry:match(' (%d+) %S+ (.*)$')
   local turn = build_turn(queue, priority, tenant, finish_time, count)
   if turn.entry ~= entry then -- The state hash was deleted from outside.
     call('ZREM', loads, entry)
@@ -235,6 +251,10 @@ end
 -- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
 function fair_share.activate(queue, priority, tenant)
   local share = get_share(queue, priority, tenant)
+  if share.entry then -- The index was deleted from outside.
+    delete_entry(queue, priority, tenant)
+    share.entry = false
+  end
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(queue, priority)), TIE_RANGE - 1)
   place(share, math.max(share.virtual_time - TIE_RANGE, 0) + compute_stride(share) + tie_breaker, count_running(share))
   fair_share.activated_queues[queue] = true
@@ -255,8 +275,9 @@ end
 
 -- Update the load of a share's tenant in the other priorities of its queue.
 local function reposition_elsewhere(share)
-  for priority in share.priorities:gmatch('%d') do
-    if priority ~= tostring(share.priority) then
+  for i = 1, #share.priorities do
+    local priority = share.priorities:sub(i, i)
+    if priority ~= share.priority then
       reposition(get_share(share.queue, priority, share.tenant), 0)
     end
   end

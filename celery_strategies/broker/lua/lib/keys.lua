@@ -1,7 +1,6 @@
 -- The Redis keys that scripts use: keys.workers is a name, and keys.jobs(queue, priority, subqueue) returns one.
--- TEMPLATES in keys.py lists them, and docs/architecture.md describes their contents.
-local define_key = require('define_key') -- scripts.py generates this module from the templates.
-
+-- TEMPLATES in keys.py lists them, and docs/architecture.md describes their contents. scripts.py replaces each use of a
+-- template with its text, so only the other keys are here, and a key's name cannot be computed.
 local prefix = ARGV[1]
 
 local keys = {
@@ -19,11 +18,4 @@ function keys.kombu_list(queue, priority)
   return prefix .. queue .. (tonumber(priority) == 0 and '' or kombu_names.SEP .. priority)
 end
 
--- A key is defined when it is first used, because defining all of them in every call slowed down a fetch.
-return setmetatable(keys, {
-  __index = function(_, name)
-    local key = define_key(name)
-    keys[name] = key
-    return key
-  end,
-})
+return keys

@@ -10,7 +10,7 @@ local ids = require('ids')
 local keys = require('keys')
 local queues = require('queues')
 local running = require('running')
-local wait_lists = require('wait_lists')
+local wait_lists = require_lazily('wait_lists')
 
 local limits = {}
 
@@ -153,12 +153,16 @@ end
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
 -- the limit as changed: finish() unblocks the waiters.
 function limits.release(limit_id, reservation, refund)
-  running.remove(limit_id, ids.parse_subqueue(reservation.subqueue), reservation.tag)
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  running.remove(limit_id, tenant, reservation.tag)
+  if limit_id == ids.tenant_limit(reservation.queue, tenant) then
+    fair_share.update_load(reservation.queue, tenant, reservation.priority)
+  end
   local state = refund and limits.get_state(limit_id)
   if state and state.interval_ms > 0 and state.next_start > 0 then -- A job may count without having been charged.
     call('HSET', keys.limit(limit_id), 'next_start', state.next_start - refund * state.interval_ms)
   end
-  limits.mark_count_changed(limit_id)
+  changed[limit_id] = true
 end
 
 -- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
@@ -204,11 +208,8 @@ end
 function limits.finish()
   limits.unblock_changed()
   for queue in pairs(fair_share.activated_queues) do
-    for priority = 0, constants.LAST_PRIORITY do
-      if fair_share.has_eligible(queue, priority) then
-        queues.wake_workers(queue)
-        break
-      end
+    if fair_share.has_any_eligible(queue) then
+      queues.wake_workers(queue)
     end
   end
 end

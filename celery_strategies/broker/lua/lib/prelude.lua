@@ -1,6 +1,6 @@
--- scripts.py puts this file before every script, followed by one entry in `loaders` for each module that the script
+-- scripts.py puts this file before every script, followed by load_module(), which contains the modules that the script
 -- needs. ARGV[1] of every script is Kombu's global_keyprefix.
--- luacheck: ignore loaders require
+-- luacheck: ignore key_root load_module require require_lazily
 
 -- Redis checks maxmemory only at a script's first write, and always allows DEL, so workers can drain a full server. On
 -- a replica, this line fails before the script has changed anything.
@@ -8,14 +8,24 @@
 -- the hash slot is migrating, when some of the script's keys may already be on another node.
 redis.call('DEL', KEYS[#KEYS])
 
-local loaders, loaded = {}, {}
+local key_root = ARGV[1] .. constants.KEY_ROOT
+local loaded, load_module = {}, nil
 
 -- Return a module of lib/, running its file on first use. Module state lasts for one script call.
 local function require(name)
   local module = loaded[name]
   if not module then
-    module = loaders[name]()
+    module = load_module(name)
     loaded[name] = module
   end
   return module
+end
+
+-- Return a stand-in for a module that most calls do not use. Its file runs when a field is first read.
+local function require_lazily(name)
+  return setmetatable({}, {
+    __index = function(_, field)
+      return require(name)[field]
+    end,
+  })
 end

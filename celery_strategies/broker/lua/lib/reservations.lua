@@ -87,7 +87,7 @@ end
 function reservations.store_message(reservation, message, visibility_seconds)
   redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
   -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
-  redis.call('ZADD', keys.unacked_index, clock.now_seconds + visibility_seconds, reservation.tag)
+  redis.call('ZADD', keys.unacked_index, ('%d'):format(clock.now_seconds + visibility_seconds), reservation.tag)
 end
 
 -- Restart the visibility timeout after which stock workers would restore a reserved message, unless it is acked.

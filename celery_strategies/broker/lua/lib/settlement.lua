@@ -8,7 +8,7 @@ local limits = require('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local subqueues = require('subqueues')
-local wait_lists = require('wait_lists')
+local wait_lists = require_lazily('wait_lists')
 
 local settlement = {}
 

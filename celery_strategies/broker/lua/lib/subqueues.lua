@@ -9,7 +9,7 @@ local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
-local wait_lists = require('wait_lists')
+local wait_lists = require_lazily('wait_lists')
 
 local call = commands.call
 
@@ -84,8 +84,10 @@ end
 -- Add a message to the back of a subqueue. `placement` may have `front`, `due` (use the list of due jobs), and `weight`
 -- (the message's weight header). Also counts the job, enables the queue's subqueues and calls register().
 function subqueues.push(queue, priority, subqueue, message, placement)
-  local get_list = placement.due and keys.due or placement.front and subqueues.get_front_list or keys.jobs
-  call(placement.front and 'RPUSH' or 'LPUSH', get_list(queue, priority, subqueue), message)
+  local list = placement.due and keys.due(queue, priority, subqueue)
+    or placement.front and subqueues.get_front_list(queue, priority, subqueue)
+    or keys.jobs(queue, priority, subqueue)
+  call(placement.front and 'RPUSH' or 'LPUSH', list, message)
   subqueues.adjust_size(queue, 1)
   queues.enable_subqueues(queue)
   fair_share.record_weight(queue, priority, ids.parse_subqueue(subqueue), placement.weight, true)
@@ -110,7 +112,7 @@ function subqueues.pop(queue, priority, subqueue)
   local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
   local due_message = call('RPOP', due)
   local message = due_message or call('RPOP', scanned) or call('RPOP', jobs)
-  subqueues.adjust_size(queue, message and -1 or 0)
+  subqueues.adjust_size(queue, message and '-1' or 0)
   return message, due_message and true or nil
 end
 

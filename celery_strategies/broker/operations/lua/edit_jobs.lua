@@ -39,7 +39,8 @@ local function remove(source, priority, subqueue, member)
   elseif source == 'kombu' then
     return remove_from_list(keys.kombu_list(queue, priority), member)
   end
-  local is_removed = remove_from_list(keys[source](queue, priority, subqueue), member)
+  local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
+  local is_removed = remove_from_list(({ due = due, scanned = scanned, jobs = jobs })[source], member)
   subqueues.adjust_size(queue, is_removed and -1 or 0)
   return is_removed
 end
