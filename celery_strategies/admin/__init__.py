@@ -14,7 +14,7 @@ Example:
 
 from __future__ import annotations
 
-from celery_strategies.admin.collect import collect_snapshot, find_live_workers
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.control import Control
 from celery_strategies.admin.doctor import check_jobs, run_checks
@@ -33,6 +33,7 @@ from celery_strategies.admin.repair import repair_indexes
 from celery_strategies.admin.simulate import simulate_strategy
 from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.admin.usage import collect_usage_history
+from celery_strategies.admin.workers import find_live_workers
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.operations.audit import Actor, AuditEntry, iter_audit_log
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters

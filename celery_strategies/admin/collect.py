@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -24,9 +24,9 @@ from celery_strategies.admin.snapshot import (
     Snapshot,
     Task,
     Tenant,
-    Worker,
     get_queued_state,
 )
+from celery_strategies.admin.workers import build_worker, count_slots
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
@@ -36,11 +36,16 @@ from celery_strategies.broker.models import (
     QueueOptions,
     QueueSpec,
 )
-from celery_strategies.broker.operations import diagnostics, queries
+from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
+from celery_strategies.broker.operations.limits import (
+    LimitRecord,
+    get_limits,
+    get_overrides,
+    get_paused_limits,
+)
 from celery_strategies.broker.operations.queries import (
     JobList,
-    LimitRecord,
     QueueRecord,
     WorkerRecord,
 )
@@ -167,11 +172,6 @@ def get_own_priorities(app: Celery, store: PartitionStore, queue: str) -> tuple[
     return store.keys.get_own_priorities(get_consumed_priorities(app, queue))
 
 
-def get_paused_limits(records: Mapping[LimitId, LimitRecord], now_ms: int) -> set[LimitId]:
-    """Return the limits whose pause has not ended."""
-    return {limit_id for limit_id, record in records.items() if record.paused_until_ms > now_ms}
-
-
 def _build_tasks(
     workers: Iterable[WorkerRecord], queues: Collection[Queue], limits: Mapping[LimitId, Limit]
 ) -> dict[str, Task]:
@@ -200,77 +200,11 @@ def _build_tasks(
     }
 
 
-def _count_slots(workers: Iterable[WorkerRecord]) -> Counter[str | None]:
-    """Return the number of slots that serve each queue, as ``lua/lib/slots.lua`` counts them."""
-    by_priority = defaultdict[str, Counter[int]](Counter)
-    for info in (worker.info for worker in workers if not worker.info.stopping):
-        for queue in info.queues:
-            by_priority[queue][info.consumer_priority] += info.slots
-    return Counter({queue: slots[max(slots)] for queue, slots in by_priority.items()})
-
-
 def _build_activity(totals: Stats, recent: Stats, window_seconds: float | None) -> Activity:
     """Return counts with their rate. Without a window, the recent figures are unknown."""
     if window_seconds is None:
         return Activity(totals, None, None)
     return Activity(totals, recent, recent.attempts / window_seconds)
-
-
-def find_live_workers(store: PartitionStore, name: str) -> list[Worker]:
-    """Return the live workers with a node name. This reads no queues, so it is cheap enough for probes.
-
-    Fails if Redis refuses writes, because healthy workers then cannot send heartbeats and would appear dead.
-
-    Args:
-        store: A connection from :func:`~celery_strategies.admin.connect`.
-        name: The node name, such as ``celery@host``.
-
-    Returns:
-        The workers of that name whose lease has not expired.
-    """
-    failure = None
-    for each in _iter_stores_for_probe(store):
-        try:
-            diagnostics.probe_writes(each)
-            records = queries.get_workers(each, queries.get_time_ms(each), name)
-        except ConnectionLost as error:
-            failure = error  # The worker may be in a partition that works.
-            continue
-        if workers := [_build_worker(record) for record in records if record.is_alive]:
-            return workers
-    if failure is not None:
-        raise failure
-    return []
-
-
-def _iter_stores_for_probe(store: PartitionStore) -> Iterator[PartitionStore]:
-    """Yield the stores of all partitions. The default one, which may be down, is asked for the former ones last."""
-    yield from store.partitions.get_mapped()
-    yield from store.partitions.get_former()
-
-
-def _build_worker(record: WorkerRecord) -> Worker:
-    """Return the snapshot's description of a registered worker."""
-    info = record.info
-    jobs = [
-        RunningJob(
-            tag, info.name, record.is_alive, queue, tenant, limits, tag.fetched_at_us // 1000
-        )
-        for tag, queue, tenant, limits, _ in record.reservations
-    ]
-    return Worker(
-        id=record.id,
-        name=info.name,
-        last_heartbeat_ms=record.last_heartbeat_ms,
-        is_alive=record.is_alive,
-        is_ready=info.ready,
-        pool=info.pool,
-        strategy=info.strategy,
-        slots=info.slots,
-        consumer_priority=info.consumer_priority,
-        queues=info.queues,
-        running_jobs=jobs,
-    )
 
 
 def mark_blocked(
@@ -308,14 +242,14 @@ class _Collector:
         self.now_ms = queries.get_time_ms(store)
         self.overrides = {
             limit_id: record
-            for limit_id, record in queries.get_overrides(store).items()
+            for limit_id, record in get_overrides(store).items()
             if record.is_overridden or record.paused_until_ms > self.now_ms
         }
         self.paused = get_paused_limits(self.overrides, self.now_ms)
         self.worker_records = queries.get_workers(store, self.now_ms)
-        workers = map(_build_worker, self.worker_records)
+        workers = map(build_worker, self.worker_records)
         self.workers = sorted(workers, key=lambda worker: worker.name)
-        self.slots = _count_slots(self.worker_records)
+        self.slots = count_slots(self.worker_records)
         self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
         self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
         self.backlog_by_limit = Counter[LimitId]()
@@ -475,7 +409,7 @@ class _Collector:
         if options and not (options.has_limits or options.has_header_limits):
             records = dict.fromkeys(limit_ids, LimitRecord())
         else:
-            records = queries.get_limits(self.store, limit_ids, options)
+            records = get_limits(self.store, limit_ids, options)
         return [self._build_limit(limit_id, record) for limit_id, record in records.items()]
 
     def _build_limit(self, limit_id: LimitId, record: LimitRecord) -> Limit:

@@ -8,7 +8,7 @@ from functools import cached_property
 
 from celery import Celery
 
-from celery_strategies.admin.collect import collect_snapshot, get_own_priorities, get_paused_limits
+from celery_strategies.admin.collect import collect_snapshot, get_own_priorities
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_percent, format_rate
 from celery_strategies.admin.jobs import Jobs
@@ -16,8 +16,9 @@ from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.broker.models import LimitId, Retention
-from celery_strategies.broker.operations import audit, queries
+from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations.limits import get_overrides, get_paused_limits
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import PartitionStore
@@ -201,9 +202,7 @@ class Control:
             {
                 limit_id.queue
                 for store in self._get_stores()
-                for limit_id in get_paused_limits(
-                    queries.get_overrides(store), self.snapshot.now_ms
-                )
+                for limit_id in get_paused_limits(get_overrides(store), self.snapshot.now_ms)
                 if limit_id.queue and limit_id == LimitId.for_tenant(limit_id.queue, tenant)
             }
         )

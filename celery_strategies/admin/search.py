@@ -19,7 +19,6 @@ from kombu import Queue
 from celery_strategies.admin.collect import (
     find_declared_queues,
     get_own_priorities,
-    get_paused_limits,
     mark_blocked,
 )
 from celery_strategies.admin.messages import summarize_message
@@ -37,6 +36,7 @@ from celery_strategies.broker.operations.browse import (
     get_fingerprint,
     parse_envelope,
 )
+from celery_strategies.broker.operations.limits import get_overrides, get_paused_limits
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.stores import PartitionStore
@@ -164,7 +164,7 @@ class StoreSearch:
         self.now_ms = queries.get_time_ms(store)
         self.options = queries.get_queue_options(store)
         self.workers = queries.get_workers(store, self.now_ms)
-        self.paused = get_paused_limits(queries.get_overrides(store), self.now_ms)
+        self.paused = get_paused_limits(get_overrides(store), self.now_ms)
         #: The queues to search.
         self.queues: list[str] = []
         self.examined = 0

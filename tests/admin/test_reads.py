@@ -5,7 +5,7 @@ from __future__ import annotations
 from celery_strategies.admin import Jobs, JobState, find_live_workers
 from celery_strategies.broker import batching
 from celery_strategies.broker.models import LimitId, QueueOptions
-from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.limits import get_limits
 
 
 def test_scans_continue_past_the_first_batch(redis, store):
@@ -38,4 +38,4 @@ def test_an_override_cannot_raise_the_reported_concurrency_of_a_group(store, com
     store.set_queue_options("jobs", options)
     command("limit jobs acme --to 5")
     limit_id = LimitId.for_tenant("jobs", "acme")
-    assert queries.get_limits(store, [limit_id], options)[limit_id].rule.concurrency == 1
+    assert get_limits(store, [limit_id], options)[limit_id].rule.concurrency == 1

@@ -11,6 +11,7 @@ import pytest
 
 from celery_strategies.broker.models import LimitId, QueueSpec, RequeueReason, WorkerInfo
 from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, build_message
 from tests.broker.test_percent_limits import count_starts
@@ -37,7 +38,7 @@ def publish(fleet):
 def get_rule(fleet) -> LimitRule:
     """Return the tenant's rule as commands report it."""
     options = queries.get_queue_options(fleet.store)["jobs"]
-    return queries.get_limits(fleet.store, [ACME], options)[ACME].rule
+    return get_limits(fleet.store, [ACME], options)[ACME].rule
 
 
 @pytest.mark.parametrize(
