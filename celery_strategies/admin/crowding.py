@@ -33,7 +33,7 @@ MIN_WAIT_SECONDS = 2
 #: A tenant that holds a smaller part of the slots is not the reason why they are all busy.
 MIN_FRACTION = 0.25
 #: The remedy takes this part of its slots away from a tenant.
-CUT = 0.25
+CUT_FRACTION = 0.25
 #: A message names this many of those who wait, and counts the others.
 MAX_NAMED = 2
 
@@ -149,10 +149,9 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
         waiters.sort(key=lambda waiter: -waiter.seconds)
         by_tenant[crowding.tenant] = replace(first or crowding, waiters=waiters)
     # A queue that is spread over several partitions can have no limit but a percentage.
-    homes = Counter(name for partition in snapshot.partitions.values() for name in partition.queues)
     return [
         replace(each, limit=None)
-        if homes[each.queue] > 1 and not _is_only_percentage(each.limit or {})
+        if snapshot.count_partitions(each.queue) > 1 and not _is_only_percentage(each.limit or {})
         else each
         for each in by_tenant.values()
     ]
@@ -180,12 +179,12 @@ def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
     count, name = max(over_share, default=(0, ""))
     if not count or count < MIN_FRACTION * len(jobs):
         return None
-    usage = {party: held[party] / weight for party, weight in weights.items()}
+    loads = {party: held[party] / weight for party, weight in weights.items()}
     harmed = [
         waiter
         for waiter in waiters
         if waiter.seconds >= MIN_WAIT_SECONDS
-        and 2 * usage[_Party.of(waiter.tenant, waiter.queue)] <= usage[_Party(name, None)]
+        and 2 * loads[_Party.of(waiter.tenant, waiter.queue)] <= loads[_Party(name, None)]
     ]
     own = [job for job in jobs if job.tenant == name]
     if not harmed or not _is_lasting(snapshot, queue, own, len(jobs)):
@@ -242,11 +241,10 @@ def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob], sl
 
 def _suggest_limit(queue: Queue, tenant: Tenant) -> dict[str, str] | None:
     """Return a limit that frees some of the slots that a tenant holds in a queue, as a percentage of its slots."""
-    target = tenant.running - math.ceil(CUT * tenant.running)
+    target = tenant.running - math.ceil(CUT_FRACTION * tenant.running)
     slots = sum(worker.slots for worker in queue.consumers)
-    if (
-        not target or tenant.name == ALL_TENANTS
-    ):  # The command would take that name for all tenants.
+    # The command would take the name "*" for all tenants.
+    if not target or tenant.name == ALL_TENANTS:
         return None
     # The roundest percentage that gives the target. A percent limit is rounded down.
     percents = (each for step in (25, 10, 5, 1) for each in range(step, 100, step))

@@ -23,7 +23,7 @@ from celery_strategies.broker.constants import (
 Job = TypeVar("Job")
 
 
-class Share(Protocol):
+class Contender(Protocol):
     """What the rule needs to know about a tenant."""
 
     @property
@@ -35,13 +35,13 @@ class Share(Protocol):
         """Its weight."""
 
 
-def is_passed_over(tenant: Share, other: Share) -> bool:
+def is_passed_over(tenant: Contender, other: Contender) -> bool:
     """Return whether a tenant must wait for another, which would have no higher load even with one more job."""
     return tenant.running / tenant.weight >= (other.running + 1) / other.weight * LOAD_TOLERANCE
 
 
 @dataclass
-class _Tenant(Generic[Job]):
+class _TenantState(Generic[Job]):
     name: str
     weight: float = 1
     running: int = 0
@@ -66,10 +66,10 @@ class FairQueue(Generic[Job]):
 
     def __init__(self, *, by_time: bool = False) -> None:
         self._by_time = by_time
-        self._tenants: dict[str, _Tenant[Job]] = {}
+        self._tenants: dict[str, _TenantState[Job]] = {}
         #: The tenants that have waiting jobs: a heap of those that have no running job, and the others by name.
         self._idle: list[tuple[int, str]] = []
-        self._busy: dict[str, _Tenant[Job]] = {}
+        self._busy: dict[str, _TenantState[Job]] = {}
         self._virtual_time = self._running = 0
         #: In seconds, by tenant. None stands for all tenants.
         self._mean_run_times: dict[str | None, float] = {}
@@ -79,7 +79,7 @@ class FairQueue(Generic[Job]):
 
     def add(self, job: Job, name: str, weight: float = 1) -> None:
         """Add a job to the back of a tenant's jobs. The weight of the newest job applies to all of them."""
-        tenant = self._tenants.setdefault(name, _Tenant(name))
+        tenant = self._tenants.setdefault(name, _TenantState(name))
         tenant.weight = weight
         tenant.jobs.append(job)
         if len(tenant.jobs) == 1:
@@ -114,14 +114,14 @@ class FairQueue(Generic[Job]):
         self._busy.pop(tenant.name, None)
         self._place(tenant)
 
-    def _place(self, tenant: _Tenant[Job]) -> None:
+    def _place(self, tenant: _TenantState[Job]) -> None:
         """List a tenant that is not listed, if it has waiting jobs."""
         if tenant.jobs and tenant.running:
             self._busy[tenant.name] = tenant
         elif tenant.jobs:
             heapq.heappush(self._idle, (tenant.finish_time, tenant.name))
 
-    def _select(self) -> _Tenant[Job]:
+    def _select(self) -> _TenantState[Job]:
         """Return the tenant with the lowest finish time among those that are not passed over."""
         candidates = [self._tenants[name] for _, name in self._idle[:1]]
         candidates += heapq.nsmallest(
@@ -140,7 +140,7 @@ class FairQueue(Generic[Job]):
             key=lambda each: each.finish_time,
         )
 
-    def _get_stride(self, tenant: _Tenant[Job], run_time: float | None = None) -> int:
+    def _get_stride(self, tenant: _TenantState[Job], run_time: float | None = None) -> int:
         """Return the virtual time of one job. When sharing by time, *run_time* defaults to the tenant's mean."""
         means = self._mean_run_times
         size = (run_time or means.get(tenant.name) or means.get(None, 1)) if self._by_time else 1

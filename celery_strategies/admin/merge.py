@@ -107,12 +107,12 @@ def _merge_limits(parts: list[Limit]) -> Limit:
     costs = [part.total_cost for part in parts if part.total_cost is not None]
     first = next((part for part in parts if part.concurrency or part.interval_ms), parts[0])
     # These rules apply in each partition separately.
-    shares = [
+    concurrencies = [
         part.concurrency or 0 for part in parts if part.percent is not None or part.is_from_header
     ]
     return replace(
         first,
-        concurrency=sum(shares) if shares else first.concurrency,
+        concurrency=sum(concurrencies) if concurrencies else first.concurrency,
         paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
         paused_everywhere_until_ms=max(part.paused_everywhere_until_ms or 0 for part in parts)
         or None,

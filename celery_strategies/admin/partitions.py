@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import count
 
@@ -105,14 +105,13 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _check_header_limits(snapshot: Snapshot) -> Iterator[Finding]:
     """Warn about fixed limits in the headers of a spread queue's jobs. No worker can refuse those when it starts."""
-    homes = Counter(name for partition in snapshot.partitions.values() for name in partition.queues)
     for queue in snapshot.queues.values():
         limits = [tenant.limit for tenant in queue.tenants.values()]
         count = sum(limit.is_from_header and limit.percent is None for limit in limits)
-        if count and homes[queue.name] > 1:
+        if count and (partitions := snapshot.count_partitions(queue.name)) > 1:
             message = (
                 f"the jobs of {format_count(count, 'tenant')} in {queue.name} set a concurrency limit, "
-                f"which applies in each of the queue's {homes[queue.name]} partitions separately"
+                f"which applies in each of the queue's {partitions} partitions separately"
             )
             hint = "return a percentage from the tenant function, or map the queue to one partition"
             yield Finding("partitions", message, hint, is_error=False)

@@ -16,8 +16,8 @@ from celery_strategies.admin.formatting import format_count, format_tenant
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.errors import StrategiesError
 
-#: One FIFO queue, as stock Celery has, or a value of ``strategies_fair_share_by``.
-Sharing: TypeAlias = Literal["fifo", "jobs", "time"]
+#: The queueing discipline: one FIFO queue, as stock Celery has, or a value of ``strategies_fair_share_by``.
+Discipline: TypeAlias = Literal["fifo", "jobs", "time"]
 COLUMNS = ("submit_s", "tenant", "run_s")
 
 
@@ -95,18 +95,18 @@ def _parse_row(row: Mapping[str, str | None], location: str) -> LoggedJob:
     )
 
 
-def replay_log(jobs: Sequence[LoggedJob], slots: int, sharing: Sharing) -> list[float]:
+def replay_log(jobs: Sequence[LoggedJob], slots: int, discipline: Discipline) -> list[float]:
     """Simulate a queue without priorities and limits until all of its jobs have run.
 
     Args:
         jobs: In the order of their submission.
         slots: The number of slots of all workers together.
-        sharing: How a free slot chooses its job.
+        discipline: How a free slot chooses its job.
 
     Returns:
         The seconds for which each job has waited.
     """
-    queue = FairQueue[int](by_time=sharing == "time")
+    queue = FairQueue[int](by_time=discipline == "time")
     running: list[tuple[float, int, Start]] = []
     waits, submitted = [0.0] * len(jobs), 0
     while submitted < len(jobs) or queue:
@@ -117,7 +117,7 @@ def replay_log(jobs: Sequence[LoggedJob], slots: int, sharing: Sharing) -> list[
         else:
             now = next_submission
             while submitted < len(jobs) and (job := jobs[submitted]).submitted_at == now:
-                queue.add(submitted, "" if sharing == "fifo" else job.tenant, job.weight)
+                queue.add(submitted, "" if discipline == "fifo" else job.tenant, job.weight)
                 submitted += 1
         while queue and len(running) < slots:
             number, start = queue.start()
@@ -148,10 +148,10 @@ class ReplayRow(NamedTuple):
     jobs: int
     #: The fraction of all run time.
     share: float
-    waits: dict[Sharing, Waits]
+    waits: dict[Discipline, Waits]
 
 
-def compare_sharing(jobs: Sequence[LoggedJob], slots: int) -> list[ReplayRow]:
+def compare_disciplines(jobs: Sequence[LoggedJob], slots: int) -> list[ReplayRow]:
     """Replay a log as one FIFO queue, and with both kinds of fair share.
 
     Args:
@@ -162,7 +162,7 @@ def compare_sharing(jobs: Sequence[LoggedJob], slots: int) -> list[ReplayRow]:
         A row for all tenants, for the light and for the heavy ones if there are both, and then for each tenant, by
         run time. A light tenant uses less than an equal part of all run time.
     """
-    kinds: tuple[Sharing, ...] = ("fifo", "jobs", "time")
+    kinds: tuple[Discipline, ...] = ("fifo", "jobs", "time")
     waits = {kind: replay_log(jobs, slots, kind) for kind in kinds}
     totals, light = sum_run_times(jobs), find_light_tenants(jobs)
     numbers: dict[str, list[int]] = {tenant: [] for tenant in totals}

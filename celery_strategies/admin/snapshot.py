@@ -414,6 +414,14 @@ class Snapshot:
         """The total of all queues."""
         return Activity.add_up(queue.activity for queue in self.queues.values())
 
+    def count_partitions(self, queue: str) -> int:
+        """Return the number of partitions to which a queue is mapped. It is 0 on a single server.
+
+        Args:
+            queue: The queue name.
+        """
+        return sum(queue in partition.queues for partition in self.partitions.values())
+
     def get_starving_behind(self, queue: Queue) -> list[str]:
         """Return the queues because of which a queue starves, or an empty list if it does not.
 

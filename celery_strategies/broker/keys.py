@@ -27,7 +27,7 @@ TEMPLATES = {
     "retention": "retention",
     "subscriptions": "subscriptions",
     "worker": "worker:<id>",
-    "report_number": "report_number:<id>",
+    "usage_report_number": "usage_report_number:<id>",
     "worker_ids": "worker_ids:<name>",
     "unknown_since": "unknown_since:<task_id>",
     "limit": "limit:<limit>",

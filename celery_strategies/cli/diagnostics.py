@@ -20,7 +20,7 @@ from celery_strategies.admin.formatting import (
     format_duration,
     format_fraction,
 )
-from celery_strategies.admin.replay import compare_sharing, read_log
+from celery_strategies.admin.replay import compare_disciplines, read_log
 from celery_strategies.cli.options import (
     CLIContext,
     format_example,
@@ -127,7 +127,7 @@ def simulate(
 def _print_replay(path: str, slots: int, max_rows: int) -> None:
     """Print the waits of a log's tenants, with and without fair share."""
     with show_progress("Replaying"):
-        rows = compare_sharing(read_log(path), slots)
+        rows = compare_disciplines(read_log(path), slots)
     click.echo(f"Time until a job starts (p50 / p95), on {format_count(slots, 'slot')}:")
     print_table(
         ("tenant", "jobs", "of run time", "FIFO (stock)", "fair share", "fair share by time"),

@@ -99,7 +99,7 @@ class WorkerState(SharedStruct):
     run_file: int
     run_file_offset: int
     #: The number of the last call that has reported usage.
-    report_number: int
+    usage_report_number: int
 
 
 class SlotState(SharedStruct):
@@ -131,7 +131,7 @@ class SlotState(SharedStruct):
     #: The job that has started and not ended, or 0, and its description. See ``runs.py``.
     running_job: int
     run: LongBytes
-    #: The last job that was reported while it ran, and up to which ``time.monotonic()``.
+    #: The last job whose usage was reported while it ran, and up to which ``time.monotonic()``.
     reported_job: int
     reported_until: float
 

@@ -49,8 +49,8 @@ class UsageReporter:
         yield from self._send(store)
         reports, state = iter(self._collect().items()), self._worker.table.worker
         while batch := dict(islice(reports, BATCH_SIZE)):
-            state.report_number += 1
-            self._unconfirmed.append((state.report_number, batch))
+            state.usage_report_number += 1
+            self._unconfirmed.append((state.usage_report_number, batch))
         yield from self._send(store)
 
     def finish(self, store: Store) -> None:

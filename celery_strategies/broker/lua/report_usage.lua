@@ -9,7 +9,7 @@ local usage = require('usage')
 
 local call = commands.call
 
-local number_key, number = keys.report_number(ARGV[2]), ARGV[3]
+local number_key, number = keys.usage_report_number(ARGV[2]), ARGV[3]
 local FIRST_QUEUE_ARGUMENT = 4
 -- The number is not in the worker's hash, because the outage that loses a reply may also end the worker's lease.
 local NUMBER_TTL_MS = 3600000

@@ -16,7 +16,7 @@ from celery_strategies.web.tables import build_table
 blueprint = Blueprint("tenants", __name__)
 
 #: Long enough to show who was heavy an hour ago.
-DEFAULT_PERIOD = "2 h"
+DEFAULT_CHART_PERIOD = "2 h"
 
 
 @blueprint.get("/tenants")
@@ -24,7 +24,7 @@ def list_tenants() -> Response:
     """List the tenants of all queues, or of ``queue``, by their slot time."""
     snapshot, name = get_snapshot(), request.args.get("queue") or None
     queues = [queue for queue in snapshot.select_queues(name) if queue.has_tenants]
-    sharing = Sharing(snapshot, DEFAULT_PERIOD, name)
+    sharing = Sharing(snapshot, DEFAULT_CHART_PERIOD, name)
     rows = sharing.get_rows(request.args.get("search", "").strip())
     table = build_table(rows, columns.USAGE_COLUMNS)
     return render("tenants.html", table=table, queues=queues, sharing=sharing)
@@ -37,13 +37,13 @@ def show_tenant() -> Response:
     last_active = get_dashboard().usage.get_last_activity(queue_name, name)
     if queue_name not in snapshot.queues and last_active is None:
         abort(404, f"There is no queue {queue_name}.")
-    sharing = Sharing(snapshot, DEFAULT_PERIOD, queue_name)
+    sharing = Sharing(snapshot, DEFAULT_CHART_PERIOD, queue_name)
     return render(
         "tenant.html",
         queue=snapshot.queues.get(queue_name),
         row=sharing.get_row(queue_name, name, last_active),
         sharing=sharing,
         charts=load_charts(
-            Subject(queue_name, shorten_name(name)), snapshot.now_ms, DEFAULT_PERIOD
+            Subject(queue_name, shorten_name(name)), snapshot.now_ms, DEFAULT_CHART_PERIOD
         ),
     )

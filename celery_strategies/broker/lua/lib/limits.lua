@@ -79,7 +79,7 @@ function limits.get_state(limit_id, options)
     concurrency, percent, interval_ms, burst = rule.concurrency, rule.percent, rule.interval_ms, rule.burst
   end
   if queue and tonumber(percent) then
-    concurrency = require('slots').get_share(queue, tonumber(percent))
+    concurrency = require('slots').get_concurrency(queue, tonumber(percent))
   end
   if tenant and queues.is_group(options, tenant) then
     concurrency = math.min(concurrency or 1, 1) -- An override can slow a group down, but cannot break its order.

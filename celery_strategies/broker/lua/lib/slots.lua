@@ -1,4 +1,4 @@
--- The number of slots that serve a queue, of which a percent limit is a share.
+-- The number of slots that serve a queue, to which a percent limit refers.
 --
 -- Those are the slots of the queue's consumers with the highest consumer priority. The total is kept in the field
 -- `slots` of the queue's state hash, so that a fetch need not read the workers. It is counted anew whenever a consumer
@@ -23,7 +23,7 @@ end
 
 -- Return the concurrency that a percentage of a queue's slots allows. It is rounded down, so that any percentage below
 -- 100 leaves a slot free, but is at least 1. LimitRule.get_concurrency() is the Python side.
-function slots.get_share(queue, percent)
+function slots.get_concurrency(queue, percent)
   local total = tonumber(call('HGET', keys.state(queue), 'slots')) or count(queue)
   return math.max(1, math.floor(total * percent / 100 + constants.ROUNDING_TOLERANCE))
 end
