@@ -28,10 +28,9 @@ sys.path[0] = str(HERE.parent)
 from tools import environment  # noqa: E402
 
 if __name__ == "__main__":
-    environment.activate("benchmarks")
+    environment.activate("test" if "--no-plot" in sys.argv else "benchmarks")
 
 from celery import Celery  # noqa: E402
-from matplotlib.figure import Figure  # noqa: E402
 
 from benchmarks import speed  # noqa: E402
 from celery_strategies.admin.replay import LoggedJob, Waits, find_light_tenants, read_log  # noqa: E402
@@ -57,18 +56,26 @@ class Case(NamedTuple):
     speed: float = 1
 
 
-class Result(NamedTuple):
-    """What one worker has made of a case. Times are seconds of the log."""
+class Point(NamedTuple):
+    """The wait of one job, in seconds of the log."""
 
-    #: For each job of a light tenant: when it was submitted, and how long it has waited.
-    waits: list[tuple[float, float]]
+    submitted_at: float
+    wait: float
+    has_started: bool
+
+
+class Result(NamedTuple):
+    """What one worker has made of a case."""
+
+    #: For each job of a light tenant.
+    points: list[Point]
     #: The fraction of the slots' time that jobs have used.
     utilization: float
 
     @property
     def percentiles(self) -> Waits:
         """The light tenants' waits."""
-        return Waits.summarize(wait for _, wait in self.waits)
+        return Waits.summarize(point.wait for point in self.points)
 
 
 def draw_jobs(tenant: str, rate: float, run_time: float) -> Iterator[LoggedJob]:
@@ -122,20 +129,19 @@ def measure(case: Case, worker: str) -> Result:
         time.sleep(0.1)  # So that the last job can start.
         end, started = time.time(), server.client.hgetall(STARTS_KEY)
     starts = [min(end, float(started.get(str(number), end))) for number in range(len(case.jobs))]
-    light, waits, used = find_light_tenants(case.jobs), [], 0.0
+    light, points, used = find_light_tenants(case.jobs), [], 0.0
     for job, published_at, start in zip(case.jobs, published, starts, strict=True):
         used += min(job.run_time / case.speed, end - start)
         if job.tenant in light or not light:
-            waits.append(
-                ((published_at - published[0]) * case.speed, (start - published_at) * case.speed)
-            )
-    return Result(waits, used / case.slots / (end - published[0]))
+            submitted_at, wait = published_at - published[0], start - published_at
+            points.append(Point(submitted_at * case.speed, wait * case.speed, start < end))
+    return Result(points, used / case.slots / (end - published[0]))
 
 
 def select_unit(seconds: float) -> tuple[str, float]:
     """Return the name and the length of a unit in which a time is easy to read."""
     units = (("hours", 3600), ("minutes", 60), ("seconds", 1), ("ms", 0.001))
-    return next((unit for unit in units if seconds >= 3 * unit[1]), units[-1])
+    return next((unit for unit in units if seconds >= 2 * unit[1]), units[-1])
 
 
 def format_time(seconds: float) -> str:
@@ -146,22 +152,35 @@ def format_time(seconds: float) -> str:
 
 def draw(results: Mapping[str, Mapping[str, Result]], path: Path) -> None:
     """Save a plot with a panel for each title, and in each a dot for each job of a light tenant."""
+    from matplotlib.figure import Figure  # Not installed with --no-plot.
+
     figure = Figure(figsize=(8, 3.1 * len(results)), layout="constrained")
     axes = figure.subplots(len(results), squeeze=False)[:, 0]
     for panel, (title, by_worker) in zip(axes, results.items(), strict=True):
-        points = [point for result in by_worker.values() for point in result.waits]
-        x_unit, y_unit = (select_unit(max(values)) for values in zip(*points, strict=True))
+        points = [point for result in by_worker.values() for point in result.points]
+        x_unit = select_unit(max(point.submitted_at for point in points))
+        y_unit = select_unit(max(point.wait for point in points))
         for worker, result in by_worker.items():
             label, color = WORKERS[worker]
             p50, p95 = map(format_time, result.percentiles)
-            x, y = zip(
-                *((at / x_unit[1], wait / y_unit[1]) for at, wait in result.waits), strict=True
+            panel.scatter(
+                [point.submitted_at / x_unit[1] for point in result.points],
+                [point.wait / y_unit[1] for point in result.points],
+                s=12,
+                facecolors=[color if point.has_started else "white" for point in result.points],
+                edgecolors=color,
+                linewidths=0.5,
+                label=f"{label}: median {p50}, p95 {p95}",
             )
-            panel.scatter(x, y, s=9, color=color, label=f"{label}: median {p50}, p95 {p95}")
+        if not all(point.has_started for point in points):
+            label = "still waiting when the log ends"
+            panel.scatter(
+                [], [], s=12, color="white", edgecolors="gray", linewidths=0.5, label=label
+            )
         panel.set(
             title=title, xlabel=f"submitted, in {x_unit[0]}", ylabel=f"waited, in {y_unit[0]}"
         )
-        panel.set_ylim(top=1.3 * panel.get_ylim()[1])
+        panel.set_ylim(top=1.4 * panel.get_ylim()[1])
         panel.legend(loc="upper left", frameon=False, markerscale=2)
         panel.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=120)
@@ -185,6 +204,7 @@ def main() -> None:
     parser.add_argument("--slots", type=int, default=64, help="for the file")
     parser.add_argument("--title", help="of the file's plot")
     parser.add_argument("--plot", type=Path, default=Path("fairness.png"))
+    parser.add_argument("--no-plot", dest="plot", action="store_const", const=None)
     args = parser.parse_args()
     if unknown := set(args.cases) - cases.keys():
         parser.error(f"unknown case: {', '.join(sorted(unknown))}")
@@ -201,10 +221,12 @@ def main() -> None:
         results[case.title] = {worker: measure(case, worker) for worker in WORKERS}
         for worker, result in results[case.title].items():
             p50, p95 = map(format_time, result.percentiles)
-            used = f"slots used {result.utilization:.0%}"
+            started = sum(point.has_started for point in result.points)
+            used = f"{started:,} of {len(result.points):,} started, slots used {result.utilization:.0%}"
             print(f"  {WORKERS[worker][0]:18} p50 {p50:13} p95 {p95:13} {used}", flush=True)
-    draw(results, args.plot)
-    print(f"Wrote {args.plot}")
+    if args.plot:
+        draw(results, args.plot)
+        print(f"Wrote {args.plot}")
 
 
 if __name__ == "__main__":

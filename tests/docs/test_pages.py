@@ -59,3 +59,18 @@ def test_readme_benchmark_prints_four_results():
     short = [sys.executable, *line.split()[1:], "--rounds", "1", "--jobs", "200"]
     table = subprocess.check_output(short, cwd=ROOT, text=True)
     assert len(re.findall(r"(celery|strategies) (prefork|threads) +[1-9]", table)) == 4
+
+
+@pytest.mark.slow
+def test_the_fairness_benchmark_replays_a_log_on_both_workers(tmp_path):
+    """One slot is busy until the log ends, and only with fair share does the light tenant's job start."""
+    log = tmp_path / "jobs.csv"
+    log.write_text("submit_s,tenant,run_s\n" + "0,heavy,0.5\n" * 20 + "0.1,light,0\n3,heavy,0\n")
+    options = ["--log", log, "--every", "1", "--speed", "1", "--slots", "1", "--no-plot"]
+    table = subprocess.check_output(
+        [sys.executable, "benchmarks/fairness.py", *options], cwd=ROOT, text=True
+    )
+    assert re.findall(r"(stock Celery|celery-strategies) .* (\d) of 1 started", table) == [
+        ("stock Celery", "0"),
+        ("celery-strategies", "1"),
+    ]
