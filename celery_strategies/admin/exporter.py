@@ -178,7 +178,8 @@ class MetricsCollector(Collector):
         yield "up", (), 1
         yield "workers", (), len(workers)
         yield "slots", (), sum(worker.slots for worker in workers)
-        for queue in _get_complete_queues(snapshot):
+        # A total that lacks a partition would make an autoscaler stop workers, and a counter go back.
+        for queue in snapshot.get_complete_queues():
             yield from self._iter_queue_samples(snapshot, queue)
             yield from self._iter_usage_samples(snapshot, queue)
         for partition in snapshot.partitions.values():
@@ -241,9 +242,8 @@ class MetricsCollector(Collector):
     def _iter_usage_samples(self, snapshot: Snapshot, queue: Queue) -> Iterator[_Sample]:
         """Yield the counters of a queue's heaviest tenants and of the others, and the recent waits of the same."""
         # Each partition names its own tenants. A sum would decrease whenever one of them drops a tenant.
-        parts = {name: each.snapshot for name, each in snapshot.partitions.items()} or {
-            "": snapshot
-        }
+        by_partition = {name: each.snapshot for name, each in snapshot.partitions.items()}
+        parts = by_partition or {"": snapshot}
         named: set[str | None] = set()
         for partition, part in parts.items():
             own = part.queues.get(queue.name) if part else None
@@ -257,7 +257,7 @@ class MetricsCollector(Collector):
                 yield "tenant_slot_seconds_total", labels, usage.slot_seconds
                 yield "tenant_starts_total", labels, usage.starts
                 yield "tenant_failures_total", labels, usage.failures
-        recent = {OTHERS: Usage.add_up([queue.usage.others])}
+        recent = {OTHERS: queue.usage.others.copy()}
         for name, usage in queue.usage.tenants.items():
             recent.setdefault(_get_label(name) if name in named else OTHERS, Usage()).add(usage)
         for label, usage in recent.items():
@@ -267,18 +267,12 @@ class MetricsCollector(Collector):
 
 
 def _get_label(tenant: str | None) -> str:
-    """Return the label of a tenant. Prometheus treats an empty label as absent, and refuses a series that repeats."""
-    return f"{tenant}\n" if tenant == OTHERS else tenant or ""
+    """Return the label of a tenant.
 
-
-def _get_complete_queues(snapshot: Snapshot) -> list[Queue]:
-    """Return the queues whose partitions are all reachable.
-
-    A total that lacks a partition would make an autoscaler stop workers, and a counter go back.
+    The jobs without a tenant get an empty label, which Prometheus treats as absent. A tenant that is really named
+    ``(others)`` gets a line break after its name, because Prometheus refuses a series that repeats.
     """
-    unreachable = (each for each in snapshot.partitions.values() if each.snapshot is None)
-    incomplete = {name for each in unreachable for name in each.queues}
-    return [queue for queue in snapshot.queues.values() if queue.name not in incomplete]
+    return f"{tenant}\n" if tenant == OTHERS else tenant or ""
 
 
 def _count_wanted_slots(snapshot: Snapshot, queue: Queue) -> int:
@@ -314,7 +308,7 @@ def _build_runtime_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
 def _build_wait_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
     """Return the waiting times of all queues. Those without any have zeros, so that a rate includes the first job."""
     histogram = _create_histogram("wait_seconds")
-    for queue in _get_complete_queues(snapshot):
+    for queue in snapshot.get_complete_queues():
         total = queue.usage_counters.total
         counts = accumulate(total.wait_buckets[index] for index in range(len(WAIT_BOUNDS)))
         by_bound = dict(zip(WAIT_BOUNDS, counts, strict=True))

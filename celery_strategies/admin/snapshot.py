@@ -414,6 +414,12 @@ class Snapshot:
         """The total of all queues."""
         return Activity.add_up(queue.activity for queue in self.queues.values())
 
+    def get_complete_queues(self) -> list[Queue]:
+        """Return the queues whose partitions are all reachable. The figures of any other queue are too low."""
+        unreachable = (each for each in self.partitions.values() if each.snapshot is None)
+        incomplete = {name for each in unreachable for name in each.queues}
+        return [queue for queue in self.queues.values() if queue.name not in incomplete]
+
     def count_partitions(self, queue: str) -> int:
         """Return the number of partitions to which a queue is mapped. It is 0 on a single server.
 

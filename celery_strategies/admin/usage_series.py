@@ -33,8 +33,7 @@ class CounterSelector:
             counters.tenants, key=lambda name: -recent.tenants.get(name, Usage()).slot_seconds
         )
         tenants = {
-            name: Usage.add_up([exported.tenants.get(name, Usage())])
-            for name in ranked[: self._max_tenants]
+            name: exported.tenants.get(name, Usage()).copy() for name in ranked[: self._max_tenants]
         }
         others = Usage.add_up([exported.others, _get_increase(before.others, counters.others)])
         for name, usage in counters.tenants.items():

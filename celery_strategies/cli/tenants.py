@@ -60,7 +60,7 @@ def tenants(
         click.echo("No tenants: start a worker with the setting strategies_fair_share.")
     for queue in queues:
         _print_jobs(queue, max_rows)
-        if queue.usage.total != Usage():
+        if not queue.usage.total.is_empty:
             _print_usage(queue.name, queue.usage, max_rows)
 
 
@@ -72,19 +72,19 @@ def _describe_tenants(queue: Queue) -> list[dict[str, object]]:
         | {"usage": tenant.usage and _describe_usage(usage, tenant.usage)}
         for tenant in queue.tenants.values()
     ]
-    if usage.others != Usage():
+    if not usage.others.is_empty:
         counts = dict.fromkeys(("waiting", "throttled", "paused", "running"), 0)
         others = {"name": OTHERS, "usage": _describe_usage(usage, usage.others)}
         entries.append({**dict.fromkeys(names), **counts, **others})
     return entries
 
 
-def _describe_usage(period: UsageByTenant, usage: Usage) -> dict[str, object]:
+def _describe_usage(whole: UsageByTenant, usage: Usage) -> dict[str, object]:
     """Return the figures of one part of a queue's usage. Times are in seconds."""
     return {
-        "period": period.seconds,
+        "period": whole.seconds,
         "slot_seconds": round(usage.slot_seconds, 6),
-        "share": period.get_share(usage),
+        "share": whole.get_share(usage),
         "starts": usage.starts,
         "failures": usage.failures,
         "mean_wait": usage.mean_wait,
@@ -93,22 +93,22 @@ def _describe_usage(period: UsageByTenant, usage: Usage) -> dict[str, object]:
     }
 
 
-def _print_usage(queue: str, period: UsageByTenant, max_rows: int) -> None:
+def _print_usage(queue: str, whole: UsageByTenant, max_rows: int) -> None:
     """Print the table of a queue's usage, heaviest tenant first. The rows that do not fit are summed."""
     click.echo()
     print_line(
-        f"Usage of {queue} since {format_time(period.start_ms)} ({format_duration(period.seconds)})"
+        f"Usage of {queue} since {format_time(whole.start_ms)} ({format_duration(whole.seconds)})"
     )
-    shown = period.keep_heaviest(max_rows or len(period.tenants))
+    shown = whole.keep_heaviest(max_rows or len(whole.tenants))
     parts = [(format_tenant(name), usage) for name, usage in shown.tenants.items()]
-    if shown.others != Usage():
+    if not shown.others.is_empty:
         parts.append((OTHERS, shown.others))
     rows: list[tuple[Cell, ...]] = [
         (
             name,
             format_runtime(usage.slot_seconds),
-            format_fraction(period.get_share(usage)),
-            f"{period.get_mean_slots(usage):,.2f}",
+            format_fraction(whole.get_share(usage)),
+            f"{whole.get_mean_slots(usage):,.2f}",
             usage.starts,
             usage.failures,
             format_runtime(usage.p50_wait),

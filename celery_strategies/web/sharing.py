@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from heapq import nlargest
 from itertools import dropwhile, zip_longest
-from typing import NamedTuple
+from operator import attrgetter
+from typing import NamedTuple, TypeAlias
 
 from celery_strategies.admin import Snapshot
 from celery_strategies.admin.latency import get_oldest
@@ -20,12 +21,24 @@ from celery_strategies.web.context import get_dashboard
 from celery_strategies.web.history import FINEST, Subject
 from celery_strategies.web.usage_history import Interval, add_up_queues
 
-#: The chart names this many tenants, in as many of the style sheet's colours.
-MAX_AREAS, COLORS = 5, 10
+#: The chart names this many tenants.
+MAX_AREAS = 5
+#: The style sheet has this many colours for tenants.
+COLORS = 10
 #: The overview lists this many tenants: half of them for their slots, and the others for their waits.
 MAX_LISTED = 6
-#: Workers report their usage a second or two late, so a shorter interval would be a dip. It continues the one before.
+#: Workers report their usage a second or two late, so an interval that has just begun would be drawn too low. Until it
+#: is this long, the chart extends the previous step instead.
 MIN_STEP_SECONDS = 15
+#: The chart has these lines after those of its tenants.
+COMMON_LINES = (
+    Line("others", "others", "area", []),
+    Line("peak", "total", "dotted", []),
+    Line("capacity", "total", "dashed", []),
+)
+
+#: The values of all lines of the chart at one time.
+Values: TypeAlias = list[float | None]
 
 
 @dataclass(frozen=True)
@@ -97,17 +110,11 @@ class Sharing:
 
     def get_row(self, queue: str, name: str | None, last_active: int | None = None) -> TenantRow:
         """Return one tenant of a queue."""
-        usage = (
-            self._by_queue[queue].tenants.get(shorten_name(name))
-            if queue in self._by_queue
-            else None
-        )
-        live = (
-            self.snapshot.queues[queue].tenants.get(name) if queue in self.snapshot.queues else None
-        )
-        return TenantRow(
-            name, queue, usage, self.total.get_share(usage) if usage else None, live, last_active
-        )
+        usage = self._by_queue.get(queue, UsageByTenant()).tenants.get(shorten_name(name))
+        share = self.total.get_share(usage) if usage else None
+        state = self.snapshot.queues.get(queue)
+        live = state.tenants.get(name) if state else None
+        return TenantRow(name, queue, usage, share, live, last_active)
 
     def get_rows(self, search: str = "") -> list[TenantRow]:
         """Return the tenants that have usage or jobs, heaviest first. A search adds those that once had jobs."""
@@ -142,9 +149,8 @@ class Sharing:
             *rows[: MAX_LISTED // 2],
         ]
         chosen += nlargest(MAX_LISTED, rows, key=_get_worst_wait)
-        return sorted(
-            [*{row.name: row for row in chosen}.values()][:MAX_LISTED], key=lambda row: row.sort_key
-        )
+        distinct = list({row.name: row for row in chosen}.values())
+        return sorted(distinct[:MAX_LISTED], key=lambda row: row.sort_key)
 
     def _add_up(self, rows: list[TenantRow]) -> TenantRow:
         """Return the total of one tenant's queues, of which the heaviest is first."""
@@ -164,16 +170,13 @@ class Sharing:
     @cached_property
     def colors(self) -> dict[str, int]:
         """The tenants that the chart names, heaviest first, with their colours."""
-        seconds = Counter[str]()
+        seconds = defaultdict[str, float](float)
         for step in self._steps:
-            seconds.update(
-                {
-                    name: (step.end - step.start) * slots
-                    for name, slots in step.tenants.items()
-                    if name
-                }
-            )
-        names = [name for name, _ in (+seconds).most_common(MAX_AREAS)]
+            for name, slots in step.tenants.items():
+                if name:
+                    seconds[name] += (step.end - step.start) * slots
+        heaviest = nlargest(MAX_AREAS, seconds, key=lambda name: seconds[name])
+        names = [name for name in heaviest if seconds[name] > 0]
         # The tenant that holds most slots now is named, however little it has used before.
         latest = Counter(self._steps[-1].tenants).most_common(1) if self._steps else []
         if newcomers := [name for name, slots in latest if name and slots and name not in names]:
@@ -191,50 +194,42 @@ class Sharing:
     def get_chart(self, tenant: str | None = None) -> dict[str, object] | None:
         """Return the stacked chart of slots. It names the heaviest tenants, or only *tenant*."""
         colors = self._assign_colors([shorten_name(tenant) or ""]) if tenant else self.colors
-        areas = [Line(name, color, "area", []) for name, color in colors.items()]
-        names: list[str | None] = [*colors, *([] if tenant else [None])]
-        areas += [] if tenant else [Line("no tenant", "untenanted", "area", [])]
-        lines = [
-            *areas,
-            Line("others", "others", "area", []),
-            Line("peak", "total", "dotted", []),
-            Line("capacity", "total", "dashed", []),
-        ]
-        times: list[int] = []
-        rows: list[list[float | None]] = []
-        points, point_times = self.charts.points, [point.time for point in self.charts.points]
-        for step, following in zip_longest(self._steps, self._steps[1:]):
-            named = [step.tenants.get(name, 0) for name in names]
-            first = (
-                step.start - step.start % self.range.period.resolution
-            )  # A step can be shorter than a point.
-            inside = points[bisect_left(point_times, first) : bisect_left(point_times, step.end)]
-            peak = _get_max(point.running for point in inside) if self.charts.is_coarse else None
-            row = [
-                *named,
-                max(0, step.total - sum(named)),
-                peak,
-                _get_max(point.slots for point in inside),
-            ]
-            times.append(step.start)
-            rows.append([value and round(value, 3) for value in row])
-            if following is None or following.start > step.end + 1:  # Give the step its width.
-                times.append(step.end)
-                rows.append(rows[-1])
-                if following:
-                    times.append(step.end + 1)
-                    rows.append([None] * len(row))
-        lines = [
-            line._replace(values=[row[index] for row in rows]) for index, line in enumerate(lines)
-        ]
-        shown = [line for line in lines if any(line.values)]
-        if not shown or shown[0].style != "area":  # All slots were idle.
-            shown.insert(0, lines[-3])
+        areas: dict[str | None, Line] = {
+            name: Line(name, color, "area", []) for name, color in colors.items()
+        }
+        if not tenant:
+            areas[None] = Line("no tenant", "untenanted", "area", [])
+        rows = [self._measure_step(step, areas) for step in self._steps]
+        times, rows = _outline_steps(self._steps, rows)
+        *named, others, peak, capacity = (
+            line._replace(values=[row[index] for row in rows])
+            for index, line in enumerate([*areas.values(), *COMMON_LINES])
+        )
+        # If all slots were idle, the chart still needs one area.
+        shown = [line for line in (*named, others) if any(line.values)] or [others]
+        shown += [line for line in (peak, capacity) if any(line.values)]
         return build_chart(self.range, "slots", times, shown)
+
+    def _measure_step(self, step: Step, names: Iterable[str | None]) -> Values:
+        """Return the slots of some tenants during a step, followed by the values of ``COMMON_LINES``."""
+        named = [step.tenants.get(name, 0) for name in names]
+        # A step can be shorter than a point, so it may begin inside one.
+        start = step.start - step.start % self.range.period.resolution
+        points, get_time = self.charts.points, attrgetter("time")
+        first, end = (bisect_left(points, time, key=get_time) for time in (start, step.end))
+        inside = points[first:end]
+        others = max(0, step.total - sum(named))
+        peak = _get_max(point.running for point in inside) if self.charts.is_coarse else None
+        capacity = _get_max(point.slots for point in inside)
+        return [value and round(value, 3) for value in (*named, others, peak, capacity)]
 
     @cached_property
     def _steps(self) -> list[Step]:
-        """The steps of the chart. Intervals are too long for the finest period, which has the samples of snapshots."""
+        """The steps of the chart, oldest first.
+
+        They are the intervals of usage. Those last at least a minute, which is too coarse for the shortest range. That
+        range uses the dashboard's own samples, and intervals only for the time before the first sample.
+        """
         steps = [] if self.charts.is_coarse else self._read_samples()
         until = steps[0].start if steps else self.range.end
         earlier: list[Step] = []
@@ -264,6 +259,26 @@ def _build_step(interval: Interval) -> Step:
     seconds = max(1, interval.end - start)
     tenants = {name: each.slot_seconds / seconds for name, each in usage.tenants.items()}
     return Step(start, interval.end, usage.total.slot_seconds / seconds, tenants)
+
+
+def _outline_steps(steps: list[Step], values: list[Values]) -> tuple[list[int], list[Values]]:
+    """Return the times and the rows that draw steps with these values.
+
+    A row lasts until the next one. So a step that no other follows directly is repeated at its end, and an empty row
+    after that marks the gap.
+    """
+    times: list[int] = []
+    rows: list[Values] = []
+    for step, row, following in zip_longest(steps, values, steps[1:]):
+        times.append(step.start)
+        rows.append(row)
+        if following is None or following.start > step.end + 1:
+            times.append(step.end)
+            rows.append(row)
+            if following:
+                times.append(step.end + 1)
+                rows.append([None] * len(row))
+    return times, rows
 
 
 def _get_worst_wait(row: TenantRow) -> float:

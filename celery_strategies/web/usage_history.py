@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from celery_strategies.admin import Snapshot
 from celery_strategies.admin.crowding import Crowding
+from celery_strategies.broker.usage.ledger import RESOLUTIONS
 from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Usage, UsageByTenant, shorten_name
 from celery_strategies.web.history import CLEANUP_INTERVAL_SECONDS, History
 
@@ -31,16 +32,18 @@ class Level(NamedTuple):
     copy_every: int
 
 
+_FINE, _MEDIUM, _COARSE = RESOLUTIONS
+#: Coarsest first.
 LEVELS = (
-    Level(3600, 86_400, 30 * 86_400, 240),
-    Level(600, 7200, 86_400, 15),
-    Level(60, 300, 7200, 3),
+    Level(_COARSE.interval, _COARSE.retention, in_file=30 * 86_400, copy_every=240),
+    Level(_MEDIUM.interval, _MEDIUM.retention, in_file=86_400, copy_every=15),
+    Level(_FINE.interval, _FINE.retention, in_file=7200, copy_every=3),
 )
 #: The file remembers this many tenants' last activity, and this many incidents: the latest ones.
 MAX_SEEN, MAX_INCIDENTS = 100_000, 5000
 #: A search returns at most this many tenants.
 MAX_FOUND = 1000
-#: All that a tenant does to others within such an interval is one incident.
+#: The file has at most one incident for each tenant in each interval of this length.
 INCIDENT_SECONDS = 600
 #: An incident that was over sooner is not worth a mention afterwards.
 MIN_INCIDENT_SECONDS = 5
@@ -123,19 +126,13 @@ class UsageHistory:
     ) -> None:
         """Copy the levels that are due. *read* returns the intervals of a queue for a period, from Redis."""
         now = snapshot.now_ms // 1000
-        down = {
-            name
-            for each in snapshot.partitions.values()
-            if not each.snapshot
-            for name in each.queues
-        }
         for level in LEVELS:
             if (age := abs(now - self._copied_at[level])) >= level.copy_every:
                 # The snapshot's usage tells which queues have been idle since the last copy.
                 names = [
-                    name
-                    for name, queue in snapshot.queues.items()
-                    if name not in down and (age > DEFAULT_PERIOD or queue.usage.total != Usage())
+                    queue.name
+                    for queue in snapshot.get_complete_queues()
+                    if age > DEFAULT_PERIOD or not queue.usage.total.is_empty
                 ]
                 self.add_usage(level, now, {name: read(name, level.in_redis) for name in names})
                 self._copied_at[level] = now
@@ -148,7 +145,7 @@ class UsageHistory:
             (name, part)
             for name, parts in queues.items()
             for part in parts
-            if part.total != Usage()
+            if not part.total.is_empty
         ]
         rows = [
             (
@@ -216,7 +213,7 @@ class UsageHistory:
                 (length, time): at for length, time, at in database.execute("SELECT * FROM copies")
             }
             hours = sorted({time - time % hour for _, time in copies})
-            # What is yet to be copied is no hole.
+            # The time after the latest copy has no intervals yet, and must not count as a hole.
             latest = max(
                 (at for (length, _), at in copies.items() if length == LEVELS[-1].length),
                 default=end,
@@ -274,7 +271,11 @@ class UsageHistory:
 
 
 class _Cover(NamedTuple):
-    """Chooses the intervals for a range. An interval is identified by its length and its start."""
+    """Chooses the intervals that cover a range. An interval is identified by its length and its start.
+
+    For example, a range from 9:40 to 11:00 gets the ten minutes from 9:40 and from 9:50, and the hour from 10:00. If
+    the file lacks one of the shorter intervals, the whole hour from 9:00 takes the place of both.
+    """
 
     #: When each interval was last copied.
     copies: Mapping[tuple[int, int], int]

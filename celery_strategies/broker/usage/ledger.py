@@ -29,11 +29,18 @@ from celery_strategies.broker.usage.models import (
 MAX_COUNTED_TENANTS = 20
 #: The time after which a slot-second counts half in the choice of those tenants.
 HALF_LIFE_MS = 300_000
-#: To take another tenant's counters, a tenant needs this many times its score, this share of the queue's recent
-#: slot-seconds, and this many of them. Otherwise 100,000 similar tenants would each get a short-lived time series.
-MIN_LEAD, MIN_SHARE, MIN_SLOT_SECONDS = 2, 0.02, 1
 
-#: Slot-seconds by tenant, each too low by at most 1/51 of their total.
+# A tenant takes the counters of another only if its score passes all of the next three thresholds. Otherwise 100,000
+# similar tenants would each get a short-lived time series.
+
+#: As a multiple of the other tenant's score.
+MIN_LEAD = 2
+#: As a fraction of the queue's recent slot-seconds.
+MIN_SHARE = 0.02
+MIN_SLOT_SECONDS = 1
+
+#: The summary of Misra and Gries. A tenant's *score* is an estimate of its slot-seconds. With 50 names, it is too low
+#: by at most 1/51 of all slot-seconds, so a tenant that has used more than that always has a score.
 Scores: TypeAlias = dict[str | None, float]
 #: What the ``decode`` functions raise for damaged data.
 DECODE_ERRORS = (zlib.error, ValueError, TypeError)
@@ -155,7 +162,8 @@ class Timeline:
         for start_ms in (*earlier, last):
             end_ms = min(report.end_ms, start_ms + 1000 * self.resolution.interval)
             fraction = (end_ms - max(start_ms, report.start_ms)) / (1000 * report.seconds)
-            self._add_to_interval(start_ms, _take_part(report, fraction, start_ms == last))
+            part = _take_part(report, fraction, has_counts=start_ms == last)
+            self._add_to_interval(start_ms, part)
 
     def _list_starts(self, start_ms: int, end_ms: int) -> range:
         """Return the starts of the intervals that overlap a period, as far as they are kept at its end."""
@@ -230,11 +238,11 @@ def _add_scores(scores: Scores, tenants: Mapping[str | None, Usage]) -> Scores:
     return {name: score - dropped for name, score in ranked[:MAX_USAGE_NAMES]}
 
 
-def _take_part(report: UsageByTenant, fraction: float, has_counts: bool) -> UsageByTenant:
+def _take_part(report: UsageByTenant, fraction: float, *, has_counts: bool) -> UsageByTenant:
     """Return a fraction of a report's slot-seconds, with either all or none of its other figures."""
 
     def take(usage: Usage) -> Usage:
-        part = Usage.add_up([usage] if has_counts else [])
+        part = usage.copy() if has_counts else Usage()
         part.slot_seconds = fraction * usage.slot_seconds
         return part
 

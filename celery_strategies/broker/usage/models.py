@@ -60,6 +60,10 @@ class Usage:
             total.add(part)
         return total
 
+    def copy(self) -> Usage:
+        """Return an equal usage, to which others can be added without changing this one."""
+        return replace(self, wait_buckets=self.wait_buckets.copy())
+
     def add(self, other: Usage) -> None:
         """Add another usage to this one."""
         self.slot_seconds += other.slot_seconds
@@ -74,6 +78,11 @@ class Usage:
         if wait is not None:
             self.wait_total += wait
             self.wait_buckets[bisect_left(WAIT_BOUNDS, wait)] += 1
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no job has run, started or failed."""
+        return self == Usage()
 
     @property
     def mean_wait(self) -> float | None:

@@ -103,8 +103,8 @@ def _read_ledger(
     """Read a ledger with some of its timelines, and add the list's reports and optionally the latest failures."""
     ledger_key, reports_key, failures_key = store.keys.usage(queue)
     names: list[str | int] = ["version", "counters", *(each.interval for each in resolutions)]
-    # A fold or a report between these reads would make a counter jump and go back, so the last two look for one. A
-    # full Redis would refuse a transaction.
+    # A fold or a report between the first three reads would make a counter jump and go back. The last two reads detect
+    # that, and all are then repeated. A transaction would be simpler, but a full Redis refuses one.
     while True:
         replies = store.connection.pipeline(
             ("HMGET", ledger_key, *names),
