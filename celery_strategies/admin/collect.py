@@ -70,8 +70,8 @@ def collect_snapshot(
     Args:
         app: Its configured queues are included even if Redis does not know them yet.
         store: A connection from :func:`~celery_strategies.admin.connect`.
-        usage_period: The seconds that the usage of queues and tenants covers, at most a day. The period begins earlier
-            by up to a minute, by up to 10 minutes if it is longer than 5, and by up to an hour if it is longer than 2.
+        usage_period: The seconds that the usage of queues and tenants covers, at most a day. Its start is rounded
+            down: to a whole minute for up to 5 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
 
     Returns:
         The snapshot, with workers and queues sorted by name.
@@ -391,7 +391,10 @@ class _Collector:
     def _read_running_weights(
         self, queue: str, options: QueueOptions, known: Collection[str | None]
     ) -> dict[str | None, float]:
-        """Return the weights in the latest running jobs of the other tenants. A queue forgets one with its backlog."""
+        """Return the weights of the tenants that are not in *known*, from their latest running jobs.
+
+        A queue stores a tenant's weight only while the tenant has a backlog.
+        """
         if not (header := options.weight_header):
             return {}
         jobs = sorted(self.jobs_by_queue[queue], key=lambda job: job.started_at_ms)

@@ -252,7 +252,8 @@ class _Explainer:
             for other in self.eligible
             if other.priority == own.priority
         }
-        tenant, *others = (self.queue.tenants[name] for name in {own.tenant: None} | turns)
+        tenant = self.queue.tenants[own.tenant]
+        others = [self.queue.tenants[name] for name in turns if name != own.tenant]
         others.sort(key=lambda other: turns[other.name])
         if preferred := [other for other in others if is_passed_over(tenant, other)]:
             names = [f"{format_tenant(each.name)} ({each.running} running)" for each in preferred]
@@ -270,7 +271,7 @@ class _Explainer:
     def check_limits(self) -> Iterator[str]:
         """Report exhausted limits, and the running jobs that fill them."""
         for limit in self.limits:
-            if limit.concurrency is not None and len(limit.running_jobs) >= limit.concurrency:
+            if limit.is_full:
                 jobs = self._describe_jobs(limit.running_jobs)
                 yield f"{limit.name} is at its concurrency limit of {format_concurrency(limit)}: {jobs}"
             elif limit.backoff_until_ms:

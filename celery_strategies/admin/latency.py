@@ -56,14 +56,12 @@ def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
 
 def _lacks_only_a_slot(queue: Queue, job_list: JobList, now_ms: int) -> bool:
     """Return whether a list's next job waits only for its turn, or for room in the queue's concurrency limit."""
-    if (
-        job_list.waits_for
-        or max(queue.limit.available_at_ms, queue.limit.paused_until_ms or 0) > now_ms
-    ):
+    queue_allows_at_ms = max(queue.limit.available_at_ms, queue.limit.paused_until_ms or 0)
+    if job_list.waits_for or queue_allows_at_ms > now_ms:
         return False
-    return not job_list.is_subqueue or bool(
-        queue.tenants[job_list.tenant].limit.get_capacity(now_ms)
-    )
+    if not job_list.is_subqueue:
+        return True
+    return bool(queue.tenants[job_list.tenant].limit.get_capacity(now_ms))
 
 
 def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int) -> Latency | None:

@@ -1,8 +1,11 @@
-"""Pass the start and end of each job from the slots to the process that reports usage, without a lock or a pipe.
+r"""Pass the start and end of each job from the slots to the process that reports usage, without a lock or a pipe.
 
 A running job is described in its slot's row of the slot table. When it ends, the slot appends that description to a
 file. The reader alternates between two files, so that it can empty one while the slots append to the other. It keeps
 its position in the slot table, where a restarted sidecar, or the main process at shutdown, continues.
+
+A description is ``<start> <wait> <queue>\n<tenant>``, where a wait of -1 is unknown. A record in a file is
+``<slot> <job> <end> <description>\0``. Times are from ``time.monotonic()``, and a job is identified by its fetch time.
 """
 
 from __future__ import annotations
@@ -72,9 +75,8 @@ class RunLog:
             # First, so that the reader never finds a job in the table after it has read the job's end.
             state.running_job = 0
             record = b"%d %d %.6f %b\0" % (slot, job, monotonic(), state.run)
-            with suppress(
-                OSError
-            ):  # Statistics must not fail a job if the machine has no space left.
+            # Statistics must not fail a job if the machine has no space left.
+            with suppress(OSError):
                 os.write(self._fds[self._table.worker.run_file], record)
 
     def read(self) -> Iterator[RunPart]:
@@ -113,9 +115,8 @@ class RunLog:
         # A slot may have chosen this file just before the last switch, and written to it just after.
         late = _read_from(idle, worker.run_file_offset)
         os.ftruncate(idle, 0)
-        worker.run_file_offset = (
-            0  # In case this process is killed before it has read the other file.
-        )
+        # Reset the offset now, in case this process is killed before it has read the other file.
+        worker.run_file_offset = 0
         worker.run_file = 1 - worker.run_file
         latest = _read_from(active, 0)
         worker.run_file_offset = len(latest)

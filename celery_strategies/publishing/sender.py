@@ -135,8 +135,7 @@ class StrategiesSender:
                 # The raw weight may not be serializable. It has been converted or reported.
                 del headers[weight]
             if has_name and spec.concurrency_header:
-                headers.pop(
-                    spec.concurrency_header, None
-                )  # Likewise. A valid one is in `resolved`.
+                # The raw concurrency may be invalid too. A valid one is in `resolved`.
+                headers.pop(spec.concurrency_header, None)
             headers = {**resolved, **headers}
         options["headers"] = {**headers, SENT_AT_HEADER: round(time.time(), 3)}

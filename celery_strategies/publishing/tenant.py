@@ -199,11 +199,9 @@ def resolve_headers(
     if headers is not None:
         return headers
     inherited = _get_parent_headers(spec)
-    return (
-        inherited
-        if spec.concurrency_header in publication.headers
-        else spec.mark_inherited(inherited)
-    )
+    if spec.concurrency_header in publication.headers:
+        return inherited  # The job has a limit of its own, so that limit is not out of date.
+    return spec.mark_inherited(inherited)
 
 
 def call_resolver(

@@ -69,10 +69,11 @@ end
 function header_limits.record(queue, tenant, limit)
   local key = keys.header_limits(queue)
   local time, previous = (call('HGET', key, tenant) or ''):match(ENTRY_PATTERN)
-  -- A time in the future shows that the clock was set back.
-  if
-    not header_limits.supersedes(limit, time and { time = tonumber(time) <= clock.now_ms and tonumber(time) or 0 })
-  then
+  local stored = time and { time = tonumber(time) }
+  if stored and stored.time > clock.now_ms then
+    stored.time = 0 -- The clock was set back. The stored limit must not block later changes.
+  end
+  if not header_limits.supersedes(limit, stored) then
     return
   end
   call('HSET', key, tenant, string.format('%.0f %s', limit.time, limit.concurrency))

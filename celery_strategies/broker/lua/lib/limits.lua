@@ -183,7 +183,8 @@ local function unblock_waiters(limit_id)
   local state = limits.get_state(limit_id)
   for _, queue in ipairs(blocked_queues) do
     if state.has_capacity then
-      -- A rate is shared by starts. A job that has paid toward one in advance must stay first.
+      -- Loads apply only to a limit with a concurrency: for a mere rate, `saturated` is nil. They also do not apply
+      -- while a job has paid toward its cost in advance, because that job must stay first.
       local by_load = state.saturated == false and (state.prepaid or 0) == 0
       if not wait_lists.unblock_next(limit_id, queue, by_load) then
         queues.wake_workers(queue) -- The whole queue was blocked.

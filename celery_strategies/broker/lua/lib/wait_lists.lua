@@ -17,7 +17,7 @@ local PRIORITY_SCALE = 1e14
 -- The virtual time that one job costs at weight 1, and at most.
 local DEFAULT_STEP, MAX_STEP = 10080, 1e7
 -- How many waiters with running jobs are compared for one free place.
-local MAX_CANDIDATES = 64
+local MAX_COMPARED = 64
 
 -- Convert a fair share stride to the coarser virtual time of a wait list.
 local function to_step(stride)
@@ -125,7 +125,7 @@ end
 -- Return the first member of a limit's wait list whose tenant is not passed over, given its running jobs of the limit.
 -- The search ends at the first tenant that has none, and at the end of the highest priority.
 local function select_by_load(limit_id, queue)
-  local waiters, loads, level = call('ZRANGE', keys.wait_list(queue, limit_id), '0', MAX_CANDIDATES - 1), {}, math.huge
+  local waiters, loads, level = call('ZRANGE', keys.wait_list(queue, limit_id), '0', MAX_COMPARED - 1), {}, math.huge
   for i, waiter in ipairs(waiters) do
     local priority, subqueue = ids.parse_waiter(waiter)
     if #waiters == 1 or priority ~= ids.parse_waiter(waiters[1]) then
