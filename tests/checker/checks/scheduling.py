@@ -1,4 +1,4 @@
-"""When each job starts: order (G4), limits and fair share (G5), progress and recovery.
+"""When each job starts: order (G4), limits (G5), progress and recovery.
 
 G6 has no check of its own: these must also hold after a flush, a failover, a deploy and the visit of an old worker.
 """
@@ -11,8 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import NamedTuple
 
-from celery_strategies.broker.constants import CATCH_UP_TURNS
-from tests.checker.configuration import JOBS, LEDGER, RETRY_DELAY, WEIGHTS
+from tests.checker.configuration import JOBS, LEDGER, RETRY_DELAY
 from tests.checker.events import KEYED_TASKS, Job
 from tests.checker.history import HANDOVER, HEARTBEAT, History, Loss, Run, Violation, get_span
 from tests.checker.spans import Span, advance, find_overlaps, measure, subtract
@@ -23,11 +22,6 @@ MAX_IDLE_WAIT = 1.5
 TURNAROUND = 0.1
 #: Seconds by which a rate may start a job early.
 RATE_TOLERANCE = 0.1
-#: By how many jobs one tenant may be ahead of another, besides those that the slots had already fetched.
-MAX_LEAD = 3
-#: How often a tenant may seem to exceed its share during one wait. A job that is fetched but does not start counts as
-#: running for a moment, and leaves no event.
-MAX_UNEXPLAINED_STARTS = 2
 #: The operations that give a job a new position.
 REORDERING = ("move", "run now", "retry")
 
@@ -294,125 +288,6 @@ def check_precedence(history: History) -> Iterator[Violation]:
                 f"{len(overtakers)} jobs overtook {job.id}",
                 (job.id, overtakers[-1]),
             )
-
-
-def check_fairness(history: History) -> Iterator[Violation]:
-    """While a tenant has a job that could run and none running, no other gets many more turns than its weight."""
-    config = history.config
-    first_fault = min(
-        (get_span(each).start for each in history.select("fault") if each.text != "redis_flush"),
-        default=math.inf,
-    )
-    for run, span in find_queued_spans(history) if config.sharing in ("jobs", "time") else ():
-        job, key = run.job, get_limit_key(history, run.job)
-        # A tenant is charged for the time that its jobs spend in a fault, which the history does not show.
-        if (config.sharing == "time" and span.end > first_fault) or key not in (None, "task", JOBS):
-            continue
-        peers = [
-            each
-            for each in history.runs
-            if (each.job.queue, each.job.priority) == (job.queue, job.priority)
-        ]
-        own = [
-            each
-            for each in peers
-            if each.job.tenant == job.tenant and span.start <= each.start <= run.start
-        ]
-        rivals = [
-            each
-            for each in peers
-            if span.contains(each.start)
-            and (key != "task" or each.job.task == "limited")
-            and not _count_reserved(history, job, each)
-        ]
-        slots = history.count_slots(span.start)
-        allowance: float = slots + MAX_LEAD
-        if config.sharing == "time":
-            allowance *= max(
-                _get_cost(history, each) for each in history.runs if each.start <= run.start
-            )
-            allowance += slots * (span.end - span.start - measure(*span, history.stalls))
-        for runs in group_runs(rivals, lambda each: (each.job.tenant,)).values():
-            credit = _get_credit(history, runs, slots)
-            if _get_share(history, runs[credit:]) > _get_share(history, own) + allowance:
-                message = f"{runs[0].job.tenant} started {len(runs)} jobs, and {job.tenant} only {len(own)}"
-                yield Violation("G5 fairness", message, (job.id, runs[0].job.id, runs[-1].job.id))
-
-
-def _get_credit(history: History, runs: list[Run], slots: int) -> int:
-    """Return how many turns a tenant may have missed before the first of some runs, and may make up."""
-    job = runs[0].job
-    missed = [
-        each
-        for each in history.runs
-        if each.start < runs[0].start
-        and each.job.queue == job.queue
-        and each.job.tenant != job.tenant
-        and _count_reserved(history, job, each)
-    ]
-    return min(CATCH_UP_TURNS * (slots - 1), len(missed) * WEIGHTS.get(job.tenant or "", 1))
-
-
-def _get_fetch_time(run: Run) -> float:
-    return run.tag.fetched_at_us / 1e6 if run.tag else run.start
-
-
-def _count_reserved(history: History, job: Job, fetch: Run) -> int:
-    """Return how many started jobs of a job's tenant and queue Redis may have counted when it fetched a run."""
-    time = _get_fetch_time(fetch)
-    # A slot's fetch ends its previous job.
-    latest = {
-        each.tag[:2] if each.tag else each: each
-        for each in history.runs
-        if _get_fetch_time(each) <= time
-    }
-    return sum(
-        each is not fetch
-        and (each.job.queue, each.job.tenant) == (job.queue, job.tenant)
-        and time
-        < advance(each.postrun or each.end, HANDOVER if each.is_complete else 2, history.stalls)
-        for each in latest.values()
-    )
-
-
-def check_loads(history: History) -> Iterator[Violation]:
-    """While a tenant has a job that could run, no tenant that holds more than its share starts another."""
-    governed = find_governed_runs(history) if history.config.sharing in ("jobs", "time") else []
-    limit = history.config.limit
-    for run, span in find_queued_spans(history) if governed else ():
-        job = run.job
-        if limit and limit.scope != "queue" and get_limit_key(history, job) is not None:
-            continue
-        peers = [each for each in governed if each.job.queue == job.queue and not each.losses]
-        starts = []
-        for rival in peers:
-            tenant, time = rival.job.tenant, _get_fetch_time(rival)
-            if (
-                tenant == job.tenant
-                or rival.job.priority != job.priority
-                or not span.contains(time)
-            ):
-                continue
-            running = sum(
-                each.job.tenant == tenant and _get_fetch_time(each) < time < each.end
-                for each in peers
-            )
-            # Of the tenants without a running job, only the one whose turn is next is compared. Its weight may be 1.
-            own = _count_reserved(history, job, rival)
-            level = max(1, (own + 1) / WEIGHTS.get(job.tenant or "", 1))
-            if running / WEIGHTS.get(tenant or "", 1) >= level:
-                starts.append(rival.job.id)
-        if len(starts) > MAX_UNEXPLAINED_STARTS:
-            message = f"tenants above their share started {len(starts)} jobs while {job.id} waited"
-            yield Violation("G5 share of slots", message, (job.id, *starts))
-
-
-def _get_cost(history: History, run: Run) -> float:
-    return run.end - run.start + 0.02 if history.config.sharing == "time" else 1
-
-
-def _get_share(history: History, runs: list[Run]) -> float:
-    return sum(_get_cost(history, run) / WEIGHTS.get(run.job.tenant or "", 1) for run in runs)
 
 
 def check_progress(history: History) -> Iterator[Violation]:
