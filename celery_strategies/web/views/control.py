@@ -124,12 +124,16 @@ def _set_weight(control: Control, target: Target) -> str:
     return f"{target.describe('weight')} has {description}"
 
 
+def _parse_limit_field(name: str, label: str, text: str) -> int | str:
+    """Return a number as an integer. A rate or a percentage is validated with the rest of the rule."""
+    is_percentage = name == "to" and "%" in text
+    return text if name == "rate" or is_percentage else parse_integer(label, text)
+
+
 def _set_limit(control: Control, target: Target) -> str:
     labels = {"to": "concurrency", "rate": "rate", "burst": "burst"}
     options = {
-        name: text
-        if name == "rate" or (name == "to" and "%" in text)
-        else parse_integer(label, text)
+        name: _parse_limit_field(name, label, text)
         for name, label in labels.items()
         if (text := _get_field(name))
     }
