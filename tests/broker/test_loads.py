@@ -13,6 +13,7 @@ import pytest
 from celery_strategies.broker.models import LimitId, SubqueueId, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
+from tests.support.clock import Clock
 
 
 @pytest.fixture(autouse=True)
@@ -157,6 +158,26 @@ def test_running_jobs_without_a_task_limit_do_not_count_on_its_wait_list(fleet: 
     fleet.publish("b*4 a*2")
     assert [slot.start(limit), spare.start(limit)] == ["b1", None]
     assert [slot.start(limit) for _ in range(4)] == ["b2", "a4", "b3", "a5"]
+
+
+@pytest.mark.parametrize("rule", [LimitRule(1), LimitRule(None, 1000)], ids=["concurrency", "rate"])
+def test_a_tenant_that_is_passed_over_holds_up_nobody_who_waits_for_the_same_limit(
+    fleet: Fleet, clock: Clock, rule: LimitRule
+):
+    limit, slot = TaskLimit("mail", rule), fleet.slot()
+    fleet.publish("hog*3")
+    assert fleet.fetch(3) == "hog1 hog2 hog3"
+    fleet.store.override_limit(LimitId.for_task("mail"), LimitRule(0))
+    for tenant in ("hog", "a"):
+        fleet.publish(f"{tenant}*1")
+        assert slot.start(limit) is None
+    fleet.publish("b*9")
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    assert fetch_tenants(slot, 2) == "bb"
+    clock.advance(0.1)
+    fleet.store.promote_scheduled(["jobs"])
+    assert fetch_tenants(slot, 3) == "abb"
+    assert fleet.store.promote_scheduled(["jobs"]) is None
 
 
 def count_starts(

@@ -172,9 +172,9 @@ function limits.block_queue(limit_id, queue)
   changed[limit_id] = true
 end
 
--- If a limit has capacity, unblock its first waiter in each queue; fetching that job unblocks the next waiter. If only
--- a rate or a pause is in the way, set a timer instead. A blocked queue without waiters has its workers woken at once,
--- when there is capacity.
+-- If a limit has capacity, unblock its first waiter in each queue; fetching that job unblocks the next waiter, and so
+-- does a timer. If only a rate or a pause is in the way, set a timer for its end instead. A blocked queue without
+-- waiters has its workers woken at once, when there is capacity.
 local function unblock_waiters(limit_id)
   local blocked_queues = call('SMEMBERS', keys.blocked_queues(limit_id))
   if #blocked_queues == 0 then

@@ -18,6 +18,9 @@ local PRIORITY_SCALE = 1e14
 local DEFAULT_STEP, MAX_STEP = 10080, 1e7
 -- How many waiters with running jobs are compared for one free place.
 local MAX_COMPARED = 64
+-- If no slot fetches an unblocked waiter within this time, the next one is unblocked too. A tenant that is passed over
+-- may not get a slot for hours, and must not keep the limit from the others.
+local UNBLOCK_INTERVAL_MS = 100
 
 -- Convert a fair share stride to the coarser virtual time of a wait list.
 local function to_step(stride)
@@ -103,11 +106,14 @@ function wait_lists.move_to_front(queue, priority, subqueue)
 end
 
 -- If a limit's wait list in a queue is empty, remove the queue from the limit's blocked queues, and delete the timer.
+-- Returns whether it is empty.
 local function prune(limit_id, queue)
-  if call('EXISTS', keys.wait_list(queue, limit_id)) == 0 then
+  local is_empty = call('EXISTS', keys.wait_list(queue, limit_id)) == 0
+  if is_empty then
     call('SREM', keys.blocked_queues(limit_id), queue)
     call('ZREM', keys.timers(queue), limit_id)
   end
+  return is_empty
 end
 
 -- Remove a subqueue from a limit's wait list without unblocking it. If it was the last waiter, prune() the queue.
@@ -148,14 +154,17 @@ end
 
 -- Take the next subqueue off a limit's wait list, and make its tenant eligible: the first, or with `by_load` the first
 -- that is not passed over. A throttled subqueue joins its tenant's unblocked set, and is served in the tenant's turn.
--- Returns false if the wait list was empty. The caller must check that the limit has capacity. Always calls prune().
+-- Returns false if the wait list was empty. The caller must check that the limit has capacity. Calls prune(), and
+-- sets the limit's timer if waiters remain.
 function wait_lists.unblock_next(limit_id, queue, by_load)
   local key = keys.wait_list(queue, limit_id)
   local waiter = by_load and select_by_load(limit_id, queue) or call('ZRANGE', key, '0', '0')[1]
   if waiter then
     call('ZREM', key, waiter)
   end
-  prune(limit_id, queue)
+  if not prune(limit_id, queue) then
+    call('ZADD', keys.timers(queue), clock.now_ms + UNBLOCK_INTERVAL_MS, limit_id)
+  end
   if not waiter then
     return false
   end
