@@ -80,7 +80,10 @@ class FairQueue(Generic[Job]):
     def add(self, job: Job, name: str, weight: float = 1) -> None:
         """Add a job to the back of a tenant's jobs. The weight of the newest job applies to all of them."""
         tenant = self._tenants.setdefault(name, _TenantState(name))
-        tenant.weight = weight
+        previous_stride, tenant.weight = self._get_stride(tenant), weight
+        if tenant.jobs and (delta := self._get_stride(tenant) - previous_stride):
+            tenant.finish_time += delta
+            self._idle = sorted((self._tenants[each].finish_time, each) for _, each in self._idle)
         tenant.jobs.append(job)
         if len(tenant.jobs) == 1:
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)

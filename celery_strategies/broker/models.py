@@ -261,6 +261,8 @@ class QueueOptions:
     concurrency_header: str | None = None
     #: Whether a message of the queue has ever had that header. Only scripts set this field.
     has_header_limits: bool = False
+    #: Whether a message of the queue has ever had a weight other than 1. Only scripts set this field.
+    has_weights: bool = False
 
     def encode(self) -> str:
         """Return the options that are set, as JSON."""

@@ -26,6 +26,8 @@ def test_the_simulator_starts_the_same_jobs_as_redis(redis, clock, by_time, tena
     for now in range(200):
         if rng.random() < 0.4:
             tenant, count = rng.choice(list(weights)), rng.randint(1, 6)
+            if rng.random() < 0.2:
+                weights[tenant] = rng.choice([1, 3, 0.5])
             fleet.publish(f"{tenant}*{count}:{weights[tenant]}")
             fleet.classify()
             for _ in range(count):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import json
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -10,9 +11,10 @@ from dataclasses import replace
 
 import pytest
 
+from celery_strategies.broker.constants import INHERITED_HEADER
 from celery_strategies.broker.models import LimitId, SubqueueId, TaskLimit
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
+from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot, build_message
 from tests.support.clock import Clock
 
 
@@ -122,6 +124,39 @@ def test_a_new_weight_applies_to_the_running_jobs(fleet: Fleet, source: str):
     else:
         fleet.store.set_weight("jobs", "b", 3)
     assert fleet.fetch(4) == "b3 b4 b5 b6"
+
+
+@pytest.mark.parametrize("is_redeclared", [False, True])
+def test_a_message_without_a_weight_ends_the_weight_of_the_backlog(fleet: Fleet, is_redeclared):
+    fleet.publish("a*20:3 b*20")
+    fleet.classify()
+    if is_redeclared:
+        fleet.store.set_queue_options("jobs", replace(FAIR, queue_limit=LimitRule(9)))
+    fleet.publish("a*1")
+    assert fetch_tenants(fleet.slot(), 8) == "abababab"
+
+
+@pytest.mark.parametrize("is_classified", [False, True])
+@pytest.mark.parametrize("header", [{"retries": 1}, {INHERITED_HEADER: True}], ids=str)
+@pytest.mark.parametrize(("old", "new", "count"), [(3, "", 4), (None, ":3", 6)])
+def test_an_old_message_does_not_bring_back_its_weight(
+    fleet: Fleet, old, new, count, header, is_classified
+):
+    fleet.publish(f"a*1:3 a*20{new} b*20")
+    if is_classified:
+        fleet.classify()
+    message = json.loads(build_message("a0", "a", old))
+    message["headers"].update(header)
+    fleet.client.lpush(KEYS.kombu_list("jobs", 0), json.dumps(message))
+    assert fetch_tenants(fleet.slot(), 8).count("a") == count
+
+
+def test_a_tenant_whose_weight_has_risen_does_not_wait_out_its_old_turn(fleet: Fleet):
+    fleet.publish("a*9:0.001 b*20")
+    slot = fleet.slot()
+    assert fetch_tenants(slot, 3) == "bbb"
+    fleet.publish("a*1:1")
+    assert fetch_tenants(slot, 5) == "aabab"
 
 
 def test_no_slot_waits_for_a_tenant_that_cannot_run(fleet: Fleet):

@@ -16,6 +16,22 @@ local classifier = {}
 -- many large ones beyond its byte budget.
 local MAX_READ, MAX_SMALL_BYTES = 32, 10000
 
+-- Return what messages.read_headers() does, and then the result of header_limits.read() if there is one. The first
+-- weight other than 1 sets `has_weights`, in Redis and in `options`. From then on, a message without a weight has the
+-- weight 1, so that it replaces a recorded one. Other queues do not pay for recording weights.
+local function read_message(queue, options, message, is_due)
+  local tenant, weight, retried_in, envelope = messages.read_headers(message, options)
+  if not options.has_weights and (weight or 1) ~= 1 then
+    options.has_weights = true
+    queues.save_options(queue, options)
+  end
+  local has_limit = options.has_header_limits or envelope.headers[options.concurrency_header]
+  local limit = has_limit
+    and tenant ~= ids.NO_TENANT
+    and require('header_limits').read(queue, options, envelope, is_due)
+  return tenant, weight or options.has_weights and 1, retried_in, envelope, limit
+end
+
 -- The messages of one call that are bound for the back of their tenants' subqueues.
 local Batch = {}
 Batch.__index = Batch
@@ -31,12 +47,9 @@ function Batch:flush()
   local queue, priority = self.queue, self.priority
   for _, list in ipairs(self.lists) do
     local tenant = list.tenant
-    fair_share.record_weight(queue, priority, tenant, list.first_weight)
+    fair_share.record_weight(queue, priority, tenant, list.weight, list.is_weight_old)
     if call('LPUSH', keys.jobs(queue, priority, tenant), unpack(list)) == #list then
       subqueues.register(queue, priority, tenant)
-    end
-    if list.last_weight ~= list.first_weight then
-      fair_share.record_weight(queue, priority, tenant, list.last_weight)
     end
     if list.limit then
       require('header_limits').record(queue, tenant, list.limit)
@@ -48,15 +61,14 @@ end
 -- Add a message. A retry that returns to its ordered sequence is pushed to the front at once.
 function Batch:add(message)
   local queue, priority = self.queue, self.priority
-  local tenant, weight, retried_in, envelope = messages.read_headers(message, self.options)
-  local limit = envelope and require('header_limits').read(queue, self.options, envelope)
+  local tenant, weight, retried_in, envelope, limit = read_message(queue, self.options, message)
   if
     retried_in
     and retried_in == ids.sequence(queue, priority, tenant)
     and queues.keeps_order(self.options, tenant)
   then
     self:flush()
-    fair_share.record_weight(queue, priority, tenant, weight)
+    fair_share.record_weight(queue, priority, tenant, weight, true)
     if call('RPUSH', subqueues.get_front_list(queue, priority, tenant), message) == 1 then
       subqueues.register(queue, priority, tenant)
     end
@@ -64,10 +76,14 @@ function Batch:add(message)
   end
   local list = self.by_tenant[tenant]
   if not list then
-    list = { tenant = tenant, first_weight = weight }
+    list = { tenant = tenant }
     self.lists[#self.lists + 1], self.by_tenant[tenant] = list, list
   end
-  list[#list + 1], list.last_weight = message, weight or list.last_weight
+  list[#list + 1] = message
+  local is_old = weight and messages.has_old_headers(envelope)
+  if not (is_old and list.weight) then
+    list.weight, list.is_weight_old = weight, is_old
+  end
   if limit and require('header_limits').supersedes(limit, list.limit) then
     list.limit = limit
   end
@@ -131,12 +147,11 @@ end
 -- back of Kombu's list instead.
 function classifier.enqueue_due(queue, priority, message, for_kombu)
   local options = queues.get_options(queue) or {}
-  local tenant, weight, _, envelope = messages.read_headers(message, options)
+  local tenant, weight, _, _, limit = read_message(queue, options, message, true)
   if for_kombu or queues.keeps_order(options, tenant) then
     subqueues.push_to_kombu(queue, priority, message)
   else
     subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })
-    local limit = envelope and require('header_limits').read(queue, options, envelope, true)
     if limit then
       require('header_limits').record(queue, tenant, limit)
     end

@@ -25,6 +25,7 @@ function declarations.apply(queue, encoded, worker_id)
   local any_limit = options.queue_limit or options.tenant_limits or options.tenant_default_limit
   options.has_limits = previous.has_limits or any_limit and true
   options.tenant_default_override, options.digest = previous.tenant_default_override, digest
+  options.has_weights = options.weight_header and previous.has_weights
   if options.concurrency_header then
     options.has_header_limits = previous.has_header_limits or call('EXISTS', keys.header_limits(queue)) == 1 or nil
   else

@@ -149,14 +149,15 @@ function fair_share.get_stride(queue, priority, tenant, run_time_ms)
   return compute_stride(get_share(queue, priority, tenant), run_time_ms)
 end
 
--- Remember the weight header of a tenant's message. With `if_absent`, keep a weight from a newer message. Does nothing
--- if `weight` is nil.
+-- Remember the weight header of a tenant's message, and move the tenant's next turn to where that weight puts it. With
+-- `if_absent`, keep a weight from a newer message. Does nothing if `weight` is nil.
 function fair_share.record_weight(queue, priority, tenant, weight, if_absent)
   local share = weight and get_share(queue, priority, tenant)
   if share and share.header ~= weight and not (if_absent and share.header) then
     call('HSET', keys.state(queue), weight_field(priority, tenant), weight)
-    if share.entry then
-      reposition(get_share(queue, priority, tenant), 0)
+    if get_finish_time(share) then
+      local updated = get_share(queue, priority, tenant)
+      reposition(updated, compute_stride(updated) - compute_stride(share))
     end
   end
 end

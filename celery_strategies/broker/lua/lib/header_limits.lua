@@ -31,14 +31,10 @@ end
 -- Return when a message's headers were determined (ms), or 0 if that was at an unknown time in the past. A stock
 -- producer does not record the time, so its message counts from its classification.
 local function get_time(envelope, is_due)
-  local headers = envelope.headers
-  local properties = type(envelope.properties) == 'table' and envelope.properties or {}
-  local is_redelivered = type(properties.delivery_info) == 'table' and properties.delivery_info.redelivered == true
-  local is_retry = (tonumber(headers.retries) or 0) > 0 or properties[constants.OPERATOR_RETRIES_PROPERTY]
-  if is_redelivered or is_retry or headers[constants.INHERITED_HEADER] then
+  if require('messages').has_old_headers(envelope) then
     return 0
   end
-  local sent_at = tonumber(headers[constants.SENT_AT_HEADER])
+  local sent_at = tonumber(envelope.headers[constants.SENT_AT_HEADER])
   if not (sent_at and sent_at > 0) then
     return is_due and 0 or clock.now_ms
   end

@@ -35,10 +35,20 @@ local function decode(message)
   return ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope or { headers = {} }
 end
 
+-- Return whether the headers of a decoded message were determined for an earlier attempt or job. A newer message of the
+-- tenant may have changed its weight or limit since.
+function messages.has_old_headers(envelope)
+  local headers = envelope.headers
+  local properties = type(envelope.properties) == 'table' and envelope.properties or {}
+  local is_redelivered = type(properties.delivery_info) == 'table' and properties.delivery_info.redelivered == true
+  local is_retry = (tonumber(headers.retries) or 0) > 0 or properties[constants.OPERATOR_RETRIES_PROPERTY]
+  return is_redelivered or is_retry or headers[constants.INHERITED_HEADER]
+end
+
 -- Return a message's tenant, its weight (nil if absent), and for the retry of an ordered job, that job's sequence id.
 -- `options` name the headers. The tenant is always a string: NO_TENANT if the header is absent or invalid. The weight
 -- is a number, clamped to MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive. The fourth result is the decoded
--- message, if it is a tenant's and header_limits.read() may have a use for it.
+-- message.
 function messages.read_headers(message, options)
   local envelope = decode(message)
   local headers = envelope.headers
@@ -50,8 +60,7 @@ function messages.read_headers(message, options)
   end
   weight = weight and weight > 0 and math.min(constants.MAX_WEIGHT, math.max(constants.MIN_WEIGHT, weight)) or nil
   local retried_in = (tonumber(headers.retries) or 0) > 0 and headers[constants.SEQUENCE_HEADER]
-  local has_limit = tenant ~= ids.NO_TENANT and (options.has_header_limits or headers[options.concurrency_header])
-  return tenant, weight, retried_in, has_limit and envelope
+  return tenant, weight, retried_in, envelope
 end
 
 -- Return the task name in a message's headers, or an empty string.
