@@ -20,7 +20,7 @@ REPORT_INTERVAL = 1
 MAX_REPORTERS = 100
 #: Seconds between two reports for a queue that starts no jobs. Its jobs can still fail, and a report dates that.
 IDLE_REPORT_INTERVAL = 60
-#: Queues for each call.
+#: Queues for each call. A worker with more busy queues reports less often, because each report must also be folded.
 BATCH_SIZE = 25
 
 
@@ -47,8 +47,11 @@ class UsageReporter:
         """
         self.next_run = time.monotonic() + self._interval
         yield from self._send(store)
-        reports, state = iter(self._collect().items()), self._worker.table.worker
-        while batch := dict(islice(reports, BATCH_SIZE)):
+        reports, state = self._collect(), self._worker.table.worker
+        busy_queues = sum(map(bool, reports.values()))
+        self.next_run += self._interval * (max(0, busy_queues - 1) // BATCH_SIZE)
+        pending = iter(reports.items())
+        while batch := dict(islice(pending, BATCH_SIZE)):
             state.usage_report_number += 1
             self._unconfirmed.append((state.usage_report_number, batch))
         yield from self._send(store)
@@ -65,7 +68,7 @@ class UsageReporter:
             self._unconfirmed.popleft()
             for queue in to_fold:
                 yield
-                fold_reports(store, queue)
+                yield from fold_reports(store, queue)
             if self._unconfirmed:
                 yield
 

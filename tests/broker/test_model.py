@@ -333,7 +333,7 @@ class RandomRun(Simulation):
         self.usage.check(queue)
         if self.chance(0.4):
             self.store.loses_next_reply = self.chance(0.3)
-            fold_reports(self.store, queue)
+            list(fold_reports(self.store, queue))
             self.usage.check(queue)
 
     def retry_dead_letter(self) -> None:

@@ -44,8 +44,12 @@ class Ledger:
         reports = {"jobs": encode_report(report)}
         to_fold = storage.send_reports(self.store, "worker", next(self.numbers), reports)
         if to_fold and fold:
-            assert storage.fold_reports(self.store, "jobs")
+            self.fold()
         return to_fold
+
+    def fold(self):
+        list(storage.fold_reports(self.store, "jobs"))
+        assert not self.store.connection.execute("LLEN", self.store.keys.usage("jobs")[1])
 
     def read(self, period=300):
         return storage.get_usage(self.store, "jobs", queries.get_time_ms(self.store), period)
@@ -166,19 +170,16 @@ def test_a_late_report_is_spread_over_the_time_that_it_covers(ledger, clock):
     assert [each.total.starts for each in intervals] == [0, 0, 0, 1]
 
 
-def test_of_two_workers_that_fold_at_once_only_one_succeeds(ledger, fleet, monkeypatch):
+@pytest.mark.parametrize("steps", range(1, 6))
+def test_of_two_workers_that_fold_at_once_only_one_succeeds(ledger, fleet, steps):
     ledger.send(build_report({"acme": 1}))
-    run_script = fleet.store.run_script
-
-    def fold_first(*arguments):
-        monkeypatch.setattr(fleet.store, "run_script", run_script)
-        assert storage.fold_reports(fleet.store, "jobs")
-        assert not storage.fold_reports(fleet.store, "jobs")  # Nothing is left.
-        ledger.send(build_report({"acme": 2}))
-        return run_script(*arguments)
-
-    monkeypatch.setattr(fleet.store, "run_script", fold_first)
-    assert not storage.fold_reports(fleet.store, "jobs")
+    slow = storage.fold_reports(fleet.store, "jobs")
+    for _ in range(steps):
+        next(slow)
+    ledger.fold()
+    ledger.fold()  # Nothing is left.
+    ledger.send(build_report({"acme": 2}))
+    list(slow)
     assert ledger.read().counters.total == Usage(3, 2)
 
 
@@ -189,7 +190,7 @@ def test_a_fold_between_two_commands_of_a_reader_changes_nothing(ledger, fleet, 
     def fold_after_the_first(first, *rest):
         monkeypatch.setattr(connection, "pipeline", pipeline)
         replies = pipeline(first)
-        storage.fold_reports(fleet.store, "jobs")
+        ledger.fold()
         return replies + pipeline(*rest)
 
     monkeypatch.setattr(connection, "pipeline", fold_after_the_first)
@@ -231,7 +232,7 @@ def test_damaged_figures_are_logged_and_dropped(ledger, fleet, caplog):
     fleet.client.hset("strategies:{jobs}:usage", mapping={"counters": "x", "60": "x"})
     fleet.client.rpush("strategies:{jobs}:usage_reports", "x", "1 x", "failures [1]")
     ledger.send(build_report({"acme": 1}))
-    assert storage.fold_reports(fleet.store, "jobs")
+    ledger.fold()
     assert caplog.text.count("Ignoring invalid usage figures in the key strategies:{jobs}") == 5
     caplog.clear()
     assert (ledger.read().counters.total, caplog.text) == (Usage(1, 1), "")
@@ -241,7 +242,7 @@ def test_a_refused_read_is_an_error_and_not_an_empty_ledger(fleet, monkeypatch):
     refusals = [ResponseError("NOPERM")] * 5
     monkeypatch.setattr(fleet.store.connection, "pipeline", lambda *_: refusals)
     with pytest.raises(ResponseError, match="NOPERM"):
-        storage.fold_reports(fleet.store, "jobs")
+        list(storage.fold_reports(fleet.store, "jobs"))
 
 
 def test_a_full_redis_still_records_and_shows_who_has_filled_it(ledger, fleet):

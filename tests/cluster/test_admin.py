@@ -131,7 +131,7 @@ def test_usage_is_added_up_but_each_partition_exports_its_own_counters(app, map_
         register(store(name), name)
         report = UsageByTenant(tenants={"acme": Usage(seconds, 1), name: Usage(starts=1)})
         send_reports(store(name), name, 1, {"jobs": encode_report(report)})
-        assert name == "a" or fold_reports(store(name), "jobs")
+        assert name == "a" or list(fold_reports(store(name), "jobs"))
     with connect(app) as default:
         queue = collect_snapshot(app, default).queues["jobs"]
         history = UsageByTenant.add_up(collect_usage_history(default, "jobs", 300))

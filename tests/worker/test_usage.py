@@ -10,6 +10,7 @@ import pytest
 from celery_strategies import Backoff, debounce, limit
 from celery_strategies.admin import collect_snapshot, collect_usage_history, connect
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.constants import REPORTS_PER_FOLD
 from celery_strategies.broker.usage import storage
 from celery_strategies.ipc import runs
 from celery_strategies.sidecar import reporter
@@ -259,6 +260,36 @@ def test_many_queues_are_reported_in_several_calls(app, make_worker, send, monke
     with connect(app) as store:
         queues = collect_snapshot(app, store).queues
     assert [queues[name].usage.total.starts for name in "abc"] == [1, 1, 1]
+
+
+def test_a_worker_with_many_busy_queues_makes_one_call_a_second(make_worker, send, monkeypatch):
+    monkeypatch.setattr(reporter, "BATCH_SIZE", 2)
+    monkeypatch.setattr(reporter, "IDLE_REPORT_INTERVAL", 0)
+    worker = make_worker("a,b,c,d,e,f,g,h,i")
+    usage_reporter = reporter.UsageReporter(worker.context)
+    monkeypatch.setattr(reporter, "time", Mock(monotonic=lambda: usage_reporter._next_idle_report))
+    for busy, interval in {"abcde": 3, "ab": 1, "": 1}.items():
+        for queue in busy:
+            send("x", queue)
+            worker.step()
+        usage_reporter.finish(worker.context.store)
+        assert usage_reporter.next_run == usage_reporter._next_idle_report + interval
+
+
+def test_the_sidecar_adds_up_one_report_in_each_turn(worker, send, read, monkeypatch):
+    for _ in range(REPORTS_PER_FOLD):
+        worker.run_sidecar()
+        send("a", tenant="acme")
+        worker.step()
+    sidecar, added = worker.create_sidecar(), []
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "decode_report", decode := Mock(wraps=storage.decode_report))
+        while not added or sidecar.has_unfinished_work:
+            decode.reset_mock()
+            sidecar.run_duties()
+            added.append(decode.call_count)
+    assert (max(added), sum(added)) == (1, REPORTS_PER_FOLD)
+    assert read().usage.total.starts == REPORTS_PER_FOLD
 
 
 def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(

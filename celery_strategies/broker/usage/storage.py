@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple, TypeVar
 
 from celery_strategies.broker.connection import Reply, ResponseError
@@ -41,13 +42,21 @@ class UsageRecord(NamedTuple):
 
 
 class _Ledger(NamedTuple):
-    """A stored ledger, to which the reports of its list have been added."""
+    """A stored ledger, and the reports that are not in it yet."""
 
     version: bytes | None
     counters: Counters
     timelines: list[Timeline]
+    #: Oldest first. Each is decoded when it is reached, and is None if it is damaged.
+    reports: Iterator[UsageByTenant | None]
     #: The length of the list.
     report_count: int
+
+    def add(self, report: UsageByTenant) -> None:
+        """Count a report."""
+        self.counters.add(report)
+        for timeline in self.timelines:
+            timeline.add(report)
 
 
 def send_reports(
@@ -69,17 +78,25 @@ def send_reports(
     return [queue.decode() for queue in queues]
 
 
-def fold_reports(store: Store, queue: str) -> bool:
-    """Move a queue's reports into its ledger. Return False if another worker has done so meanwhile."""
+def fold_reports(store: Store, queue: str) -> Iterator[None]:
+    """Move a queue's reports into its ledger, unless another worker does so meanwhile.
+
+    That can take 50 ms, for which a wakeup must not wait. So this yields after each report and each timeline.
+    """
     ledger = _read_ledger(store, queue, RESOLUTIONS, with_failures=False)
     if not ledger.report_count:
-        return False
+        return
+    yield
+    for report in filter(None, ledger.reports):
+        ledger.add(report)
+        yield
     seconds, microseconds = map(int, store.connection.execute("TIME"))
     now_ms = 1000 * seconds + microseconds // 1000
     fields: list[str | int | bytes] = ["counters", ledger.counters.encode()]
     for timeline in ledger.timelines:
         fields += (timeline.resolution.interval, timeline.encode(now_ms))
-    return bool(store.run_script("fold_usage", queue, ledger.version, ledger.report_count, *fields))
+        yield
+    store.run_script("fold_usage", queue, ledger.version, ledger.report_count, *fields)
 
 
 def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageRecord:
@@ -89,6 +106,8 @@ def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageReco
         ValueError: The period is not positive, or is longer than a day.
     """
     ledger = _read_ledger(store, queue, [select_resolution(period)], with_failures=True)
+    for report in filter(None, ledger.reports):
+        ledger.add(report)
     counters, [timeline] = ledger.counters, ledger.timelines
     if counters.created_ms is None:
         return UsageRecord(counters.figures, [])
@@ -100,7 +119,7 @@ def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageReco
 def _read_ledger(
     store: Store, queue: str, resolutions: Sequence[Resolution], *, with_failures: bool
 ) -> _Ledger:
-    """Read a ledger with some of its timelines, and add the list's reports and optionally the latest failures."""
+    """Read a ledger with some of its timelines, the list's reports, and optionally the latest failures."""
     ledger_key, reports_key, failures_key = store.keys.usage(queue)
     names: list[str | int] = ["version", "counters", *(each.interval for each in resolutions)]
     # A fold or a report between the first three reads would make a counter jump and go back. The last two reads detect
@@ -124,14 +143,11 @@ def _read_ledger(
         _decode(ledger_key, partial(Timeline.decode, resolution), encoded) or Timeline(resolution)
         for resolution, encoded in zip(resolutions, encoded_timelines, strict=True)
     ]
-    reports = [_decode(reports_key, _parse_entry, entry) for entry in entries or ()]
+    reports: Iterator[UsageByTenant | None]
+    reports = (_decode(reports_key, _parse_entry, entry) for entry in entries or ())
     if with_failures and scanned:
-        reports.append(_decode(failures_key, _parse_failures, scanned[1]))
-    for report in filter(None, reports):
-        counters.add(report)
-        for timeline in timelines:
-            timeline.add(report)
-    return _Ledger(version, counters, timelines, length or 0)
+        reports = chain(reports, [_decode(failures_key, _parse_failures, scanned[1])])
+    return _Ledger(version, counters, timelines, reports, length or 0)
 
 
 def _check_reply(reply: Reply) -> Reply:
