@@ -3,6 +3,7 @@ resources:
   - redis.yaml # To use an existing Redis, remove this line and set its URL below.
   - worker.yaml
   - singletons.yaml
+  - dashboard.yaml
   # - scale.yaml # needs KEDA and Prometheus
 
 images:

@@ -31,7 +31,8 @@ def load_yaml(name: str) -> list[Any]:
 
 def get_containers() -> dict[str, Any]:
     """Return the container specs of the Kubernetes manifests, by name."""
-    files = [load_yaml(f"kubernetes/{name}.yaml")[0] for name in ("worker", "singletons", "redis")]
+    names = "worker", "singletons", "dashboard", "redis"
+    files = [load_yaml(f"kubernetes/{name}.yaml")[0] for name in names]
     found = [file["spec"]["template"]["spec"] for file in files]
     return {container["name"]: container for pod in found for container in pod["containers"]}
 

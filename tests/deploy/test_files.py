@@ -55,8 +55,9 @@ def test_the_dashboard_has_no_default_password():
 
 
 def test_the_history_of_the_dashboard_is_on_a_volume_that_outlasts_a_deploy():
-    deployment, claim = load_yaml("kubernetes/singletons.yaml")
+    deployment, claim = load_yaml("kubernetes/dashboard.yaml")
     pod, web = deployment["spec"]["template"]["spec"], get_containers()["web"]
+    assert pod["containers"] == [web]  # Beat must not wait for the volume.
     [mount], [volume] = web["volumeMounts"], pod["volumes"]
     folder = web["args"][web["args"].index("--history") + 1].rpartition("/")[0]
     assert (mount["mountPath"], mount["name"]) == (folder, volume["name"])

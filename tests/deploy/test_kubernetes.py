@@ -99,7 +99,10 @@ def test_deploy_update_and_roll_back(run, start, command, tmp_path):
 
     def wait_for_image(name: str) -> None:
         wait_until(
-            lambda: [one["image"] for one in get_containers("worker,singletons")] == [name] * 5,
+            lambda: (
+                [one["image"] for one in get_containers("worker,singletons,dashboard")]
+                == [name] * 5
+            ),
             name,
         )
 
