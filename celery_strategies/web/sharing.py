@@ -18,7 +18,7 @@ from celery_strategies.admin.snapshot import Latency, Tenant
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
 from celery_strategies.web.charts import Charts, Line, build_chart, load_charts
 from celery_strategies.web.context import get_dashboard
-from celery_strategies.web.history import FINEST, Subject
+from celery_strategies.web.history import FINEST, PERIODS, Subject
 from celery_strategies.web.usage_history import Interval, add_up_queues
 
 #: The chart names this many tenants.
@@ -30,6 +30,10 @@ MAX_LISTED = 6
 #: Workers report their usage a second or two late, so an interval that has just begun would be drawn too low. Until it
 #: is this long, the chart extends the previous step instead.
 MIN_STEP_SECONDS = 15
+#: The overview names this many tenants for their peaks in this period, if its own range is shorter.
+MAX_PEAKS, PEAK_PERIOD = 3, "2 h"
+#: A peak is the mean of an interval of this many seconds, which is what Redis keeps for that period.
+PEAK_SECONDS = 600
 #: The chart has these lines after those of its tenants.
 COMMON_LINES = (
     Line("others", "others", "area", []),
@@ -80,6 +84,15 @@ class Step(NamedTuple):
     total: float
     #: The part of each tenant that is known by name. None stands for the jobs without a tenant.
     tenants: dict[str | None, float]
+
+
+class Peak(NamedTuple):
+    """The interval in which a tenant has used the most slot time, in all its queues."""
+
+    slot_seconds: float
+    end: int
+    tenant: str
+    mean_slots: float
 
 
 class Sharing:
@@ -151,6 +164,26 @@ class Sharing:
         chosen += nlargest(MAX_LISTED, rows, key=_get_worst_wait)
         distinct = list({row.name: row for row in chosen}.values())
         return sorted(distinct[:MAX_LISTED], key=lambda row: row.sort_key)
+
+    def get_earlier_peaks(self) -> list[Peak]:
+        """Return the tenants with the highest peaks before the range, highest first.
+
+        A total would not do: a tenant that has held all slots for ten minutes has used less than many steady ones.
+        """
+        start, end = self.snapshot.now_ms // 1000 - PERIODS[PEAK_PERIOD].seconds, self.range.start
+        if start >= end:
+            return []
+        intervals = self._dashboard.usage.get_intervals(
+            start - start % PEAK_SECONDS, end + -end % PEAK_SECONDS, PEAK_SECONDS
+        )
+        peaks = [
+            Peak(slots * (step.end - step.start), step.end, name, slots)
+            for step in map(_build_step, intervals)
+            for name, slots in step.tenants.items()
+            if name and slots
+        ]
+        highest = {peak.tenant: peak for peak in sorted(peaks)}
+        return nlargest(MAX_PEAKS, highest.values())
 
     def _add_up(self, rows: list[TenantRow]) -> TenantRow:
         """Return the total of one tenant's queues, of which the heaviest is first."""

@@ -154,6 +154,16 @@ def test_a_dashboard_that_starts_an_hour_late_ranks_the_tenants_by_slot_time(
     assert client.read_rows("tenants?period=10 min") == []
 
 
+def test_the_first_overview_names_a_tenant_that_stopped_an_hour_before(report, build_client):
+    steady = {f"steady{number}": 0.5 for number in range(9)}  # Each has used more in total.
+    report(600, {"heavy": 3, **steady})
+    for _ in range(6):
+        report(600, steady)
+    client = build_client()
+    assert re.search(r"Earlier peaks: heavy 3.0 slots, 60 min ago · steady", client.read())
+    assert "Earlier peaks" not in client.read("?period=2 h")  # The table covers that time.
+
+
 def test_last_night_is_answered_after_redis_has_forgotten_it(report, clock, build_client):
     evening = clock.time()
     report(3600, {"evening": 4})
