@@ -5,7 +5,7 @@ A queue that has no free slot is *contended*. A tenant crowds out others there i
 - It holds a quarter or more of the slots that serve the queue. Its jobs in other queues count too, if they run on the
   same workers. Whether it has a backlog does not matter.
 - That is more than its weighted share among those that hold or wait for these slots, rounded up. Of several such
-  tenants, only the one that holds most is named.
+  tenants, only the one that holds most is named. No weight entitles it to all of several slots while no job starts.
 - Another tenant has waited ``MIN_WAIT_SECONDS`` for a slot, and holds at most half as many for its weight.
 - It is not a matter of a moment: see :func:`_is_lasting`.
 
@@ -165,16 +165,22 @@ def _is_only_percentage(options: dict[str, str]) -> bool:
 def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
     """Return the tenant that crowds out those who wait in one queue, if any."""
     jobs = _get_contended_jobs(snapshot, queue)
-    waiters = list(_find_waiters(queue, snapshot.now_ms)) if jobs else []
+    if not jobs:
+        return None
+    ages = sorted((snapshot.now_ms - job.started_at_ms) / 1000 for job in jobs)
+    waiters = list(_find_waiters(queue, snapshot.now_ms, ages))
     held = Counter(_Party.of(job.tenant, job.queue) for job in jobs)
     owners = [(job.tenant, job.queue) for job in jobs] + [each[:2] for each in waiters]
     weights = {_Party.of(*owner): _get_weight(snapshot, *owner) for owner in owners}
     total_weight = sum(weights.values())
+    # At weights of 10:1, the share of eight slots would be all of them, even if the other tenant waits for hours.
+    max_share = max(1, len(jobs) - 1) if ages[0] >= MIN_WAIT_SECONDS else len(jobs)
     over_share = [
         (count, party.tenant)
         for party, count in held.items()
         # Rounding first keeps 3.0000000000000004 from becoming 4.
-        if party.tenant and count > math.ceil(round(len(jobs) * weights[party] / total_weight, 6))
+        if party.tenant
+        and count > min(max_share, math.ceil(round(len(jobs) * weights[party] / total_weight, 6)))
     ]
     count, name = max(over_share, default=(0, ""))
     if not count or count < MIN_FRACTION * len(jobs):
@@ -209,17 +215,36 @@ def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
     ]
 
 
-def _find_waiters(queue: Queue, now_ms: int) -> Iterator[Waiter]:
-    """Yield who has a job that lacks only a slot."""
-    if queue.has_tenants:
-        waits = [(name, each.slot_wait, each.limit) for name, each in queue.tenants.items()]
-    else:
-        waits = [(None, queue.latency, queue.limit)]
-    for name, wait, limit in waits:
-        if wait and wait.seconds:
-            # Until its rate allowed a start, the job was not waiting for a slot.
-            allowed_ms = now_ms - max(limit.available_at_ms, queue.limit.available_at_ms)
-            yield Waiter(name, queue.name, min(wait.seconds, allowed_ms / 1000))
+def _find_waiters(queue: Queue, now_ms: int, ages: list[float]) -> Iterator[Waiter]:
+    """Yield who has a job that lacks only a slot. *ages* are those of the jobs in the slots, youngest first."""
+    # Until its rate allowed a start, a job was not waiting for a slot.
+    since_rate = (now_ms - queue.limit.available_at_ms) / 1000
+    if not queue.has_tenants:
+        if queue.latency and queue.latency.seconds:
+            yield Waiter(None, queue.name, min(queue.latency.seconds, since_rate))
+        return
+    for name, tenant in queue.tenants.items():
+        if tenant.slot_wait and (seconds := tenant.slot_wait.seconds):
+            if _may_have_filled_its_limit(tenant, min(seconds, queue.usage.seconds)):
+                seconds = min(seconds, _get_time_below_limit(tenant, ages))
+            since_own_rate = (now_ms - tenant.limit.available_at_ms) / 1000
+            yield Waiter(name, queue.name, min(seconds, since_rate, since_own_rate))
+
+
+def _may_have_filled_its_limit(tenant: Tenant, seconds: float) -> bool:
+    """Return whether a tenant's recent slot time suffices to fill its concurrency limit for half of *seconds*."""
+    concurrency, usage = tenant.limit.concurrency, tenant.usage
+    return bool(concurrency and usage and 2 * usage.slot_seconds >= concurrency * seconds)
+
+
+def _get_time_below_limit(tenant: Tenant, ages: list[float]) -> float:
+    """Return for how many seconds a tenant has certainly been below its concurrency limit.
+
+    Redis does not record that. But if the tenant is two jobs below its limit, two of its jobs have ended since it was
+    last at the limit, and their slots have started other jobs. So that was before the second youngest job started.
+    """
+    room = (tenant.limit.concurrency or 0) - tenant.running
+    return ages[room - 1] if 0 < room <= len(ages) else math.inf
 
 
 def _get_weight(snapshot: Snapshot, name: str | None, queue: str) -> float:

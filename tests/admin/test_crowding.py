@@ -16,6 +16,9 @@ from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import INDEFINITELY, Partition
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec
+from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.models import Usage, UsageByTenant
+from celery_strategies.broker.usage.storage import send_reports
 from celery_strategies.cli import strategies
 from celery_strategies.settings import LimitRule
 
@@ -200,7 +203,58 @@ def test_only_the_wait_since_a_rate_has_allowed_a_start_counts(fleet, app, store
     fleet.run("bolt", 1)
     fleet.enqueue("bolt", 5)
     assert fleet.find(after=61) == []
-    assert round(fleet.find(after=4)[0].waiters[0].seconds) == 5
+    # The first start has counted as 0.1 s late, which a rate tolerates, so the next was allowed after 59.9 s.
+    assert fleet.find(after=4)[0].waiters[0].seconds == 5.1
+
+
+@pytest.mark.parametrize("has_used_its_limit", [True, False])
+def test_only_the_wait_since_a_tenants_own_job_has_ended_counts(
+    fleet, app, store, has_used_its_limit
+):
+    Control(app, store).set_limit("jobs", "bolt", LimitRule(concurrency=1))
+    fleet.run("acme", 3)
+    fleet.run("bolt" if has_used_its_limit else "dune", 1)
+    fleet.enqueue("coil")
+    fleet.enqueue("bolt")
+    fleet.clock.advance(60)
+    used = {"bolt": Usage(59 if has_used_its_limit else 1)}
+    send_reports(store, "web1", 1, {"jobs": encode_report(UsageByTenant(0, 60_000, used))})
+    assert fleet.worker.fetch(3, ack=fleet.running[3]).tenant == "coil"
+    waits = [[each.waiters[0].seconds for each in fleet.find(after)] for after in (1, 4)]
+    assert waits == ([[], [5]] if has_used_its_limit else [[61], [65]])
+
+
+def test_a_tenant_that_is_far_from_its_limit_is_crowded_out_while_one_slot_turns_over(
+    fleet, app, store
+):
+    Control(app, store).set_limit("jobs", "bolt", LimitRule(concurrency=2))
+    fleet.run("acme", 3)
+    fleet.run("bolt", 1)
+    fleet.enqueue("coil")
+    fleet.enqueue("bolt")
+    fleet.clock.advance(60)
+    send_reports(
+        store, "web1", 1, {"jobs": encode_report(UsageByTenant(0, 0, {"bolt": Usage(60)}))}
+    )
+    assert fleet.worker.fetch(3, ack=fleet.running[3]).tenant == "coil"
+    assert fleet.find(after=1)[0].waiters[0].seconds == 61
+
+
+def test_no_weight_entitles_a_tenant_to_block_every_slot(fleet):
+    fleet.run("acme", 4, weight=10)
+    fleet.enqueue("acme", weight=10)
+    fleet.enqueue("bolt")
+    fleet.clock.advance(5)
+    assert fleet.worker.fetch(3, ack=fleet.running[3]).tenant == "acme"
+    assert fleet.find(after=1) == []  # While slots turn over, bolt gets the turns of its weight.
+    assert [each.tenant for each in fleet.find(after=1)] == ["acme"]
+
+
+def test_a_single_slot_is_never_shared(make_fleet):
+    fleet = make_fleet(1)
+    fleet.run("acme", 1)
+    fleet.enqueue("bolt")
+    assert fleet.find() == []
 
 
 def test_a_tenant_that_fills_the_limit_of_its_queue_is_named(fleet, app, store):
