@@ -9,7 +9,12 @@ from typing import Any, Protocol, cast
 
 from kombu.transport.virtual.base import Message
 
-from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_HEADER, SENT_AT_PROPERTY
+from celery_strategies.broker.constants import (
+    DUE_AT_PROPERTY,
+    REDELIVERED_AT_FIELD,
+    SENT_AT_HEADER,
+    SENT_AT_PROPERTY,
+)
 from celery_strategies.broker.models import (
     Envelope,
     FailureCause,
@@ -118,9 +123,10 @@ class Delivery:
         """Return for how many seconds the job could have started, or None if that is unknown."""
         properties = self.envelope["properties"]
         info: object = self.message.delivery_info
-        if isinstance(info, dict) and info.get("redelivered"):
-            return None  # The time since its publication includes the job's earlier run.
         try:
+            if isinstance(info, dict) and info.get("redelivered"):
+                # The time since its publication includes an earlier run. A stock worker does not record this field.
+                not_before = max(not_before, info[REDELIVERED_AT_FIELD] / 1000)
             sent_at = properties.get(SENT_AT_PROPERTY) or self.envelope["headers"][SENT_AT_HEADER]
             due_at = max(float(sent_at), float(properties.get(DUE_AT_PROPERTY, 0)), not_before)
         except (KeyError, TypeError, ValueError, OverflowError):

@@ -57,3 +57,13 @@ def test_a_limit_is_released_once_when_two_workers_recover_its_holder(fleet: Fle
     assert second.start(CRM) is None
     first.ack()
     assert [second.start(CRM), first.start(CRM)] == ["a2", None]
+
+
+def test_crashes_add_up_although_each_redelivery_records_its_time(fleet: Fleet, clock):
+    fleet.publish("a*1")
+    for _ in range(3):
+        clock.advance(1)
+        slot = fleet.slot()
+        assert slot.fetch() == "a1"
+        fleet.store.requeue(slot.pop_tag(), RequeueReason.CRASHED, 3)
+    assert fleet.fetch() == "."

@@ -6,6 +6,7 @@ import os
 from unittest.mock import Mock
 
 import pytest
+from celery.exceptions import Reject
 
 from celery_strategies import Backoff, debounce, limit
 from celery_strategies.admin import collect_snapshot, collect_usage_history, connect
@@ -128,6 +129,14 @@ def test_the_wait_is_unknown_without_a_valid_time(make_worker, send, redis, read
     assert (usage.starts, usage.p50_wait, usage.mean_wait) == (1, None, None)
 
 
+def test_the_wait_is_unknown_after_a_stock_worker_has_returned_the_job(worker, send, redis, read):
+    send("a", tenant="acme")
+    flagged = '"delivery_info": {"redelivered": true, '
+    redis.client.lpush("jobs", redis.client.rpop("jobs").replace('"delivery_info": {', flagged))
+    worker.drain()
+    assert (read().usage.total.starts, read().usage.total.mean_wait) == (1, None)
+
+
 def test_a_dead_workers_usage_stays_and_its_lost_job_fails_for_its_tenant(
     worker, make_worker, send, clock, read
 ):
@@ -143,9 +152,25 @@ def test_a_dead_workers_usage_stays_and_its_lost_job_fails_for_its_tenant(
     counters = read().usage_counters.tenants
     assert get_figures(counters["early"]) == (5, 1, 1, 0)
     assert get_figures(counters["late"]) == (5, 2, 0, 0)
-    assert (
-        counters["late"].wait_buckets.total() == 1
-    )  # The second wait would include the first run.
+    assert counters["late"].wait_buckets.total() == 2
+
+
+def test_a_redelivered_job_waits_from_its_latest_return_to_the_queue(app, worker, clock, read):
+    attempts = []
+
+    @app.task(name="refuse", shared=False, acks_late=True)
+    def refuse():
+        attempts.append(None)
+        clock.advance(100)
+        if len(attempts) < 3:
+            raise Reject(requeue=True)
+
+    refuse.delay()
+    for wait in (1, 2, 4):
+        clock.advance(wait)
+        worker.step()
+    worker.drain()
+    assert get_figures(read().usage_counters.total) == (300, 3, 0, 1 + 2 + 4)
 
 
 @pytest.mark.parametrize("keep_failed", [True, False])

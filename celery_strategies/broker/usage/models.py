@@ -41,7 +41,8 @@ class Usage:
         starts: Attempts that have started. A job that is only scheduled, throttled or discarded has not started.
         failures: Attempts after which the job was not retried, and jobs that no worker could run.
         wait_total: The sum of the known waiting times, in seconds. A job waits from its publication until it starts.
-            If it has an ETA, a countdown or a debounce, it waits only from the end of that delay.
+            If it has an ETA, a countdown or a debounce, it waits only from the end of that delay. A redelivered job
+            waits from its return to the queue.
         wait_buckets: The number of starts by the index of their waiting time in ``WAIT_BOUNDS``. A start is missing
             if its message does not say when it was published.
     """

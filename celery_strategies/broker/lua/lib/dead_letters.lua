@@ -142,9 +142,9 @@ function dead_letters.add(reservation, message, failure)
   end
 end
 
--- Return the key that counts how many processes have died while running a message, named by a hash of its bytes.
+-- Return the key that counts how many processes have died while running a message, named by its digest.
 local function crashes_key(message)
-  return keys.crashes(redis.sha1hex(message))
+  return keys.crashes(messages.get_digest(message))
 end
 
 -- Count that a process died while running a message, and return the new count, which expires after a day.

@@ -81,24 +81,38 @@ local function find_after_last(message, text)
   end
 end
 
--- Return the message with Kombu's `redelivered` flag set, and otherwise unchanged. A message without `delivery_info` is
--- returned as it is.
-function messages.mark_redelivered(message)
+-- Split a message after the opening brace of its `delivery_info`, and drop the time that mark_redelivered() has put
+-- there. The second result is nil for a message without `delivery_info`.
+local function split_at_delivery_info(message)
   local position = find_after_last(message, '"delivery_info":')
   local start = position and message:match('^%s*{()', position)
   if not start then
     return message
   end
-  local rest = message:sub(start)
-  local flag = rest:match('^[^}]*"redelivered":%s*(%a+)')
-  if flag == 'true' then
+  local after_time = message:match('^"' .. constants.REDELIVERED_AT_FIELD .. '":%s*%d+,%s*()', start)
+  return message:sub(1, start - 1), message:sub(after_time or start)
+end
+
+-- Return the message with Kombu's `redelivered` flag set, and with the time from which it waits again. It is otherwise
+-- unchanged. A message without `delivery_info` is returned as it is.
+function messages.mark_redelivered(message)
+  local front, rest = split_at_delivery_info(message)
+  if not rest then
     return message
-  elseif flag then
-    rest = rest:gsub('"redelivered":%s*%a+', '"redelivered": true', 1)
-  else
-    rest = '"redelivered": true' .. (rest:find('^%s*}') and '' or ', ') .. rest
   end
-  return message:sub(1, start - 1) .. rest
+  local flag = rest:match('^[^}]*"redelivered":%s*(%a+)')
+  if not flag then
+    rest = '"redelivered": true' .. (rest:find('^%s*}') and '' or ', ') .. rest
+  elseif flag ~= 'true' then
+    rest = rest:gsub('"redelivered":%s*%a+', '"redelivered": true', 1)
+  end
+  return front .. '"' .. constants.REDELIVERED_AT_FIELD .. '": ' .. require('clock').now_ms .. ', ' .. rest
+end
+
+-- Return a hash of a redelivered message that is the same for each of its redeliveries.
+function messages.get_digest(message)
+  local front, rest = split_at_delivery_info(message)
+  return redis.sha1hex(front .. (rest or ''))
 end
 
 return messages
