@@ -282,6 +282,7 @@ def test_malformed_messages_break_no_page(client, redis, fail_next):
         ("tenants?to=2020-01-01T00:00", 400, "to needs from"),
         ("tenant?queue=gone&name=acme", 404, "There is no queue gone"),
         ("simulator?alerts=1000000", 400, "at most 12 jobs"),
+        ("simulator?slots=0", 400, "slots must be from 1 to 64"),
     ],
 )
 def test_a_wrong_url_is_explained(client, path, status, message):
@@ -294,6 +295,11 @@ def test_the_simulator_explains_each_fetch(client, strategy):
     expected = " .*".join(f"{fetch.queue}: {fetch.reason}" for fetch in fetches)
     text = client.read(f"simulator?strategy={strategy}&alerts=1&reports=3&exports=2")
     assert re.search(expected, text)
+
+
+def test_the_simulator_compares_the_waits_of_tenants(client):
+    # The first heavy jobs end after 60 s. The light tenant then gets one slot of the two.
+    assert "light 50 min 68.0 s 68.0 s" in client.read("simulator?slots=2&run_time=60")
 
 
 def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worker):

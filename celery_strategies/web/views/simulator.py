@@ -1,16 +1,19 @@
-"""The strategy simulator, which needs no Redis."""
+"""The simulator of strategies and of fair share, which needs no Redis."""
 
 from __future__ import annotations
 
 from flask import Blueprint, Response, request
 
 from celery_strategies.admin import simulate_strategy
+from celery_strategies.admin.replay import LoggedJob, compare_disciplines
 from celery_strategies.strategies import FUNCTIONS, STRATEGIES
 from celery_strategies.web.parameters import get_integer
 from celery_strategies.web.rendering import render
 
 DEFAULT_BACKLOG = {"alerts": 2, "reports": 6, "exports": 4}
 MAX_JOBS_PER_QUEUE = 12
+#: The number of jobs of each simulated tenant, and the most slots that they can share.
+HEAVY_JOBS, LIGHT_JOBS, MAX_SLOTS = 100, 20, 64
 DESCRIPTIONS = {name: function.__doc__ for name, function in FUNCTIONS.items()}
 
 blueprint = Blueprint("simulator", __name__)
@@ -18,18 +21,27 @@ blueprint = Blueprint("simulator", __name__)
 
 @blueprint.get("/simulator")
 def simulate() -> Response:
-    """Show the order in which each strategy drains three queues, and the reasons of one ``strategy``."""
+    """Show how each strategy drains three queues, the reasons of one ``strategy``, and how tenants wait."""
     backlog = {name: get_integer(name, default) for name, default in DEFAULT_BACKLOG.items()}
     if max(backlog.values()) > MAX_JOBS_PER_QUEUE:
         raise ValueError(f"a simulated queue has at most {MAX_JOBS_PER_QUEUE} jobs")
     strategy = request.args.get("strategy") or STRATEGIES[0]
     if strategy not in STRATEGIES:
         raise ValueError(f"strategy must be one of {', '.join(STRATEGIES)}")
+    slots, run_time = get_integer("slots", 4), get_integer("run_time", 60)
+    if not 1 <= slots <= MAX_SLOTS:
+        raise ValueError(f"slots must be from 1 to {MAX_SLOTS}")
+    heavy, light = LoggedJob(0, "heavy", run_time), LoggedJob(1, "light", 1)
+    rows = compare_disciplines([heavy] * HEAVY_JOBS + [light] * LIGHT_JOBS, slots)
     return render(
         "simulator.html",
         backlog=backlog,
         max_jobs=MAX_JOBS_PER_QUEUE,
         strategy=strategy,
+        slots=slots,
+        max_slots=MAX_SLOTS,
+        run_time=run_time,
+        tenants={row.name: row for row in rows if row.name in (heavy.tenant, light.tenant)},
         descriptions=DESCRIPTIONS,
         fetches={name: list(simulate_strategy(name, backlog)) for name in STRATEGIES},
     )
