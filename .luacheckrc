@@ -1,6 +1,6 @@
 -- Redis embeds Lua 5.1 and forbids scripts to create globals.
 std = 'lua51'
 -- broker/scripts.py replaces the fields of `constants`, `models` and `kombu_names` with their values.
--- lib/prelude.lua defines `require_lazily`.
-read_globals = { 'redis', 'cjson', 'KEYS', 'ARGV', 'constants', 'models', 'kombu_names', 'require_lazily' }
+-- lib/prelude.lua defines `is_loaded` and `require_lazily`.
+read_globals = { 'redis', 'cjson', 'KEYS', 'ARGV', 'constants', 'models', 'kombu_names', 'is_loaded', 'require_lazily' }
 max_line_length = 120

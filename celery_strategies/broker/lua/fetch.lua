@@ -7,7 +7,7 @@
 --   INVALID if lib/strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
--- `dequeue`, `limits`, `locks`, `settlement` and `unique` are required only where needed, because loading them takes
+-- `dequeue`, `fair_share`, `limits`, `settlement` and others are required only where needed, because loading them takes
 -- as long as a whole fetch from a plain queue.
 local clock = require('clock')
 local commands = require('commands')
@@ -47,6 +47,19 @@ local function build_reply(reservation, message)
   return { reservation.tag, reservation.queue, message, fencing_token, subqueue, sequence_id, paused_tasks }
 end
 
+-- Return whether ending a job takes more than deleting its message and lowering its tenant's load.
+local function needs_settlement(reservation)
+  if reservation.fencing_token or reservation.share_by_time or reservation.has_header_limits then
+    return true
+  elseif not reservation.limits then
+    return false
+  end
+  local ids, limit_id = require('ids'), reservation.limits[1]
+  return #reservation.limits > 1
+    or limit_id ~= ids.tenant_limit(reservation.queue, (ids.parse_subqueue(reservation.subqueue)))
+    or call('EXISTS', keys.blocked_queues(limit_id)) == 1
+end
+
 local previous = commands.decode(held, worker_key)
 if previous and previous.tag ~= acked_tag then
   call('HSET', worker_key, call_field, call_number)
@@ -58,13 +71,15 @@ end
 if previous and previous.unique then
   require('unique').finish(previous)
 end
-local uses_limits = previous and (previous.limits or previous.fencing_token or previous.share_by_time)
-if uses_limits then
+if previous and needs_settlement(previous) then
   require('settlement').release(previous, true)
   require('limits').unblock_changed()
 else
   -- Even with nothing to ack: if these keys cannot be written, the call must fail before a message leaves its queue.
   reservations.delete_message(acked_tag)
+  if previous and previous.limits then
+    require('fair_share').end_job(previous)
+  end
 end
 if previous then
   require('stats').record(previous.queue, stats_entry, previous.subqueue)
@@ -112,13 +127,12 @@ local function is_known_empty(position)
 end
 
 -- Pop the next job of the queue at a position, highest priority first. Returns the message and a partial reservation,
--- or nil if no job of the queue may run. Sets `uses_limits` if the queue has options.
+-- or nil if no job of the queue may run.
 local function pop_queue(position)
   local queue, digits = queue_names[position], priorities[position]
   if is_standing_by(queue) or is_known_empty(position) then
     return nil
   elseif encoded_options[position] then
-    uses_limits = true
     local lists = { unpack(KEYS, first_key[position], first_key[position + 1] - 1) }
     local options = commands.decode(encoded_options[position], keys.queues) -- A heartbeat rewrites invalid options.
     if not options then
@@ -158,7 +172,10 @@ local function reserve_next()
         message = require('unique').on_reserved(reservation, message)
       end
       reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
-      call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number, 'round_robin', position)
+      call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number)
+      if position ~= tonumber(last_position) then
+        call('HSET', worker_key, 'round_robin', position)
+      end
       if reservation.fencing_token then
         require('locks').acquire(worker_id, reservation)
       end
@@ -175,7 +192,9 @@ end
 if is_standby_poll then
   call('HSET', worker_key, 'next_poll', clock.now_ms + standby.poll_interval_ms)
 end
-if uses_limits then
+if is_loaded('limits') then
   require('limits').finish()
+elseif is_loaded('fair_share') then
+  require('fair_share').wake_workers()
 end
 return reply

@@ -178,14 +178,16 @@ function fair_share.has_eligible(queue, priority)
   return get_first(queue, priority) ~= nil
 end
 
--- Return whether a tenant is eligible in any priority of a queue.
-function fair_share.has_any_eligible(queue)
-  for priority in (call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS):gmatch('%d') do
-    if get_first(queue, priority) then
-      return true
+-- Wake the workers of each of the `activated_queues` that still has an eligible tenant.
+function fair_share.wake_workers()
+  for queue in pairs(fair_share.activated_queues) do
+    for priority in (call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS):gmatch('%d') do
+      if get_first(queue, priority) then
+        require('queues').wake_workers(queue)
+        break
+      end
     end
   end
-  return false
 end
 
 -- Return a share as a turn, which also has the tenant's `finish_time` and the `count` of its running jobs.
@@ -308,6 +310,13 @@ function fair_share.update_load(queue, tenant, priority)
   local share = get_share(queue, priority or '0', tenant)
   reposition(share, 0)
   reposition_elsewhere(share)
+end
+
+-- Stop counting a reserved job as running for its tenant.
+function fair_share.end_job(reservation)
+  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  running.remove(ids.tenant_limit(queue, tenant), tenant, reservation.tag)
+  fair_share.update_load(queue, tenant, reservation.priority)
 end
 
 -- Add `delta` to the virtual finish time of a tenant. A blocked tenant stays blocked, and an unlisted one unlisted.

@@ -154,9 +154,10 @@ end
 -- the limit as changed: finish() unblocks the waiters.
 function limits.release(limit_id, reservation, refund)
   local tenant = ids.parse_subqueue(reservation.subqueue)
-  running.remove(limit_id, tenant, reservation.tag)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
-    fair_share.update_load(reservation.queue, tenant, reservation.priority)
+    fair_share.end_job(reservation)
+  else
+    running.remove(limit_id, tenant, reservation.tag)
   end
   local state = refund and limits.get_state(limit_id)
   if state and state.interval_ms > 0 and state.next_start > 0 then -- A job may count without having been charged.
@@ -208,11 +209,7 @@ end
 -- script has not fetched itself. Every script that changes limits or subqueues calls this last.
 function limits.finish()
   limits.unblock_changed()
-  for queue in pairs(fair_share.activated_queues) do
-    if fair_share.has_any_eligible(queue) then
-      queues.wake_workers(queue)
-    end
-  end
+  fair_share.wake_workers()
 end
 
 return limits

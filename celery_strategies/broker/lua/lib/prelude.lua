@@ -1,6 +1,6 @@
 -- scripts.py puts this file before every script, followed by load_module(), which contains the modules that the script
 -- needs. ARGV[1] of every script is Kombu's global_keyprefix.
--- luacheck: ignore key_root load_module require require_lazily
+-- luacheck: ignore is_loaded key_root load_module require require_lazily
 
 -- Redis checks maxmemory only at a script's first write, and always allows DEL, so workers can drain a full server. On
 -- a replica, this line fails before the script has changed anything.
@@ -21,11 +21,20 @@ local function require(name)
   return module
 end
 
+-- Return whether a module has run in this call.
+local function is_loaded(name)
+  return loaded[name] ~= nil
+end
+
+local stand_ins = {}
+
 -- Return a stand-in for a module that most calls do not use. Its file runs when a field is first read.
 local function require_lazily(name)
-  return setmetatable({}, {
-    __index = function(_, field)
-      return require(name)[field]
-    end,
-  })
+  stand_ins[name] = stand_ins[name]
+    or setmetatable({}, {
+      __index = function(_, field)
+        return require(name)[field]
+      end,
+    })
+  return stand_ins[name]
 end

@@ -7,7 +7,7 @@ local commands = require('commands')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
-local limits = require('limits')
+local limits = require_lazily('limits')
 local queues = require('queues')
 local wait_lists = require_lazily('wait_lists')
 
@@ -112,7 +112,7 @@ function subqueues.pop(queue, priority, subqueue)
   local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
   local due_message = call('RPOP', due)
   local message = due_message or call('RPOP', scanned) or call('RPOP', jobs)
-  subqueues.adjust_size(queue, message and '-1' or 0)
+  subqueues.adjust_size(queue, message and '-1' or 0) -- Redis takes a string much faster than a number.
   return message, due_message and true or nil
 end
 
