@@ -6,6 +6,7 @@ import math
 
 import click
 from celery.utils.nodenames import default_nodename, host_format
+from click.core import ParameterSource
 
 from celery_strategies.admin import (
     connect,
@@ -117,6 +118,11 @@ def simulate(
     replayed as one FIFO queue, as on stock Celery, and with fair share.
     """
     if slots is None:
+        if (
+            click.get_current_context().get_parameter_source("max_rows")
+            is not ParameterSource.DEFAULT
+        ):
+            raise click.UsageError("-n applies only to a file, which needs --slots")
         _print_fetches(context, backlog, strategy, ranks)
     elif len(backlog) > 1 or strategy or ranks:
         raise click.UsageError("--slots takes one file, and neither --strategy nor --rank")

@@ -84,3 +84,10 @@ def test_the_command_compares_the_waits_of_light_and_heavy_tenants(command, tmp_
     assert lines[0] == "Time until a job starts (p50 / p95), on 2 slots:"
     assert "(1 light tenant) 3 0.5 % 5 min / 5 min 51.0 s / 52.0 s 51.0 s / 52.0 s" in lines
     assert [line.split()[0] for line in lines[-2:]] == ["hog", "light"]
+
+
+@pytest.mark.parametrize(
+    "arguments", ["alerts=2 -n 1", "a.csv b.csv --slots 1", "a.csv --slots 1 --strategy max_len"]
+)
+def test_an_option_of_the_other_kind_of_simulation_is_refused(command, arguments):
+    assert "--slots" in command(f"simulate {arguments}", exit_code=2)
