@@ -96,7 +96,10 @@ class RedisConnection:
         """
         reply = self.pipeline(command)[0]
         if isinstance(reply, ResponseError):
-            raise reply
+            try:
+                raise reply
+            finally:
+                del reply  # A reference cycle would keep the callers' frames, and so a large message, in memory.
         return reply
 
     def pipeline(self, *commands: Command) -> list[Reply]:
@@ -151,7 +154,7 @@ class RedisConnection:
                 try:
                     replies.append(self._read_reply(raw))
                 except ResponseError as error:
-                    replies.append(error)
+                    replies.append(error.with_traceback(None))  # It would form a reference cycle.
                 self._pending_replies -= 1
         except Exception as error:
             raise self._close_after(error) from error

@@ -82,7 +82,7 @@ def test_a_settled_delivery_cannot_end_the_next_job_of_its_slot(app, redis, make
     assert (type(second.outcome), redis.client.llen("jobs")) == (Requeued, 1)
 
 
-def test_a_finished_job_is_freed_without_the_garbage_collector(app, make_worker):
+def test_a_finished_job_is_freed_without_the_garbage_collector(app, make_worker, redis):
     references = []
 
     @app.task(name="remember", shared=False)
@@ -91,6 +91,7 @@ def test_a_finished_job_is_freed_without_the_garbage_collector(app, make_worker)
 
     remember.delay()
     worker = make_worker()
+    redis.client.script_flush()  # The error for an unknown script must not keep the job alive either.
     gc.disable()
     try:
         worker.step()
