@@ -54,8 +54,8 @@ MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 #: second) at weight 1 takes ``TURN_UNITS * TIE_RANGE``. Every weight up to 16 divides ``TURN_UNITS``, so equal shares
 #: tie exactly, and the remainder modulo ``TIE_RANGE`` breaks the tie.
 TURN_UNITS, TIE_RANGE = 720720, 4096
-#: How many of the least loaded tenants a fetch compares. This only affects which of several tenants that are within
-#: their share goes first.
+#: How many of the least loaded tenants a fetch compares. No tenant is passed over wrongly because of this bound,
+#: but one with a higher load misses its turns, and so its part of the slots that do not divide evenly.
 MAX_CANDIDATES = 16
 #: A tenant that was passed over makes up at most this many turns for each running job. With fewer, jobs of varying
 #: length would distort the weights.

@@ -215,6 +215,22 @@ def test_a_tenant_that_is_passed_over_holds_up_nobody_who_waits_for_the_same_lim
     assert fleet.store.promote_scheduled(["jobs"]) is None
 
 
+def test_a_tenant_keeps_its_turn_while_it_is_throttled_but_saves_up_none(fleet: Fleet):
+    limit, slot = TaskLimit("crm", LimitRule(9)), fleet.slot()
+    fleet.store.override_limit(LimitId.for_task("crm"), LimitRule(0))
+    fleet.publish("a*5")
+    assert slot.start(limit) is None
+    fleet.publish("b*20 c*20")
+    fleet.classify()
+    fleet.store.override_limit(LimitId.for_task("crm"), None)
+    assert fetch_tenants(slot, 3) == "bca"
+    fleet.store.override_limit(LimitId.for_task("crm"), LimitRule(0))
+    assert fetch_tenants(slot, 10) == "bc" * 5
+    fleet.store.override_limit(LimitId.for_task("crm"), None)
+    assert fetch_tenants(slot, 10) == "a" + "abc" * 3
+    assert not fleet.client.hexists(KEYS.state("jobs"), "turn:0:a")
+
+
 def count_starts(
     slots: list[Slot], start: Callable[[Slot], str | None], count: int
 ) -> Counter[str]:
@@ -242,18 +258,22 @@ def test_weights_of_3_1_1_hold_within_3_percent(fleet: Fleet, slot_count: int, s
     assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
 
 
-@pytest.mark.parametrize("concurrency", [4, 7, 16])
-def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(fleet: Fleet, concurrency: int):
+@pytest.mark.parametrize(
+    ("slot_count", "concurrency"), [(4, 4), (4, 50), (7, 7), (16, 16), (5, 4), (8, 7), (17, 16)]
+)
+def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(
+    fleet: Fleet, slot_count: int, concurrency: int
+):
     limit = TaskLimit("crm", LimitRule(concurrency))
     fleet.publish("a*400:3 b*150 c*150")
     fleet.store.override_limit(LimitId.for_task("crm"), LimitRule(0))
     assert fleet.slot().start(limit) is None
     fleet.store.override_limit(LimitId.for_task("crm"), None)
-    slots = [fleet.slot() for _ in range(concurrency)]
+    slots = [fleet.slot() for _ in range(min(slot_count, concurrency))]
     spare = fleet.slot()
 
     def start(slot: Slot) -> str | None:
-        if all(each.held for each in slots):
+        if slot_count > concurrency and all(each.held for each in slots):
             assert spare.start(limit) is None
         return slot.start(limit)
 

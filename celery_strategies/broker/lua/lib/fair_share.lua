@@ -40,6 +40,12 @@ local function weight_field(priority, tenant)
   return 'weight:' .. priority .. ':' .. tenant
 end
 
+-- Return the field of the queue's state hash for a tenant whose jobs all wait for task limits. It holds the tenant's
+-- finish time, and how far that was behind the virtual time when the wait began.
+local function turn_field(priority, tenant)
+  return 'turn:' .. priority .. ':' .. tenant
+end
+
 -- Return what the queue's state hash says about a tenant in a priority, as a share:
 --   queue, priority, tenant
 --   weight        an operator's override, else the header, else 1. A string, as Redis has it.
@@ -162,11 +168,6 @@ function fair_share.record_weight(queue, priority, tenant, weight, if_absent)
   end
 end
 
--- Delete a tenant's recorded weight header. The caller must check that the tenant has no more jobs in the priority.
-function fair_share.forget_weight(queue, priority, tenant)
-  call('HDEL', keys.state(queue), weight_field(priority, tenant))
-end
-
 -- Return the first tenant of a priority's index and its score, or nil if no tenant is eligible.
 local function get_first(queue, priority)
   local tenant, score = unpack(call('ZRANGE', keys.subqueues(queue, priority), '0', '0', 'WITHSCORES'))
@@ -252,14 +253,21 @@ end
 -- Make a tenant eligible, one stride after the current virtual time: the tenant neither waits for another's backlog
 -- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
 -- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
-function fair_share.activate(queue, priority, tenant)
+-- With `resume`, a tenant that remove() has set aside keeps its turn, but has saved up no more while it waited.
+function fair_share.activate(queue, priority, tenant, resume)
   local share = get_share(queue, priority, tenant)
   if share.entry then -- The index was deleted from outside.
     delete_entry(queue, priority, tenant)
     share.entry = false
   end
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(queue, priority)), TIE_RANGE - 1)
-  place(share, math.max(share.virtual_time - TIE_RANGE, 0) + compute_stride(share) + tie_breaker, count_running(share))
+  local finish_time = math.max(share.virtual_time - TIE_RANGE, 0) + compute_stride(share) + tie_breaker
+  local turn = resume and call('HGET', keys.state(queue), turn_field(priority, tenant)) or ''
+  local kept_time, lag = turn:match('^(%-?%d+) (%d+)$')
+  if kept_time then
+    finish_time = math.min(finish_time, math.max(kept_time, share.virtual_time - lag))
+  end
+  place(share, finish_time, count_running(share))
   fair_share.activated_queues[queue] = true
 end
 
@@ -270,8 +278,17 @@ function fair_share.block(queue, priority, subqueue)
   return call('ZADD', keys.subqueues(queue, priority), fair_share.BLOCKED, subqueue) == 1
 end
 
--- Remove a tenant's main subqueue from the index.
-function fair_share.remove(queue, priority, tenant)
+-- Remove a tenant's main subqueue from the index. If the tenant `has_throttled` jobs, keep its weight and its turn.
+-- Otherwise each of those jobs would wait for a whole stride twice: on the limit's wait list, and again here.
+function fair_share.remove(queue, priority, tenant, has_throttled)
+  if has_throttled then
+    local share = get_share(queue, priority, tenant)
+    local finish_time = get_finish_time(share)
+    local turn = finish_time and ('%.0f %.0f'):format(finish_time, math.max(0, share.virtual_time - finish_time))
+    call('HSET', keys.state(queue), turn_field(priority, tenant), turn or '')
+  else
+    call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant))
+  end
   delete_entry(queue, priority, tenant)
   call('ZREM', keys.subqueues(queue, priority), tenant)
 end

@@ -117,13 +117,10 @@ function subqueues.pop(queue, priority, subqueue)
 end
 
 -- Remove a tenant from the index if it has neither jobs in its main subqueue nor an unblocked throttled subqueue. If it
--- has no throttled jobs in the priority either, also forget its weight header.
+-- has no throttled jobs in the priority either, also forget its weight header and its turn.
 function subqueues.remove_tenant_if_idle(queue, priority, tenant)
   if call('EXISTS', keys.unblocked(queue, priority, tenant), subqueues.get_lists(queue, priority, tenant)) == 0 then
-    fair_share.remove(queue, priority, tenant)
-    if not subqueues.has_throttled(queue, tostring(priority), tenant) then
-      fair_share.forget_weight(queue, priority, tenant)
-    end
+    fair_share.remove(queue, priority, tenant, subqueues.has_throttled(queue, tostring(priority), tenant))
   end
 end
 

@@ -185,7 +185,7 @@ function wait_lists.unblock_tenant(queue, priority, tenant)
     wait_lists.remove(ids.tenant_limit(queue, tenant), queue, priority, tenant)
   end
   if not score or score == fair_share.BLOCKED then
-    fair_share.activate(queue, priority, tenant)
+    fair_share.activate(queue, priority, tenant, not score)
   end
   fair_share.activated_queues[queue] = true
 end
