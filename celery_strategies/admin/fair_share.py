@@ -15,6 +15,7 @@ from celery_strategies.broker.constants import (
     CATCH_UP_TURNS,
     LOAD_TOLERANCE,
     MAX_CANDIDATES,
+    MAX_IDLE_CANDIDATES,
     RUN_TIME_SMOOTHING,
     TIE_RANGE,
     TURN_UNITS,
@@ -47,6 +48,15 @@ class _TenantState(Generic[Job]):
     running: int = 0
     finish_time: int = 0
     jobs: deque[Job] = field(default_factory=deque)
+
+
+def _select_among(candidates: list[_TenantState[Job]]) -> _TenantState[Job]:
+    """Return the first candidate with the lowest finish time among those that no other passes over."""
+    neediest = min(candidates, key=lambda each: (each.running + 1) / each.weight)
+    return min(
+        (each for each in candidates if not is_passed_over(each, neediest)),
+        key=lambda each: each.finish_time,
+    )
 
 
 class Start(NamedTuple):
@@ -137,11 +147,11 @@ class FairQueue(Generic[Job]):
                 each.name,
             ),
         )
-        neediest = min(candidates, key=lambda each: (each.running + 1) / each.weight)
-        return min(
-            (each for each in candidates if not is_passed_over(each, neediest)),
-            key=lambda each: each.finish_time,
-        )
+        tenant = _select_among(candidates)
+        if tenant.running and len(self._idle) > 1:
+            later = heapq.nsmallest(MAX_IDLE_CANDIDATES, self._idle)[1:]
+            tenant = _select_among(candidates + [self._tenants[name] for _, name in later])
+        return tenant
 
     def _get_stride(self, tenant: _TenantState[Job], run_time: float | None = None) -> int:
         """Return the virtual time of one job. When sharing by time, *run_time* defaults to the tenant's mean."""

@@ -57,6 +57,8 @@ TURN_UNITS, TIE_RANGE = 720720, 4096
 #: How many of the least loaded tenants a fetch compares. No tenant is passed over wrongly because of this bound,
 #: but one with a higher load misses its turns, and so its part of the slots that do not divide evenly.
 MAX_CANDIDATES = 16
+#: How many tenants without a running job are compared, in the order of their turns, with one that has running jobs.
+MAX_IDLE_CANDIDATES = 64
 #: A tenant that was passed over makes up at most this many turns for each running job. With fewer, jobs of varying
 #: length would distort the weights.
 CATCH_UP_TURNS = 4

@@ -209,9 +209,7 @@ class Simulation:
             tenant: (count + 1) / min(self.seen_weights[job.queue, tenant])
             for tenant, count in counts.items()
         }
-        # Of the tenants without a running job, only the one whose turn is next is compared.
-        idle = [levels.pop(tenant) for tenant, count in counts.items() if not count]
-        level = min([*levels.values(), max(idle, default=math.inf)])
+        level = min(levels.values(), default=math.inf)
         assert load < level, f"{job} was fetched at a load of {load}, beside {counts}"
 
     def start(self, worker: Worker, slot: int) -> bool:

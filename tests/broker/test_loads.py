@@ -47,6 +47,19 @@ def test_a_tenant_of_a_tiny_weight_does_not_change_how_the_others_share(fleet: F
     assert fetch_tenants(fleet.slots["hog1"], 7) == "aaaaaah"
 
 
+@pytest.mark.parametrize("source", ["header", "override"])
+@pytest.mark.parametrize("count", [1, 40])
+def test_the_turn_of_a_light_tenant_lets_no_heavy_one_exceed_its_share(fleet: Fleet, count, source):
+    fleet.publish("hog*20:10")
+    assert fleet.fetch(4) == "hog1 hog2 hog3 hog4"
+    fleet.publish(" ".join(f"free{number}-*9" for number in range(count)))
+    if source == "override":
+        fleet.store.set_weight("jobs", "a", 10)
+    fleet.publish("a*40:10" if source == "header" else "a*40")
+    fleet.classify()
+    assert set(fetch_tenants(fleet.slots["hog1"], 40)) == {"a", "f"}
+
+
 def test_a_late_tenant_gets_every_free_slot_until_it_has_its_share(fleet: Fleet):
     fleet.publish("a*20")
     assert fleet.fetch(3) == "a1 a2 a3"
@@ -184,6 +197,15 @@ def test_short_jobs_keep_the_place_in_a_task_limit_that_a_long_job_has_left(flee
     fleet.publish("a*2 b*2")
     assert slots[3].start(limit) is None
     assert [slots[0].start(limit) for _ in range(5)] == ["a1", "b1", "a2", "b2", "hog4"]
+
+
+def test_a_light_waiter_lets_no_heavy_one_exceed_its_share_of_a_task_limit(fleet: Fleet):
+    limit, slots = TaskLimit("crm", LimitRule(3)), [fleet.slot() for _ in range(4)]
+    fleet.publish("hog*9:10")
+    assert [slot.start(limit) for slot in slots] == ["hog1", "hog2", "hog3", None]
+    fleet.publish("free*9 a*30:10")
+    assert slots[3].start(limit) is None
+    assert {(slots[0].start(limit) or ".")[0] for _ in range(30)} == {"a", "f"}
 
 
 def test_running_jobs_without_a_task_limit_do_not_count_on_its_wait_list(fleet: Fleet):

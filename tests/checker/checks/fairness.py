@@ -131,7 +131,7 @@ def check_loads(history: History) -> Iterator[Violation]:
                 each.job.tenant == tenant and _get_fetch_time(each) < time < each.end
                 for each in peers
             )
-            # Of the tenants without a running job, only the one whose turn is next is compared. Its weight may be 1.
+            # Of the tenants without a running job, only the first are compared. Their weight may be 1.
             own = _count_reserved(history, job, rival)
             level = max(1, (own + 1) / WEIGHTS.get(job.tenant or "", 1))
             if running / WEIGHTS.get(tenant or "", 1) >= level:

@@ -218,6 +218,19 @@ local function select_entry(entries, level)
   return best, best_time
 end
 
+-- Return the lowest load that one of the first eligible tenants without a running job would have with one job.
+local function get_idle_level(queue, priority)
+  local index, fields, level = keys.subqueues(queue, priority), {}, math.huge
+  for i, tenant in ipairs(call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'LIMIT', '0', constants.MAX_IDLE_CANDIDATES)) do
+    fields[2 * i - 1], fields[2 * i] = 'weight_override:' .. tenant, weight_field(priority, tenant)
+  end
+  local weights = call('HMGET', keys.state(queue), unpack(fields))
+  for i = 1, #weights, 2 do
+    level = math.min(level, 1 / (tonumber(weights[i]) or tonumber(weights[i + 1]) or 1))
+  end
+  return level
+end
+
 -- Return the turn of the tenant that goes next in a priority (see build_turn), or nil if no tenant is eligible.
 function fair_share.peek(queue, priority)
   local first, score = get_first(queue, priority)
@@ -225,11 +238,16 @@ function fair_share.peek(queue, priority)
     return first and build_turn(queue, priority, first, score, 0)
   end
   local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
-  local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '1')
+  local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '2')
   local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
   local level = idle and 1 / idle.weight or math.huge
   local entries = call('ZRANGEBYSCORE', loads, '0', '(' .. level, 'LIMIT', '0', constants.MAX_CANDIDATES)
   local entry, finish_time = select_entry(entries, level)
+  if found[3] and finish_time < idle.finish_time then
+    -- The entry outweighs the first tenant without a running job, but maybe not a later one. This does not happen at
+    -- equal weights.
+    entry, finish_time = select_entry(entries, get_idle_level(queue, priority))
+  end
   if idle and idle.finish_time <= finish_time then
     return idle
   elseif not entry then

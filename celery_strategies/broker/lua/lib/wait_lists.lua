@@ -129,9 +129,10 @@ function wait_lists.forget_position(queue, priority, subqueue)
 end
 
 -- Return the first member of a limit's wait list whose tenant is not passed over, given its running jobs of the limit.
--- The search ends at the first tenant that has none, and at the end of the highest priority.
+-- The search ends when that tenant has none, and at the end of the highest priority.
 local function select_by_load(limit_id, queue)
   local waiters, loads, level = call('ZRANGE', keys.wait_list(queue, limit_id), '0', MAX_COMPARED - 1), {}, math.huge
+  local best = 1
   for i, waiter in ipairs(waiters) do
     local priority, subqueue = ids.parse_waiter(waiter)
     if #waiters == 1 or priority ~= ids.parse_waiter(waiters[1]) then
@@ -140,16 +141,14 @@ local function select_by_load(limit_id, queue)
     local tenant = ids.parse_subqueue(subqueue)
     local count, weight = running.count_tenant(limit_id, tenant), fair_share.get_weight(queue, priority, tenant)
     loads[i], level = count / weight, math.min(level, (count + 1) / weight)
-    if count == 0 then
+    while best < i and fair_share.is_passed_over(loads[best], level) do
+      best = best + 1
+    end
+    if loads[best] == 0 then
       break
     end
   end
-  for i, load in ipairs(loads) do
-    if not fair_share.is_passed_over(load, level) then
-      return waiters[i]
-    end
-  end
-  return waiters[1]
+  return waiters[best]
 end
 
 -- Take the next subqueue off a limit's wait list, and make its tenant eligible: the first, or with `by_load` the first
