@@ -59,14 +59,14 @@ local function block(queue, priority, subqueue, limit_id)
   end
 end
 
--- Pop a subqueue's next message and charge its tenant's turn. With a `tag`, the job counts as running for its tenant.
+-- Pop a subqueue's next message and charge its tenant's turn. If it `is_counted`, the job adds to the tenant's load.
 -- Returns the message (false if the lists were deleted from outside) and a partial reservation. A throttled subqueue
 -- then rejoins its wait list, or is removed if it is empty.
-local function pop_and_charge(turn, subqueue, tag)
+local function pop_and_charge(turn, subqueue, tag, is_counted)
   local queue, priority = turn.queue, turn.priority
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local message, due = subqueues.pop(queue, priority, subqueue)
-  local stride = fair_share.charge(turn, message and tag)
+  local stride = fair_share.charge(turn, message and is_counted and tag)
   if throttled_by then
     wait_lists.advance_time(queue, priority, subqueue)
     if subqueues.get_length(queue, priority, subqueue) == 0 then
@@ -76,7 +76,7 @@ local function pop_and_charge(turn, subqueue, tag)
       wait_lists.join(queue, priority, subqueue)
     end
   end
-  local held = tag and { ids.tenant_limit(queue, tenant) }
+  local held = is_counted and { ids.tenant_limit(queue, tenant) } or nil
   return message, { subqueue = subqueue, due = due, stride = stride, weight = turn.header, limits = held }
 end
 
@@ -87,7 +87,7 @@ local function acquire_limits(reservation, states)
     if state.has_rule then
       limits.acquire(limit_id, reservation, state)
       reservation.limits = reservation.limits or {}
-      if reservation.limits[1] ~= limit_id then -- A tenant's limit is there already, with or without a rule.
+      if ids.parse_limit(limit_id) ~= 'tenant' then -- pop_and_charge() has added that, with or without a rule.
         table.insert(reservation.limits, limit_id)
       end
     end
@@ -117,7 +117,7 @@ local function serve_tenant(turn, options, tag)
   else
     -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
     local is_counted = options.tenant_header or (states[ids.tenant_limit(queue, tenant)] or {}).has_rule
-    local message, reservation = pop_and_charge(turn, subqueue, is_counted and tag or nil)
+    local message, reservation = pop_and_charge(turn, subqueue, tag, is_counted)
     if message then
       reservation.share_by_time, reservation.has_header_limits = options.share_by_time, options.has_header_limits
       return message, reservation, states

@@ -40,13 +40,18 @@ local function weight_field(priority, tenant)
   return 'weight:' .. priority .. ':' .. tenant
 end
 
+-- Return the field of the queue's state hash that holds a copy of a tenant's entry in `loads`.
+local function entry_field(priority, tenant)
+  return 'load:' .. priority .. ':' .. tenant
+end
+
 -- Return the field of the queue's state hash for a tenant whose jobs all wait for task limits. It holds the tenant's
 -- finish time, and how far that was behind the virtual time when the wait began.
 local function turn_field(priority, tenant)
   return 'turn:' .. priority .. ':' .. tenant
 end
 
--- Return what the queue's state hash says about a tenant in a priority, as a share:
+-- Return what the queue's state hash says about a tenant in a priority, as the tenant's state:
 --   queue, priority, tenant
 --   weight        an operator's override, else the header, else 1. A string, as Redis has it.
 --   header        the weight header as a number, or nil
@@ -54,9 +59,9 @@ end
 --   virtual_time  the priority's
 --   priorities    the digits of the priorities in which the queue has had tenants
 --   share_by_time
-local function get_share(queue, priority, tenant)
+local function get_state(queue, priority, tenant)
   priority = '' .. priority
-  local field, header_field = 'load:' .. priority .. ':' .. tenant, weight_field(priority, tenant)
+  local field, header_field = entry_field(priority, tenant), weight_field(priority, tenant)
   local override_field, time_field = 'weight_override:' .. tenant, 'time:' .. priority
   local stored =
     call('HMGET', keys.state(queue), field, header_field, override_field, time_field, 'priorities', 'share_by_time')
@@ -75,63 +80,67 @@ local function get_share(queue, priority, tenant)
   }
 end
 
--- Return the stride of a share. When sharing by time, that is for `run_time_ms`, which defaults to the tenant's mean.
-local function compute_stride(share, run_time_ms)
+-- Return a tenant's stride. When sharing by time, that is for `run_time_ms`, which defaults to the tenant's mean.
+local function compute_stride(state, run_time_ms)
   local size = 1
-  if share.share_by_time then
-    local tenant_mean, queue_mean = unpack(call('HMGET', keys.run_times(share.queue), share.tenant, ids.ALL_TENANTS))
+  if state.share_by_time then
+    local tenant_mean, queue_mean = unpack(call('HMGET', keys.run_times(state.queue), state.tenant, ids.ALL_TENANTS))
     size = (run_time_ms or tonumber(tenant_mean) or tonumber(queue_mean) or 1000) / 1000
   end
-  return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / share.weight + 0.5))
+  return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / state.weight + 0.5))
 end
 
--- Return the number of jobs that the tenant of a share is running in its queue.
-local function count_running(share)
-  return running.count(ids.tenant_limit(share.queue, share.tenant))
+-- Return the number of jobs that a tenant is running in its queue.
+local function count_running(state)
+  return running.count(ids.tenant_limit(state.queue, state.tenant))
 end
 
--- Return the finish time of a share, or nil if its tenant is blocked or not listed. A lost one is the virtual time.
-local function get_finish_time(share)
-  if share.entry then
-    return tonumber(share.entry:match('^%S+'))
+-- Return a tenant's finish time, or nil if it is blocked or not listed.
+local function get_finish_time(state)
+  if state.entry then
+    return tonumber(state.entry:match('^%S+'))
   end
-  local score = fair_share.get_score(share.queue, share.priority, share.tenant)
-  return score == BUSY and share.virtual_time or score ~= fair_share.BLOCKED and tonumber(score) or nil
+  local score = fair_share.get_score(state.queue, state.priority, state.tenant)
+  if score == BUSY then
+    return state.virtual_time -- The state hash was deleted from outside.
+  elseif score and score ~= fair_share.BLOCKED then
+    return tonumber(score)
+  end
 end
 
 -- List a tenant as eligible, with a finish time and `count` running jobs.
-local function place(share, finish_time, count)
-  local queue, priority, tenant = share.queue, share.priority, share.tenant
+local function place(state, finish_time, count)
+  local queue, priority, tenant = state.queue, state.priority, state.tenant
   local loads = keys.loads(queue, priority)
-  if share.entry then
-    call('ZREM', loads, share.entry)
+  if state.entry then
+    call('ZREM', loads, state.entry)
   end
   if count > 0 then
-    local entry = ENTRY_FORMAT:format(finish_time, count, share.weight, tenant)
-    call('ZADD', loads, count / share.weight, entry)
-    call('HSET', keys.state(queue), share.field, entry)
-  elseif share.entry then
-    call('HDEL', keys.state(queue), share.field)
+    local entry = ENTRY_FORMAT:format(finish_time, count, state.weight, tenant)
+    call('ZADD', loads, count / state.weight, entry)
+    call('HSET', keys.state(queue), state.field, entry)
+  elseif state.entry then
+    call('HDEL', keys.state(queue), state.field)
   end
-  if count == 0 or not share.entry then
+  if count == 0 or not state.entry then
     call('ZADD', keys.subqueues(queue, priority), count > 0 and BUSY or finish_time, tenant)
-    if not share.priorities:find(priority, 1, true) then
-      call('HSET', keys.state(queue), 'priorities', share.priorities .. priority)
+    if not state.priorities:find(priority, 1, true) then
+      call('HSET', keys.state(queue), 'priorities', state.priorities .. priority)
     end
   end
 end
 
 -- Add `delta` to the finish time of a tenant that is eligible, and update its load. Does nothing for any other.
-local function reposition(share, delta)
-  local finish_time = get_finish_time(share)
+local function reposition(state, delta)
+  local finish_time = get_finish_time(state)
   if finish_time then
-    place(share, finish_time + delta, count_running(share))
+    place(state, finish_time + delta, count_running(state))
   end
 end
 
 -- Delete a subqueue's entry in `loads`, if it has one.
 local function delete_entry(queue, priority, subqueue)
-  local field = 'load:' .. priority .. ':' .. subqueue
+  local field = entry_field(priority, subqueue)
   local entry = call('HGET', keys.state(queue), field)
   if entry then
     call('ZREM', keys.loads(queue, priority), entry)
@@ -141,7 +150,7 @@ end
 
 -- Return a tenant's weight, as a number.
 function fair_share.get_weight(queue, priority, tenant)
-  return tonumber(get_share(queue, priority, tenant).weight)
+  return tonumber(get_state(queue, priority, tenant).weight)
 end
 
 -- Return whether a tenant with a load is passed over. `level` is the lowest load that any other tenant would have with
@@ -152,18 +161,18 @@ end
 
 -- Return a tenant's stride, which is for `run_time_ms` when sharing by time.
 function fair_share.get_stride(queue, priority, tenant, run_time_ms)
-  return compute_stride(get_share(queue, priority, tenant), run_time_ms)
+  return compute_stride(get_state(queue, priority, tenant), run_time_ms)
 end
 
 -- Remember the weight header of a tenant's message, and move the tenant's next turn to where that weight puts it. With
 -- `if_absent`, keep a weight from a newer message. Does nothing if `weight` is nil.
 function fair_share.record_weight(queue, priority, tenant, weight, if_absent)
-  local share = weight and get_share(queue, priority, tenant)
-  if share and share.header ~= weight and not (if_absent and share.header) then
+  local state = weight and get_state(queue, priority, tenant)
+  if state and state.header ~= weight and not (if_absent and state.header) then
     call('HSET', keys.state(queue), weight_field(priority, tenant), weight)
-    if get_finish_time(share) then
-      local updated = get_share(queue, priority, tenant)
-      reposition(updated, compute_stride(updated) - compute_stride(share))
+    if get_finish_time(state) then
+      local updated = get_state(queue, priority, tenant)
+      reposition(updated, compute_stride(updated) - compute_stride(state))
     end
   end
 end
@@ -191,9 +200,9 @@ function fair_share.wake_workers()
   end
 end
 
--- Return a share as a turn, which also has the tenant's `finish_time` and the `count` of its running jobs.
+-- Return a tenant's state as a turn, which also has its `finish_time` and the `count` of its running jobs.
 local function build_turn(queue, priority, tenant, finish_time, count)
-  local turn = get_share(queue, priority, tenant)
+  local turn = get_state(queue, priority, tenant)
   turn.finish_time, turn.count = tonumber(finish_time), tonumber(count)
   return turn
 end
@@ -205,14 +214,14 @@ local function select_entry(entries, level)
   for i = 1, #entries do
     -- An entry with the same running jobs and weight as the one before has a later finish time, and is not parsed.
     if not previous or entries[i]:find(previous, FINISH_TIME_DIGITS + 1, true) ~= FINISH_TIME_DIGITS + 1 then
-      local finish_time, share, count, weight = entries[i]:match('^(%S+)( (%d+) (%S+) )')
+      local finish_time, suffix, count, weight = entries[i]:match('^(%S+)( (%d+) (%S+) )')
       if fair_share.is_passed_over(count / weight, level) then
         break
       elseif tonumber(finish_time) < best_time then
         best, best_time = entries[i], tonumber(finish_time)
       end
       -- This does not disqualify an earlier entry, whose load is no higher than this one's.
-      level, previous = math.min(level, (count + 1) / weight), share
+      level, previous = math.min(level, (count + 1) / weight), suffix
     end
   end
   return best, best_time
@@ -273,19 +282,19 @@ end
 -- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
 -- With `resume`, a tenant that remove() has set aside keeps its turn, but has saved up no more while it waited.
 function fair_share.activate(queue, priority, tenant, resume)
-  local share = get_share(queue, priority, tenant)
-  if share.entry then -- The index was deleted from outside.
+  local state = get_state(queue, priority, tenant)
+  if state.entry then -- The index was deleted from outside.
     delete_entry(queue, priority, tenant)
-    share.entry = false
+    state.entry = false
   end
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(queue, priority)), TIE_RANGE - 1)
-  local finish_time = math.max(share.virtual_time - TIE_RANGE, 0) + compute_stride(share) + tie_breaker
+  local finish_time = math.max(state.virtual_time - TIE_RANGE, 0) + compute_stride(state) + tie_breaker
   local turn = resume and call('HGET', keys.state(queue), turn_field(priority, tenant)) or ''
   local kept_time, lag = turn:match('^(%-?%d+) (%d+)$')
   if kept_time then
-    finish_time = math.min(finish_time, math.max(kept_time, share.virtual_time - lag))
+    finish_time = math.min(finish_time, math.max(kept_time, state.virtual_time - lag))
   end
-  place(share, finish_time, count_running(share))
+  place(state, finish_time, count_running(state))
   fair_share.activated_queues[queue] = true
 end
 
@@ -300,9 +309,9 @@ end
 -- Otherwise each of those jobs would wait for a whole stride twice: on the limit's wait list, and again here.
 function fair_share.remove(queue, priority, tenant, has_throttled)
   if has_throttled then
-    local share = get_share(queue, priority, tenant)
-    local finish_time = get_finish_time(share)
-    local turn = finish_time and ('%.0f %.0f'):format(finish_time, math.max(0, share.virtual_time - finish_time))
+    local state = get_state(queue, priority, tenant)
+    local finish_time = get_finish_time(state)
+    local turn = finish_time and ('%.0f %.0f'):format(finish_time, math.max(0, state.virtual_time - finish_time))
     call('HSET', keys.state(queue), turn_field(priority, tenant), turn or '')
   else
     call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant))
@@ -311,12 +320,12 @@ function fair_share.remove(queue, priority, tenant, has_throttled)
   call('ZREM', keys.subqueues(queue, priority), tenant)
 end
 
--- Update the load of a share's tenant in the other priorities of its queue.
-local function reposition_elsewhere(share)
-  for i = 1, #share.priorities do
-    local priority = share.priorities:sub(i, i)
-    if priority ~= share.priority then
-      reposition(get_share(share.queue, priority, share.tenant), 0)
+-- Update a tenant's load in the other priorities of its queue.
+local function reposition_elsewhere(state)
+  for i = 1, #state.priorities do
+    local priority = state.priorities:sub(i, i)
+    if priority ~= state.priority then
+      reposition(get_state(state.queue, priority, state.tenant), 0)
     end
   end
 end
@@ -342,9 +351,9 @@ end
 -- Update a tenant's load in all priorities, after the number of its running jobs has changed. `priority` is that of the
 -- job, if known.
 function fair_share.update_load(queue, tenant, priority)
-  local share = get_share(queue, priority or '0', tenant)
-  reposition(share, 0)
-  reposition_elsewhere(share)
+  local state = get_state(queue, priority or '0', tenant)
+  reposition(state, 0)
+  reposition_elsewhere(state)
 end
 
 -- Stop counting a reserved job as running for its tenant.
@@ -356,7 +365,7 @@ end
 
 -- Add `delta` to the virtual finish time of a tenant. A blocked tenant stays blocked, and an unlisted one unlisted.
 function fair_share.adjust(queue, priority, tenant, delta)
-  reposition(get_share(queue, priority, tenant), delta)
+  reposition(get_state(queue, priority, tenant), delta)
 end
 
 -- Charge a tenant the difference between a finished job's run time and the estimate that the fetch charged. Also update
