@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -273,7 +274,8 @@ class _Explainer:
         for limit in self.limits:
             if limit.is_full:
                 jobs = self._describe_jobs(limit.running_jobs)
-                yield f"{limit.name} is at its concurrency limit of {format_concurrency(limit)}: {jobs}"
+                owners = _describe_tenants(limit.running_jobs) if limit.id.scope == "queue" else ""
+                yield f"{limit.name} is at its concurrency limit of {format_concurrency(limit)}{owners}: {jobs}"
             elif limit.backoff_until_ms:
                 delay = format_duration((limit.backoff_until_ms - self.snapshot.now_ms) / 1000)
                 yield f"{limit.name} is suspended for {delay}, because a job has raised Backoff"
@@ -307,10 +309,11 @@ class _Explainer:
             yield f"behind {format_count(ahead)}" + (f" of {own.tenant}" if own.tenant else "")
 
     def check_slots(self) -> Iterator[str]:
-        """Report that no consumer has a free slot."""
+        """Report that no consumer has a free slot, and the tenants that hold the slots."""
         consumers = self.queue.consumers
         if consumers and all(len(worker.running_jobs) >= worker.slots for worker in consumers):
-            yield f"all slots of {_format_names([worker.name for worker in consumers])} are busy"
+            owners = _describe_tenants([job for worker in consumers for job in worker.running_jobs])
+            yield f"all slots of {_format_names([worker.name for worker in consumers])} are busy{owners}"
 
     def _get_tenant(self) -> str | None:
         """Return the tenant under which the job is classified, or will be."""
@@ -371,6 +374,14 @@ def _is_preferred(worker: Worker, queue: Queue, other: Queue) -> bool:
     pair = sorted((queue, other), key=lambda each: worker.queues.index(each.name))
     lengths = {each.name: each.counts.backlog for each in pair}
     return all(order_queues(worker.strategy, lengths, name)[0] == queue.name for name in lengths)
+
+
+def _describe_tenants(jobs: Sequence[RunningJob]) -> str:
+    """Return a phrase such as `` with jobs of acme (3), bolt (1)``, or an empty string if no job has a tenant."""
+    if not any(job.tenant for job in jobs):
+        return ""
+    counts = Counter(sorted(format_tenant(job.tenant) for job in jobs)).most_common()
+    return f" with jobs of {_format_names([f'{name} ({count:,})' for name, count in counts])}"
 
 
 def _format_names(names: Sequence[str], total: int | None = None) -> str:

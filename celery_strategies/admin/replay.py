@@ -82,8 +82,9 @@ def _parse_row(row: Mapping[str, str | None], location: str) -> LoggedJob:
         except ValueError:
             number = math.nan
         if not low <= number <= high:
+            kind = "a number of seconds" if name.endswith("_s") else "a number"
             raise StrategiesError(
-                f"{location}: {name} is {text!r}, but must be a number from {low:g} to {high:g}"
+                f"{location}: {name} is {text!r}, but must be {kind} from {low:g} to {high:g}"
             )
         return number
 

@@ -77,7 +77,10 @@ def _describe_target(
 
 def _convert_concurrency(text: str) -> int | str:
     """Return a number as an integer. A percentage is validated with the rest of the rule."""
-    return text if "%" in text else int(click.INT(text))
+    try:
+        return text if "%" in text else int(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is neither an integer nor a percentage such as 75%") from None
 
 
 task_option = click.option(
@@ -178,7 +181,7 @@ def weight(context: CLIContext, queue: str, tenant: str, weight: float | None, r
 @click.option("--name", metavar="NAME", help="Override a task limit. `limits` lists the names.")
 @click.option(
     "--to",
-    metavar="N",
+    metavar="N|N%",
     type=_convert_concurrency,
     help="Maximum number of concurrent jobs, or a share of the slots such as 75%.",
 )

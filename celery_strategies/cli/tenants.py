@@ -7,8 +7,10 @@ from dataclasses import fields
 import click
 
 from celery_strategies.admin import Usage, UsageByTenant, collect_snapshot, connect
+from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
+    format_command,
     format_concurrency,
     format_count,
     format_duration,
@@ -25,6 +27,7 @@ from celery_strategies.cli.options import (
     CLIContext,
     Duration,
     format_example,
+    get_app_option,
     json_option,
     max_rows_option,
 )
@@ -58,10 +61,17 @@ def tenants(
         return
     if not queues:
         click.echo("No tenants: start a worker with the setting strategies_fair_share.")
-    for queue in queues:
+    for index, queue in enumerate(queues):
+        if index:
+            click.echo()
         _print_jobs(queue, max_rows)
         if not queue.usage.total.is_empty:
             _print_usage(queue.name, queue.usage, max_rows)
+    for crowding in find_crowding(snapshot):
+        if queue_name in (None, crowding.queue, *(waiter.queue for waiter in crowding.waiters)):
+            click.echo()
+            print_line(crowding.message)
+            print_line(f"  -> {format_command(crowding.hint, get_app_option())}")
 
 
 def _describe_tenants(queue: Queue) -> list[dict[str, object]]:
@@ -151,4 +161,5 @@ def _print_jobs(queue: Queue, max_rows: int) -> None:
         "limit",
         "",
     )
-    print_table(headers, rows, max_rows)
+    if rows:
+        print_table(headers, rows, max_rows)

@@ -154,6 +154,19 @@ def test_a_tenant_within_its_share_waits_for_earlier_turns(reasons, publish, sto
     assert "fair share" not in reasons(jobs["whale"][1])
 
 
+def test_the_tenants_that_hold_the_slots_are_named(reasons, publish, store, fake_worker, command):
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
+    for tenant in ("minnow", None, "whale", "whale"):
+        publish("a", tenant)
+    web1 = fake_worker(slots=4)
+    assert all(web1.fetch(slot) for slot in range(4))
+    command("limit jobs --to 4")
+    found = reasons(publish("b", "minnow"))
+    holders = "with jobs of whale (2), (no tenant) (1), minnow (1)"
+    assert found["slots"] == f"all slots of web1 are busy {holders}"
+    assert found["limits"].startswith(f"jobs is at its concurrency limit of 4 {holders}: work ")
+
+
 def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_worker):
     store.set_queue_options(
         "jobs", QueueOptions(tenant_header="fair_key", tenant_limits={"acme": LimitRule(1)})

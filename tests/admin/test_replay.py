@@ -72,7 +72,10 @@ def test_a_log_may_be_compressed_unsorted_and_have_weights_and_other_columns(tmp
         (None, "cannot read"),
         ("time,tenant\n", "lacks submit_s, run_s"),
         (HEADER, "has no jobs"),
-        (HEADER + "1,a,1\n2,a,-1\n", "line 3: run_s is '-1', but must be a number from 0"),
+        (
+            HEADER + "1,a,1\n2,a,-1\n",
+            "line 3: run_s is '-1', but must be a number of seconds from 0",
+        ),
         (HEADER + "noon,a,1\n", "line 2: submit_s is 'noon'"),
         (HEADER + "1,a\n", "line 2: run_s is ''"),
         ("submit_s,tenant,run_s,weight\n1,a,1,0\n", "weight is '0'"),

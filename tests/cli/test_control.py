@@ -131,7 +131,7 @@ def test_an_unknown_name_is_rejected(app, command, line, output):
         ("pause jobs ''", "must not be empty"),
         ("weight jobs acme 0", "To stop a tenant, use `pause`"),
         ("weight jobs acme", "specify either a weight or --reset"),
-        ("limit jobs acme --to many", "'many' is not a valid integer"),
+        ("limit jobs acme --to many", "'many' is neither an integer nor a percentage such as 75%"),
         ("limit jobs acme", "specify either a limit (--to, --rate) or --reset"),
         ("limit --to 5", "specify either a queue or a task limit with --name"),
     ],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 
-from celery_strategies.broker.models import QueueOptions, TaskLimit
+from celery_strategies.broker.models import QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.settings import LimitRule
 
 
@@ -60,6 +60,28 @@ def test_the_table_is_truncated_to_max_rows(command, send, store, fake_worker):
     )
     fake_worker().fetch()
     assert command("tenants -n 2").splitlines()[-1] == "and 3 more: -n 5 prints all"
+
+
+def test_a_tenant_that_crowds_out_others_is_named_with_the_remedy(
+    app, command, send, store, fake_worker, clock
+):
+    app.conf.imports = ["celery_strategies"]  # Records when a job is published.
+    for queue in ("jobs", "mail"):
+        store.set_queue_options(queue, QueueOptions(tenant_header="fair_key"))
+    send("a b c d", tenant="whale")
+    web1 = fake_worker(slots=4)
+    assert all(web1.fetch(slot) for slot in range(4))
+    send("e", tenant="minnow")
+    store.classify("test", QueueSpec("jobs"))
+    clock.advance(5)
+    assert command("tenants").splitlines()[-5:] == [
+        "",
+        "mail: 0 tenants",
+        "",
+        "whale holds 4 of 4 slots in jobs, while minnow has waited 5.0 s",
+        "  -> celery strategies limit jobs whale --to 75%",
+    ]
+    assert command("tenants mail") == "mail: 0 tenants\n"
 
 
 def test_a_hint_is_printed_without_fair_share(command):

@@ -302,6 +302,12 @@ def test_the_simulator_compares_the_waits_of_tenants(client):
     assert "light 50 min 68.0 s 68.0 s" in client.read("simulator?slots=2&run_time=60")
 
 
+def test_each_form_of_the_simulator_keeps_the_values_of_the_other(client):
+    page = client.get("simulator?slots=2&alerts=7").text
+    for name, value in (("slots", 2), ("alerts", 7)):
+        assert f'type="hidden" name="{name}" value="{value}"' in page
+
+
 def test_unique_jobs_backoffs_and_costs_are_shown(app, client, store, fake_worker):
     @app.task(name="sync", shared=False)
     @unique(until="end")

@@ -51,6 +51,24 @@ def test_the_first_overview_names_the_heavy_tenant_and_the_remedy(crowd, client)
     assert 'value="50%"' in client.get(html.unescape(url)).text
 
 
+def test_the_pages_of_tenants_say_who_is_crowding_now(crowd, client):
+    assert [row.split()[:2] for row in client.read_rows("tenants")] == [
+        ["acme", "crowding"],
+        ["bolt", "jobs"],
+    ]
+    text = client.read("tenant?queue=jobs&name=acme")
+    assert "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s" in text
+    assert "celery strategies limit jobs acme --to 50%" in text
+    assert "acme holds" not in client.read("tenant?queue=jobs&name=bolt")
+
+
+def test_no_limit_offers_to_resume_one_queue_during_a_pause_in_all(crowd, client, command):
+    command("limit jobs acme --to 2")
+    command("pause --tenant acme")
+    rows = client.read_rows("limits")
+    assert [row.endswith("Resume in all queues") for row in rows] == [True, True]
+
+
 def test_the_tenant_is_named_again_an_hour_after_it_has_stopped(crowd, client, clock, store):
     client.read()
     assert "crowded out" not in client.read("tenants")  # So far, it may be a matter of a moment.

@@ -116,7 +116,9 @@ document.addEventListener("submit", (event) => {
   for (const field of fields) {
     if (form.elements[field[0]].type === "datetime-local") field[1] = `${new Date(field[1]).toISOString().slice(0, 16)}Z`;
   }
-  location.assign(`${form.getAttribute("action") ?? ""}?${new URLSearchParams(fields)}`);
+  const address = new URL(form.getAttribute("action") ?? "", location);
+  address.search = new URLSearchParams(fields);
+  location.assign(address);
 });
 
 for (const input of document.querySelectorAll("input[data-time]")) {

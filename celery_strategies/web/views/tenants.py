@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, abort, request
 
+from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.broker.usage.models import shorten_name
 from celery_strategies.web import columns
 from celery_strategies.web.charts import load_charts
@@ -27,7 +28,8 @@ def list_tenants() -> Response:
     sharing = Sharing(snapshot, DEFAULT_CHART_PERIOD, name)
     rows = sharing.get_rows(request.args.get("search", "").strip())
     table = build_table(rows, columns.USAGE_COLUMNS)
-    return render("tenants.html", table=table, queues=queues, sharing=sharing)
+    crowding = {(each.queue, each.tenant) for each in find_crowding(snapshot)}
+    return render("tenants.html", table=table, queues=queues, sharing=sharing, crowding=crowding)
 
 
 @blueprint.get("/tenant")
@@ -43,6 +45,7 @@ def show_tenant() -> Response:
         queue=snapshot.queues.get(queue_name),
         row=sharing.get_row(queue_name, name, last_active),
         sharing=sharing,
+        crowding=next((each for each in find_crowding(snapshot) if each.tenant == name), None),
         charts=load_charts(
             Subject(queue_name, shorten_name(name)), snapshot.now_ms, DEFAULT_CHART_PERIOD
         ),
