@@ -129,13 +129,9 @@ class StrategiesSender:
         for spec in self._header_specs:
             resolved = resolve_headers(spec, publication, self._settings, is_retry=is_retry)
             add_errback_headers(embed, spec.mark_inherited(resolved))
-            has_name = headers.pop(spec.name_header, None) is not None
-            weight = spec.weight_header
-            if has_name and weight and not isinstance(headers.get(weight, 1), (int, float)):
-                # The raw weight may not be serializable. It has been converted or reported.
-                del headers[weight]
-            if has_name and spec.concurrency_header:
-                # The raw concurrency may be invalid too. A valid one is in `resolved`.
-                headers.pop(spec.concurrency_header, None)
+            if headers.pop(spec.name_header, None) is not None:
+                # The raw values may be invalid, or not serializable. The valid ones are in `resolved`.
+                for raw in filter(None, (spec.weight_header, spec.concurrency_header)):
+                    headers.pop(raw, None)
             headers = {**resolved, **headers}
         options["headers"] = {**headers, SENT_AT_HEADER: round(time.time(), 3)}

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import enum
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
@@ -193,7 +194,7 @@ def resolve_headers(
     if not is_retry:
         omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
         with suppress_unless_strict(settings, omitted):
-            headers = _get_own_headers(spec, publication)
+            headers = _get_own_headers(spec, publication, settings)
     elif spec.name_header in publication.headers:
         headers = spec.select_headers(publication.headers)
     if headers is not None:
@@ -237,7 +238,9 @@ def call_resolver(
         _active_resolvers.reset(token)
 
 
-def _get_own_headers(spec: HeaderSpec, publication: Publication) -> Headers | None:
+def _get_own_headers(
+    spec: HeaderSpec, publication: Publication, settings: Settings
+) -> Headers | None:
     """Return validated headers from the caller or the resolver, or None if neither sets a name."""
     explicit, subject = publication.headers, f"task {publication.task}"
     value: object
@@ -256,41 +259,53 @@ def _get_own_headers(spec: HeaderSpec, publication: Publication) -> Headers | No
     else:
         source = f"{spec.setting} returned"
         value = call_resolver(spec.setting, spec.resolver, publication, subject=subject)
-    try:
-        return _build_headers(spec, value)
-    except ValueError as error:
-        message = f"{source} {truncate_line(repr(value))} for {subject}: a {spec.kind} {error}"
-        raise FairShareError(message) from None
 
-
-def _build_headers(spec: HeaderSpec, value: object) -> Headers | None:
-    """Convert a name, or a tuple like ``Tenant``, to headers; raise ValueError if it is invalid.
-
-    The name None gives None (inherit from the parent job), and ``NO_TENANT`` gives an empty dict.
-    """
-    name, weight, concurrency = value, None, None
-    if spec.weight_header and isinstance(value, (tuple, list)):
-        if len(value) not in (2, 3):
-            raise ValueError("must be a name, a (name, weight) pair or a Tenant")
-        name, weight, concurrency = (*value, None)[:3]
-    if name is None:
-        return None
-    if name is NO_TENANT:
-        return {}
-
-    headers: Headers = {spec.name_header: validate_name(name)}
-    if spec.weight_header and weight is not None and weight != 1:
-        weight = float(weight) if isinstance(weight, Decimal) else weight
-        if not isinstance(weight, (int, float)) or not MIN_WEIGHT <= weight <= MAX_WEIGHT:
-            raise ValueError(f"must have a weight from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}")
-        headers[spec.weight_header] = weight
-    if spec.concurrency_header and concurrency is not None:
+    @contextmanager
+    def describe_errors() -> Iterator[None]:
         try:
-            rule = parse_concurrency(concurrency)
+            yield
         except ValueError as error:
-            raise ValueError(f"must have a concurrency that is {error}") from None
-        headers[spec.concurrency_header] = rule.concurrency or str.__str__(concurrency)
+            message = f"{source} {truncate_line(repr(value))} for {subject}: a {spec.kind} {error}"
+            raise FairShareError(message) from None
+
+    with describe_errors():
+        name, weight, concurrency = _unpack(spec, value)
+        if name is None or name is NO_TENANT:
+            return None if name is None else {}
+        headers: Headers = {spec.name_header: validate_name(name)}
+    # The job keeps its tenant in any case. Otherwise it would escape the tenant's pause.
+    if spec.weight_header and weight is not None and weight != 1:
+        with suppress_unless_strict(settings, "weight"), describe_errors():
+            headers[spec.weight_header] = _validate_weight(weight)
+    if spec.concurrency_header and concurrency is not None:
+        with suppress_unless_strict(settings, "concurrency limit"), describe_errors():
+            headers[spec.concurrency_header] = _validate_concurrency(concurrency)
     return headers
+
+
+def _unpack(spec: HeaderSpec, value: object) -> tuple[object, ...]:
+    """Return the name, weight and concurrency in a name or in a tuple like ``Tenant``, or raise ValueError."""
+    if not (spec.weight_header and isinstance(value, (tuple, list))):
+        return value, None, None
+    if len(value) not in (2, 3):
+        raise ValueError("must be a name, a (name, weight) pair or a Tenant")
+    return (*value, None)[:3]
+
+
+def _validate_weight(weight: object) -> float:
+    """Return a weight as a number that JSON can hold, or raise ValueError."""
+    weight = float(weight) if isinstance(weight, Decimal) else weight
+    if not isinstance(weight, (int, float)) or not MIN_WEIGHT <= weight <= MAX_WEIGHT:
+        raise ValueError(f"must have a weight from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}")
+    return weight
+
+
+def _validate_concurrency(concurrency: object) -> int | str:
+    """Return a concurrency as an integer or a percentage, or raise ValueError."""
+    try:
+        return parse_concurrency(concurrency).concurrency or str.__str__(concurrency)
+    except ValueError as error:
+        raise ValueError(f"must have a concurrency that is {error}") from None
 
 
 def _get_parent_headers(spec: HeaderSpec) -> Headers:

@@ -108,6 +108,23 @@ def test_invalid_tenant_is_ignored(broker: Broker, make_app: MakeApp, value: Any
     assert broker.get_messages()[-1].headers["trace"] == "1"
 
 
+@pytest.mark.parametrize(
+    ("weight", "concurrency", "expected", "omitted"),
+    [(0, 2, (None, 2), "weight"), (3, 0, (3, None), "concurrency limit")],
+)
+def test_an_invalid_weight_or_limit_leaves_the_rest_of_the_tenant(
+    broker: Broker, make_app: MakeApp, caplog, weight, concurrency, expected, omitted
+) -> None:
+    """A job that lost its tenant would escape the tenant's pause, and could join another tenant."""
+    app = make_app(strategies_fair_share=lambda _: ("acme", weight, concurrency))
+    app.tasks["add"].delay()
+    names = ("fair_key", "fair_weight", "fair_concurrency")
+    app.send_task("add", headers=dict(zip(names, ("acme", weight, concurrency), strict=True)))
+    found = [tuple(map(message.headers.get, names)) for message in broker.get_messages()]
+    assert found == [("acme", *expected)] * 2
+    assert f"Publishing a job without its {omitted}: " in caplog.text
+
+
 def test_repeated_errors_are_logged_once_per_interval(
     broker: Broker,
     make_app: MakeApp,
@@ -266,7 +283,7 @@ def test_job_is_published_with_a_weight_of_any_type(broker: Broker, make_app: Ma
     app = make_app(strategies_fair_share=lambda _: ("acme", Decimal("2.5")))
     app.tasks["add"].delay(1)
     app.send_task("add", headers={"fair_key": "acme", "fair_weight": object()})
-    assert broker.get_tenants() == [("acme", 2.5), (None, None)]
+    assert broker.get_tenants() == [("acme", 2.5), ("acme", None)]
 
 
 def test_soft_time_limit_propagates_to_the_publishing_task(make_app: MakeApp) -> None:
