@@ -253,6 +253,86 @@ def test_a_tenant_keeps_its_turn_while_it_is_throttled_but_saves_up_none(fleet: 
     assert not fleet.client.hexists(KEYS.state("jobs"), "turn:0:a")
 
 
+def throttle_tenants(fleet: Fleet, slot: Slot, limit: TaskLimit, jobs: str) -> None:
+    """Make some jobs wait for a limit, which stays closed until its override is cleared."""
+    fleet.store.override_limit(LimitId.for_task(limit.name), LimitRule(0))
+    for part in jobs.split():
+        fleet.publish(part)
+        assert slot.start(limit) is None
+
+
+def start_some_limited(slot: Slot, limit: TaskLimit) -> str | None:
+    """Start a job, of which only one that was throttled needs the limit. Return its tenant, in capitals if so."""
+    name = slot.fetch()
+    assert name
+    assert slot.held
+    if not slot.held.throttled_by:
+        return name[0]
+    assert slot.store.acquire_limits(slot.held.tag, [limit])
+    return name[0].upper()
+
+
+def test_busy_slots_do_not_change_how_tenants_share_a_rate(fleet: Fleet, clock: Clock):
+    """Only a has other jobs too, so its turn always comes after that of b."""
+    limit, slot = TaskLimit("mail", LimitRule(None, 10_000)), fleet.slot()
+    throttle_tenants(fleet, slot, limit, "a*9 b*9")
+    fleet.publish("a*50 c*50")
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    fleet.store.set_default_limit(LimitId.for_task("mail"), limit.rule)
+    starts = ""
+    for _ in range(40):
+        for _ in range(4):
+            clock.advance(0.5)
+            fleet.store.promote_scheduled(["jobs"])
+        starts += start_some_limited(slot, limit)
+    assert "".join(filter(str.isupper, starts))[:6] == "ABABAB"
+
+
+@pytest.mark.parametrize(
+    "others", ["b*9:100", " ".join(f"b{n}-*1" for n in range(20))], ids=["turns", "tenants"]
+)
+def test_a_tenant_whose_turn_is_far_off_holds_up_nobody(fleet: Fleet, clock: Clock, others: str):
+    limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
+    throttle_tenants(fleet, slot, limit, "far*1 a*1")
+    fleet.publish(others)
+    fleet.classify()
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    clock.advance(0.1)
+    assert fleet.store.promote_scheduled(["jobs"]) is None, "no waiter is left"
+
+
+def test_busy_slots_keep_no_timer_for_each_limit(fleet: Fleet, clock: Clock):
+    slot = fleet.slot()
+    for name in "xyz":
+        throttle_tenants(fleet, slot, TaskLimit(name, LimitRule(1)), "a*1 b*1")
+    for name in "xyz":
+        fleet.store.override_limit(LimitId.for_task(name), None)
+    clock.advance(0.1)
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.client.zrange(KEYS.timers("jobs"), 0, -1) == [LimitId.for_task("x").encode()]
+
+
+def test_a_tenant_that_is_overtaken_is_waited_for_longer_each_time(fleet: Fleet, clock: Clock):
+    """Only a has a long job running, so b wins whenever both are unblocked."""
+    limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
+    fleet.publish("a*1")
+    assert fleet.fetch() == "a1"
+    throttle_tenants(fleet, slot, limit, "a*9 b*9")
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    for delay_ms in (100, 200, 400):
+        fleet.publish("c*3")
+        assert fetch_tenants(slot, 3) == "ccc"
+        assert fleet.store.promote_scheduled(["jobs"]) == delay_ms
+        clock.advance(delay_ms / 1000)
+        fleet.store.promote_scheduled(["jobs"])
+        assert start_some_limited(slot, limit) == "B"
+        assert fleet.fetch() == "."
+        slot.ack()
+    assert start_some_limited(slot, limit) == "A"
+    slot.ack()
+    assert fleet.store.promote_scheduled(["jobs"]) == 100
+
+
 def count_starts(
     slots: list[Slot], start: Callable[[Slot], str | None], count: int
 ) -> Counter[str]:

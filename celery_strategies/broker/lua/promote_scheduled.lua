@@ -30,6 +30,7 @@ local ids = require('ids')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local scheduled = require('scheduled')
+local wait_lists = require_lazily('wait_lists')
 
 local worker_time_ms = tonumber(ARGV[2])
 -- The delay after which to call again if the call had no budget left to read the next ETA.
@@ -79,8 +80,10 @@ end
 local function fire_timers(queue)
   local key = keys.timers(queue)
   for _, limit_id in ipairs(call('ZRANGEBYSCORE', key, '-inf', clock.now_ms, 'LIMIT', 0, math.max(0, remaining))) do
-    call('ZREM', key, limit_id)
-    limits.mark_changed(limit_id)
+    if not wait_lists.postpone_timer(limit_id, queue) then
+      call('ZREM', key, limit_id)
+      limits.mark_changed(limit_id)
+    end
     remaining = remaining - 1
   end
   local is_reviewing = review_timers(queue)

@@ -49,8 +49,11 @@ end
 -- changed; for a main subqueue, the tenant becomes BLOCKED.
 local function block(queue, priority, subqueue, limit_id)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
-  local position = limit_id == throttled_by and wait_lists.get_position(queue, priority, subqueue) or clock.precise_ms
-  wait_lists.add(limit_id, queue, priority, subqueue, position)
+  if limit_id == throttled_by then
+    wait_lists.put_back(queue, priority, subqueue)
+  else
+    wait_lists.add(limit_id, queue, priority, subqueue, clock.precise_ms)
+  end
   if throttled_by then
     call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
     limits.mark_changed(throttled_by)

@@ -272,6 +272,16 @@ function fair_share.peek(queue, priority)
   return turn
 end
 
+-- Return whether a tenant is eligible and has not missed its turn, and only a few turns of a few tenants come before.
+function fair_share.is_turn_near(queue, priority, tenant)
+  local state = get_state(queue, priority, tenant)
+  local finish_time = get_finish_time(state)
+  local turn = finish_time and finish_time >= state.virtual_time and fair_share.peek(queue, priority)
+  return turn
+    and finish_time - state.virtual_time <= constants.CATCH_UP_TURNS * compute_stride(turn)
+    and call('ZCOUNT', keys.subqueues(queue, priority), '(-inf', finish_time) <= constants.MAX_CANDIDATES
+end
+
 -- Return a subqueue's score in the index as a string, or false if it is not listed.
 function fair_share.get_score(queue, priority, subqueue)
   return call('ZSCORE', keys.subqueues(queue, priority), subqueue)

@@ -19,8 +19,11 @@ local DEFAULT_STEP, MAX_STEP = 10080, 1e7
 -- How many waiters with running jobs are compared for one free place.
 local MAX_COMPARED = 64
 -- If no slot fetches an unblocked waiter within this time, the next one is unblocked too. A tenant that is passed over
--- may not get a slot for hours, and must not keep the limit from the others.
-local UNBLOCK_INTERVAL_MS = 100
+-- may not get a slot for hours, and must not keep the limit from the others. The time doubles, up to about an hour,
+-- whenever the waiter then finds the limit used up. Otherwise the others would always get there first.
+local UNBLOCK_DELAY_MS, MAX_DOUBLINGS = 100, 15
+-- How often a waiter is checked whose turn is near: see postpone_timer().
+local RECHECK_MS = 500
 
 -- Convert a fair share stride to the coarser virtual time of a wait list.
 local function to_step(stride)
@@ -30,6 +33,16 @@ end
 -- Return the field of the queue's state hash with a throttled subqueue's position, which outlasts an unblocking.
 local function position_field(priority, subqueue)
   return 'position:' .. ids.waiter(priority, subqueue)
+end
+
+-- Return the field of the queue's state hash that counts how often a subqueue was overtaken since its last job.
+local function overtaken_field(priority, subqueue)
+  return 'overtaken:' .. ids.waiter(priority, subqueue)
+end
+
+-- Return the field of the queue's state hash with the waiter that a limit has unblocked last, while others remain.
+local function unblocked_field(limit_id)
+  return 'unblocked:' .. limit_id
 end
 
 -- Return the field of a limit's hash with the virtual time of its wait list for a queue and priority.
@@ -65,9 +78,17 @@ function wait_lists.join(queue, priority, subqueue)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
 end
 
+-- Put an unblocked subqueue back at its position, because others have used up its task limit before its turn came.
+function wait_lists.put_back(queue, priority, subqueue)
+  local _, limit_id = ids.parse_subqueue(subqueue)
+  call('HINCRBY', keys.state(queue), overtaken_field(priority, subqueue), 1)
+  wait_lists.add(limit_id, queue, priority, subqueue, wait_lists.get_position(queue, priority, subqueue))
+end
+
 -- Advance the virtual time of a task limit's wait list to the position of the throttled subqueue just served. The time
--- never goes back.
+-- never goes back. Also forgets that the subqueue was overtaken.
 function wait_lists.advance_time(queue, priority, subqueue)
+  call('HDEL', keys.state(queue), overtaken_field(priority, subqueue))
   local _, limit_id = ids.parse_subqueue(subqueue)
   local key, field = keys.limit(limit_id), time_field(queue, priority)
   local position = math.floor(wait_lists.get_position(queue, priority, subqueue))
@@ -112,6 +133,7 @@ local function prune(limit_id, queue)
   if is_empty then
     call('SREM', keys.blocked_queues(limit_id), queue)
     call('ZREM', keys.timers(queue), limit_id)
+    call('HDEL', keys.state(queue), unblocked_field(limit_id))
   end
   return is_empty
 end
@@ -125,7 +147,7 @@ end
 
 -- Delete the stored position of a throttled subqueue. The caller must check that the subqueue is empty.
 function wait_lists.forget_position(queue, priority, subqueue)
-  call('HDEL', keys.state(queue), position_field(priority, subqueue))
+  call('HDEL', keys.state(queue), position_field(priority, subqueue), overtaken_field(priority, subqueue))
 end
 
 -- Return the first member of a limit's wait list whose tenant is not passed over, given its running jobs of the limit.
@@ -162,7 +184,10 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
     call('ZREM', key, waiter)
   end
   if not prune(limit_id, queue) then
-    call('ZADD', keys.timers(queue), clock.now_ms + UNBLOCK_INTERVAL_MS, limit_id)
+    local overtaken = tonumber(call('HGET', keys.state(queue), overtaken_field(ids.parse_waiter(waiter)))) or 0
+    local delay_ms = UNBLOCK_DELAY_MS * 2 ^ math.min(overtaken, MAX_DOUBLINGS)
+    call('ZADD', keys.timers(queue), clock.now_ms + delay_ms, limit_id)
+    call('HSET', keys.state(queue), unblocked_field(limit_id), waiter)
   end
   if not waiter then
     return false
@@ -173,6 +198,25 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
     call('ZADD', keys.unblocked(queue, priority, tenant), 'NX', clock.now_us, subqueue)
   end
   wait_lists.unblock_tenant(queue, priority, tenant)
+  return true
+end
+
+-- Set a limit's due timer again if the waiter that it has unblocked last will get one of the next free slots.
+-- Returns whether it has done so. Unblocking more waiters would let the order of the turns decide who gets the limit,
+-- and a tenant that also has other jobs would always lose.
+function wait_lists.postpone_timer(limit_id, queue)
+  local waiter = call('HGET', keys.state(queue), unblocked_field(limit_id))
+  if not waiter then
+    return false
+  end
+  local priority, subqueue = ids.parse_waiter(waiter)
+  local tenant = ids.parse_subqueue(subqueue)
+  -- At most one timer is thus postponed for a tenant, however many limits it waits for.
+  local is_first = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1] == subqueue
+  if not (is_first and fair_share.is_turn_near(queue, priority, tenant)) then
+    return false
+  end
+  call('ZADD', keys.timers(queue), clock.now_ms + RECHECK_MS, limit_id)
   return true
 end
 
