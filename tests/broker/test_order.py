@@ -7,9 +7,18 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import QueueOptions, RequeueReason, TaskLimit
+from celery_strategies.broker.models import (
+    LimitId,
+    QueueOptions,
+    RequeueReason,
+    SubqueueId,
+    TaskLimit,
+)
+from celery_strategies.broker.operations.browse import MessageReader
+from celery_strategies.broker.operations.editing import Edit
+from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.settings import LimitRule
-from tests.broker.fleet import FAIR, Fleet
+from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.broker.test_groups import GROUPS, retry
 
 CRM = TaskLimit("crm", LimitRule(1))
@@ -105,3 +114,18 @@ def test_a_standby_gives_up_its_lock_and_takes_no_job(fleet: Fleet):
     assert spare.fetch() is None
     assert not fleet.heartbeat("worker", queues=["jobs"], renew_locks=True).locks.held
     assert fleet.slot(worker="main").fetch() == "a2"
+
+
+def test_deleting_a_throttled_first_job_wakes_the_workers_for_the_next(fleet: Fleet):
+    """Without tenants, the next job is still in Kombu's list, which does not change."""
+    fleet.store.set_queue_options("jobs", SINGLE)
+    occupy_crm(fleet)
+    fleet.publish("-*2")
+    assert fleet.slot().start(CRM) is None
+    wakeups = fleet.client.get(KEYS.wakeup("jobs"))
+    subqueue = SubqueueId(None, LimitId.for_task("crm"))
+    job_list = JobList(KEYS.jobs("jobs", 0, subqueue), 0, 1, "jobs", throttled_by=subqueue.limit)
+    [[job]] = MessageReader(fleet.store).iter_list(job_list)
+    assert fleet.apply("jobs", [Edit(job)]) == 1
+    assert fleet.client.get(KEYS.wakeup("jobs")) != wakeups
+    assert fleet.drain() == "-2"
