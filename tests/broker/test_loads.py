@@ -312,14 +312,14 @@ def test_busy_slots_keep_no_timer_for_each_limit(fleet: Fleet, clock: Clock):
     assert fleet.client.zrange(KEYS.timers("jobs"), 0, -1) == [LimitId.for_task("x").encode()]
 
 
-def test_a_tenant_that_is_overtaken_is_waited_for_longer_each_time(fleet: Fleet, clock: Clock):
+def test_an_overtaken_tenant_is_waited_for_longer_but_only_for_seconds(fleet: Fleet, clock: Clock):
     """Only a has a long job running, so b wins whenever both are unblocked."""
     limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
     fleet.publish("a*1")
     assert fleet.fetch() == "a1"
-    throttle_tenants(fleet, slot, limit, "a*9 b*9")
+    throttle_tenants(fleet, slot, limit, "a*9 b*12")
     fleet.store.override_limit(LimitId.for_task("mail"), None)
-    for delay_ms in (100, 200, 400):
+    for delay_ms in (100, 200, 400, 800, 1600, 3200, 6400, 6400, 6400):
         fleet.publish("c*3")
         assert fetch_tenants(slot, 3) == "ccc"
         assert fleet.store.promote_scheduled(["jobs"]) == delay_ms

@@ -19,9 +19,10 @@ local DEFAULT_STEP, MAX_STEP = 10080, 1e7
 -- How many waiters with running jobs are compared for one free place.
 local MAX_COMPARED = 64
 -- If no slot fetches an unblocked waiter within this time, the next one is unblocked too. A tenant that is passed over
--- may not get a slot for hours, and must not keep the limit from the others. The time doubles, up to about an hour,
--- whenever the waiter then finds the limit used up. Otherwise the others would always get there first.
-local UNBLOCK_DELAY_MS, MAX_DOUBLINGS = 100, 15
+-- may not get a slot for hours, and must not keep the limit from the others. The time doubles whenever the waiter then
+-- finds the limit used up. Otherwise the others would always get there first. It stops at 6.4 s, because the limit is
+-- idle for that long.
+local UNBLOCK_DELAY_MS, MAX_DOUBLINGS = 100, 6
 -- How often a waiter is checked whose turn is near: see postpone_timer().
 local RECHECK_MS = 500
 
