@@ -10,7 +10,6 @@ A description is ``<start> <wait> <queue>\n<tenant>``, where a wait of -1 is unk
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -40,6 +39,8 @@ class RunPart(NamedTuple):
 
 def create_run_files() -> tuple[int, int]:
     """Return the descriptors of a run log's files. Several processes can append to them at once."""
+    import fcntl  # Windows lacks it, and a worker there must get as far as its error message.
+
     fds = create_anonymous_file(), create_anonymous_file()
     for fd in fds:
         fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)

@@ -80,12 +80,13 @@ def test_a_large_worker_is_recovered_over_many_turns(fleet, run_turn):
     )
 
 
-def test_hundreds_of_dead_workers_are_recovered_a_hundred_at_a_time(fleet):
+def test_hundreds_of_dead_workers_are_recovered_a_hundred_at_a_time(clock, fleet):
+    """The clock is stopped. If a batch took over a second, the survivor would grant the others a new grace period."""
     fleet.heartbeat("survivor")
     for number in range(250):
         fleet.heartbeat(f"dead {number}")
     fleet.client.zadd("strategies:workers", {f"dead {number}": 0 for number in range(250)})
-    wait_until(lambda: fleet.heartbeat("survivor").stale_workers, "the grace period is over")
+    clock.advance(1)  # The grace period of a new worker.
     counts = []
     while (reply := fleet.heartbeat("survivor")).stale_workers:
         counts.append(len(reply.stale_workers))
