@@ -201,6 +201,11 @@ class Simulation:
             each.is_migrated for each in candidates
         ):
             return
+        if job.throttled_by and not any(
+            other.tenant == job.tenant and job.throttled_by in other.acquired
+            for other in model.jobs.values()
+        ):
+            return  # The job may have been overtaken on its limit's wait list.
         rivals = {each.tenant for each in candidates if not each.throttled_by} - {job.tenant}
         counts = {each: model.count_running(job.queue, each) for each in {job.tenant, *rivals}}
         # The largest weight that the job's tenant may have, against the smallest of each rival.

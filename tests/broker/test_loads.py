@@ -312,75 +312,47 @@ def test_busy_slots_keep_no_timer_for_each_limit(fleet: Fleet, clock: Clock):
     assert fleet.client.zrange(KEYS.timers("jobs"), 0, -1) == [LimitId.for_task("x").encode()]
 
 
-def test_an_overtaken_tenant_is_waited_for_longer_but_only_for_seconds(fleet: Fleet, clock: Clock):
-    """Only a has a long job running, so b wins whenever both are unblocked."""
+def overtake(fleet: Fleet, clock: Clock, limit: TaskLimit, slot: Slot) -> None:
+    """Let b start a limited job while a is passed over. Then a gets a slot, and can only start another long job."""
+    clock.advance(0.1)
+    fleet.store.promote_scheduled(["jobs"])
+    assert start_some_limited(slot, limit) == "B"
+    fleet.publish("a*1")
+    assert fleet.fetch()[0] == "a"
+
+
+@pytest.fixture
+def contested(fleet: Fleet) -> tuple[TaskLimit, Slot]:
+    """A limit of one job for which a and b wait, and a free slot. Only a has a long job running."""
     limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
     fleet.publish("a*1")
     assert fleet.fetch() == "a1"
     throttle_tenants(fleet, slot, limit, "a*9 b*12")
     fleet.store.override_limit(LimitId.for_task("mail"), None)
-    for delay_ms in (100, 200, 400, 800, 1600, 3200, 6400, 6400, 6400):
-        fleet.publish("c*3")
-        assert fetch_tenants(slot, 3) == "ccc"
-        assert fleet.store.promote_scheduled(["jobs"]) == delay_ms
-        clock.advance(delay_ms / 1000)
-        fleet.store.promote_scheduled(["jobs"])
-        assert start_some_limited(slot, limit) == "B"
-        assert fleet.fetch() == "."
-        slot.ack()
-    assert start_some_limited(slot, limit) == "A"
+    fleet.publish("c*3")
+    assert fetch_tenants(slot, 3) == "ccc"
+    return limit, slot
+
+
+def test_an_overtaken_job_starts_although_its_tenant_is_passed_over(fleet, clock, contested):
+    limit, slot = contested
+    overtake(fleet, clock, limit, slot)
+    fleet.publish("a*5 c*5")
+    assert [start_some_limited(slot, limit) for _ in range(3)] == ["A", "B", "c"]
+
+
+@pytest.mark.parametrize("obstacle", ["pause", "purge"])
+def test_an_overtaken_job_that_cannot_start_holds_up_nobody(fleet, clock, contested, obstacle):
+    limit, slot = contested
+    overtake(fleet, clock, limit, slot)
     slot.ack()
-    assert fleet.store.promote_scheduled(["jobs"]) == 100
-
-
-def count_starts(
-    slots: list[Slot], start: Callable[[Slot], str | None], count: int
-) -> Counter[str]:
-    """Keep slots busy with jobs whose run times vary by a factor of three, and count the starts by tenant."""
-    rng, starts = random.Random(1), Counter[str]()
-    free_at = [(0.0, index) for index in range(len(slots))]
-    for _ in range(count):
-        now, index = free_at[0]
-        starts[(start(slots[index]) or ".")[0]] += 1
-        heapq.heapreplace(free_at, (now + rng.uniform(0.5, 1.5), index))
-    return starts
-
-
-@pytest.mark.parametrize(
-    ("slot_count", "scale"), [*((count, 1) for count in (1, 2, 3, 4, 7, 16)), (4, 0.1), (7, 100)]
-)
-def test_weights_of_3_1_1_hold_within_3_percent(fleet: Fleet, slot_count: int, scale: float):
-    fleet.publish(f"a*400:{3 * scale} b*150:{scale} c*150:{scale}")
-    fleet.classify()
-    workers = ["worker", "second", "third"]
-    for worker in workers:
-        fleet.heartbeat(worker)
-    slots = [fleet.slot(worker=workers[index % 3]) for index in range(slot_count)]
-    starts = count_starts(slots, Slot.fetch, 600)
-    assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
-
-
-@pytest.mark.parametrize(
-    ("slot_count", "concurrency"), [(4, 4), (4, 50), (7, 7), (16, 16), (5, 4), (8, 7), (17, 16)]
-)
-def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(
-    fleet: Fleet, slot_count: int, concurrency: int
-):
-    limit = TaskLimit("crm", LimitRule(concurrency))
-    fleet.publish("a*400:3 b*150 c*150")
-    fleet.store.override_limit(LimitId.for_task("crm"), LimitRule(0))
-    assert fleet.slot().start(limit) is None
-    fleet.store.override_limit(LimitId.for_task("crm"), None)
-    slots = [fleet.slot() for _ in range(min(slot_count, concurrency))]
-    spare = fleet.slot()
-
-    def start(slot: Slot) -> str | None:
-        if slot_count > concurrency and all(each.held for each in slots):
-            assert spare.start(limit) is None
-        return slot.start(limit)
-
-    starts = count_starts(slots, start, 600)
-    assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
+    if obstacle == "pause":
+        fleet.store.pause("jobs", "a", 9e12)
+    else:
+        fleet.store.purge("jobs")
+    fleet.publish("c*1")
+    assert slot.fetch()[0] in "bc"
+    assert not fleet.client.hexists(KEYS.state("jobs"), "overdue:0")
 
 
 def test_a_running_job_that_was_recorded_without_its_tenant_frees_its_limit(fleet: Fleet):

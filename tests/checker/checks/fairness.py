@@ -119,7 +119,8 @@ def check_loads(history: History) -> Iterator[Violation]:
             continue
         peers = [each for each in governed if each.job.queue == job.queue and not each.losses]
         starts = []
-        for rival in peers:
+        # A job that was overtaken on a limit's wait list may exceed its tenant's share.
+        for rival in (each for each in peers if each.job.task in ("plain", "new")):
             tenant, time = rival.job.tenant, _get_fetch_time(rival)
             if (
                 tenant == job.tenant

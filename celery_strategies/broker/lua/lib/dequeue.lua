@@ -102,7 +102,10 @@ end
 -- changed.
 local function serve_tenant(turn, options, tag)
   local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
-  local subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
+  local subqueue, unblocked = turn.subqueue, turn.subqueue
+  if not subqueue then
+    subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
+  end
   local _, throttled_by = ids.parse_subqueue(subqueue)
   local limit_ids = { throttled_by }
   if queues.has_tenant_limits(options) and tenant ~= ids.NO_TENANT then
@@ -132,7 +135,7 @@ end
 -- serve_tenant() does. Also gives up when `blocks_left` runs out; limits.finish() then wakes the workers.
 local function pop_eligible(queue, priority, options, tag)
   while true do
-    local turn = fair_share.peek(queue, priority)
+    local turn = fair_share.take_turn(queue, priority)
     if not turn then
       return nil
     end

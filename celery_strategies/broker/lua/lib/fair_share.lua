@@ -58,13 +58,15 @@ end
 --   entry, field  the tenant's entry in `loads` or false, and the field that holds it
 --   virtual_time  the priority's
 --   priorities    the digits of the priorities in which the queue has had tenants
+--   overdue       the priority's overdue subqueue, or false
 --   share_by_time
 local function get_state(queue, priority, tenant)
   priority = '' .. priority
   local field, header_field = entry_field(priority, tenant), weight_field(priority, tenant)
-  local override_field, time_field = 'weight_override:' .. tenant, 'time:' .. priority
+  local override_field, time_field, overdue = 'weight_override:' .. tenant, 'time:' .. priority, 'overdue:' .. priority
+  local key = keys.state(queue)
   local stored =
-    call('HMGET', keys.state(queue), field, header_field, override_field, time_field, 'priorities', 'share_by_time')
+    call('HMGET', key, field, header_field, override_field, time_field, 'priorities', 'share_by_time', overdue)
   local header, override = tonumber(stored[2]), tonumber(stored[3])
   return {
     queue = queue,
@@ -77,6 +79,7 @@ local function get_state(queue, priority, tenant)
     virtual_time = tonumber(stored[4]) or 0,
     priorities = stored[5] or '',
     share_by_time = stored[6],
+    overdue = stored[7],
   }
 end
 
@@ -280,6 +283,34 @@ function fair_share.is_turn_near(queue, priority, tenant)
   return turn
     and finish_time - state.virtual_time <= constants.CATCH_UP_TURNS * compute_stride(turn)
     and call('ZCOUNT', keys.subqueues(queue, priority), '(-inf', finish_time) <= constants.MAX_CANDIDATES
+end
+
+-- Let an unblocked subqueue start the priority's next job, even if its tenant is passed over. A priority has at most
+-- one such subqueue.
+function fair_share.mark_overdue(queue, priority, subqueue)
+  call('HSET', keys.state(queue), 'overdue:' .. priority, subqueue)
+end
+
+-- Undo mark_overdue(), if this subqueue is the marked one.
+function fair_share.clear_overdue(queue, priority, subqueue)
+  if call('HGET', keys.state(queue), 'overdue:' .. priority) == subqueue then
+    call('HDEL', keys.state(queue), 'overdue:' .. priority)
+  end
+end
+
+-- Return the turn that a fetch serves: that of peek(), unless a subqueue is overdue and can still be served. The turn
+-- is then its tenant's, and names it as `subqueue`. Either way, the subqueue is no longer overdue.
+function fair_share.take_turn(queue, priority)
+  local turn = fair_share.peek(queue, priority)
+  local subqueue = turn and turn.overdue
+  if not subqueue then
+    return turn
+  end
+  fair_share.clear_overdue(queue, priority, subqueue)
+  local state = get_state(queue, priority, (ids.parse_subqueue(subqueue)))
+  state.finish_time, state.count, state.subqueue = get_finish_time(state), count_running(state), subqueue
+  local is_unblocked = call('ZSCORE', keys.unblocked(queue, priority, state.tenant), subqueue)
+  return state.finish_time and is_unblocked and state or turn
 end
 
 -- Return a subqueue's score in the index as a string, or false if it is not listed.

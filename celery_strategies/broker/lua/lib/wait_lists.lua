@@ -19,10 +19,8 @@ local DEFAULT_STEP, MAX_STEP = 10080, 1e7
 -- How many waiters with running jobs are compared for one free place.
 local MAX_COMPARED = 64
 -- If no slot fetches an unblocked waiter within this time, the next one is unblocked too. A tenant that is passed over
--- may not get a slot for hours, and must not keep the limit from the others. The time doubles whenever the waiter then
--- finds the limit used up. Otherwise the others would always get there first. It stops at 6.4 s, because the limit is
--- idle for that long.
-local UNBLOCK_DELAY_MS, MAX_DOUBLINGS = 100, 6
+-- may not get a slot for hours, and must not keep the limit from the others.
+local UNBLOCK_DELAY_MS = 100
 -- How often a waiter is checked whose turn is near: see postpone_timer().
 local RECHECK_MS = 500
 
@@ -36,7 +34,7 @@ local function position_field(priority, subqueue)
   return 'position:' .. ids.waiter(priority, subqueue)
 end
 
--- Return the field of the queue's state hash that counts how often a subqueue was overtaken since its last job.
+-- Return the field of the queue's state hash that is set if a subqueue was overtaken since its last job.
 local function overtaken_field(priority, subqueue)
   return 'overtaken:' .. ids.waiter(priority, subqueue)
 end
@@ -82,7 +80,7 @@ end
 -- Put an unblocked subqueue back at its position, because others have used up its task limit before its turn came.
 function wait_lists.put_back(queue, priority, subqueue)
   local _, limit_id = ids.parse_subqueue(subqueue)
-  call('HINCRBY', keys.state(queue), overtaken_field(priority, subqueue), 1)
+  call('HSET', keys.state(queue), overtaken_field(priority, subqueue), 1)
   wait_lists.add(limit_id, queue, priority, subqueue, wait_lists.get_position(queue, priority, subqueue))
 end
 
@@ -149,6 +147,7 @@ end
 -- Delete the stored position of a throttled subqueue. The caller must check that the subqueue is empty.
 function wait_lists.forget_position(queue, priority, subqueue)
   call('HDEL', keys.state(queue), position_field(priority, subqueue), overtaken_field(priority, subqueue))
+  fair_share.clear_overdue(queue, priority, subqueue)
 end
 
 -- Return the first member of a limit's wait list whose tenant is not passed over, given its running jobs of the limit.
@@ -185,9 +184,7 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
     call('ZREM', key, waiter)
   end
   if not prune(limit_id, queue) then
-    local overtaken = tonumber(call('HGET', keys.state(queue), overtaken_field(ids.parse_waiter(waiter)))) or 0
-    local delay_ms = UNBLOCK_DELAY_MS * 2 ^ math.min(overtaken, MAX_DOUBLINGS)
-    call('ZADD', keys.timers(queue), clock.now_ms + delay_ms, limit_id)
+    call('ZADD', keys.timers(queue), clock.now_ms + UNBLOCK_DELAY_MS, limit_id)
     call('HSET', keys.state(queue), unblocked_field(limit_id), waiter)
   end
   if not waiter then
@@ -197,6 +194,11 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   if throttled_by then
     call('ZADD', keys.unblocked(queue, priority, tenant), 'NX', clock.now_us, subqueue)
+    -- A tenant that fills its share with other jobs would be passed over whenever the limit has capacity.
+    local was_overtaken = call('HEXISTS', keys.state(queue), overtaken_field(priority, subqueue)) == 1
+    if was_overtaken and running.count_tenant(throttled_by, tenant) == 0 then
+      fair_share.mark_overdue(queue, priority, subqueue)
+    end
   end
   wait_lists.unblock_tenant(queue, priority, tenant)
   return true
