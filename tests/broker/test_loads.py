@@ -355,6 +355,56 @@ def test_an_overtaken_job_that_cannot_start_holds_up_nobody(fleet, clock, contes
     assert not fleet.client.hexists(KEYS.state("jobs"), "overdue:0")
 
 
+def count_starts(
+    slots: list[Slot], start: Callable[[Slot], str | None], count: int
+) -> Counter[str]:
+    """Keep slots busy with jobs whose run times vary by a factor of three, and count the starts by tenant."""
+    rng, starts = random.Random(1), Counter[str]()
+    free_at = [(0.0, index) for index in range(len(slots))]
+    for _ in range(count):
+        now, index = free_at[0]
+        starts[(start(slots[index]) or ".")[0]] += 1
+        heapq.heapreplace(free_at, (now + rng.uniform(0.5, 1.5), index))
+    return starts
+
+
+@pytest.mark.parametrize(
+    ("slot_count", "scale"), [*((count, 1) for count in (1, 2, 3, 4, 7, 16)), (4, 0.1), (7, 100)]
+)
+def test_weights_of_3_1_1_hold_within_3_percent(fleet: Fleet, slot_count: int, scale: float):
+    fleet.publish(f"a*400:{3 * scale} b*150:{scale} c*150:{scale}")
+    fleet.classify()
+    workers = ["worker", "second", "third"]
+    for worker in workers:
+        fleet.heartbeat(worker)
+    slots = [fleet.slot(worker=workers[index % 3]) for index in range(slot_count)]
+    starts = count_starts(slots, Slot.fetch, 600)
+    assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
+
+
+@pytest.mark.parametrize(
+    ("slot_count", "concurrency"), [(4, 4), (4, 50), (7, 7), (16, 16), (5, 4), (8, 7), (17, 16)]
+)
+def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(
+    fleet: Fleet, slot_count: int, concurrency: int
+):
+    limit = TaskLimit("crm", LimitRule(concurrency))
+    fleet.publish("a*400:3 b*150 c*150")
+    fleet.store.override_limit(LimitId.for_task("crm"), LimitRule(0))
+    assert fleet.slot().start(limit) is None
+    fleet.store.override_limit(LimitId.for_task("crm"), None)
+    slots = [fleet.slot() for _ in range(min(slot_count, concurrency))]
+    spare = fleet.slot()
+
+    def start(slot: Slot) -> str | None:
+        if slot_count > concurrency and all(each.held for each in slots):
+            assert spare.start(limit) is None
+        return slot.start(limit)
+
+    starts = count_starts(slots, start, 600)
+    assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
+
+
 def test_a_running_job_that_was_recorded_without_its_tenant_frees_its_limit(fleet: Fleet):
     """Earlier workers have written such members. Their waiters would stay blocked for ever."""
     limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
