@@ -313,12 +313,12 @@ def test_busy_slots_keep_no_timer_for_each_limit(fleet: Fleet, clock: Clock):
 
 
 def overtake(fleet: Fleet, clock: Clock, limit: TaskLimit, slot: Slot) -> None:
-    """Let b start a limited job while a is passed over. Then a gets a slot, and can only start another long job."""
+    """Let b start a limited job while a is passed over. When a's long job ends, a can only start another."""
     clock.advance(0.1)
     fleet.store.promote_scheduled(["jobs"])
     assert start_some_limited(slot, limit) == "B"
     fleet.publish("a*1")
-    assert fleet.fetch()[0] == "a"
+    assert fleet.slots["a1"].fetch()[0] == "a"
 
 
 @pytest.fixture
@@ -339,6 +339,39 @@ def test_an_overtaken_job_starts_although_its_tenant_is_passed_over(fleet, clock
     overtake(fleet, clock, limit, slot)
     fleet.publish("a*5 c*5")
     assert [start_some_limited(slot, limit) for _ in range(3)] == ["A", "B", "c"]
+
+
+def test_overtaken_jobs_exceed_the_share_by_one_slot_however_many_limits_there_are(fleet: Fleet):
+    limits = [TaskLimit(f"key {number}", LimitRule(1)) for number in range(4)]
+    slot = fleet.slot()
+    for limit in limits:
+        throttle_tenants(fleet, slot, limit, "hog*1")
+    for limit in limits:  # Each limit chooses its waiter, and closes again before a slot is free.
+        for rule in (None, LimitRule(0)):
+            fleet.store.override_limit(LimitId.for_task(limit.name), rule)
+        assert slot.fetch() is None
+    fleet.publish("hog*1")
+    assert fleet.fetch() == "hog5"
+    fleet.publish("light*20")
+    starts = ""
+    for limit in limits:
+        fleet.store.override_limit(LimitId.for_task(limit.name), None)
+        starts += fleet.fetch()[0]
+        starts += fetch_tenants(slot, 1)
+        slot.ack()
+    assert starts[:4] == "hlll"
+
+
+def test_an_overtaken_job_of_a_light_tenant_does_not_disturb_the_turns_of_others(fleet: Fleet):
+    limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
+    throttle_tenants(fleet, slot, limit, "a*1:0.01")
+    for rule in (None, LimitRule(0)):
+        fleet.store.override_limit(LimitId.for_task("mail"), rule)
+    assert slot.fetch() is None
+    fleet.publish("b*30:3 c*30")
+    fleet.classify()
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    assert fetch_tenants(slot, 13) == "a" + "bbbc" * 3
 
 
 @pytest.mark.parametrize("obstacle", ["pause", "purge"])

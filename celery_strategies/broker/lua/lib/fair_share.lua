@@ -310,7 +310,9 @@ function fair_share.take_turn(queue, priority)
   local state = get_state(queue, priority, (ids.parse_subqueue(subqueue)))
   state.finish_time, state.count, state.subqueue = get_finish_time(state), count_running(state), subqueue
   local is_unblocked = call('ZSCORE', keys.unblocked(queue, priority, state.tenant), subqueue)
-  return state.finish_time and is_unblocked and state or turn
+  -- However many limits it waits for, the tenant exceeds its share by one job at most.
+  local is_too_far_over = fair_share.is_passed_over((state.count - 1) / state.weight, (turn.count + 1) / turn.weight)
+  return state.finish_time and is_unblocked and not is_too_far_over and state or turn
 end
 
 -- Return a subqueue's score in the index as a string, or false if it is not listed.
@@ -375,7 +377,7 @@ end
 -- caller must add the tenant's limit to the reservation. Returns the stride.
 function fair_share.charge(turn, tag)
   local queue, finish_time, stride = turn.queue, turn.finish_time, compute_stride(turn)
-  if finish_time > turn.virtual_time then
+  if finish_time > turn.virtual_time and not turn.subqueue then -- An overdue job is served ahead of its time.
     call('HSET', keys.state(queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
   elseif turn.virtual_time - finish_time > constants.CATCH_UP_TURNS * turn.count * stride then
     local credit = constants.CATCH_UP_TURNS * running.count_prefix(ids.tenant_limit(queue, '')) * stride
