@@ -167,16 +167,15 @@ def test_a_settlement_takes_effect_once(fleet: Fleet, settlement: str, tenants: 
     assert fleet.client.xlen("strategies:{jobs}:dead") == (settlement == "dead letter")
 
 
-@pytest.mark.real_time
-def test_a_scheduled_message_is_promoted_when_it_is_due(fleet: Fleet) -> None:
+def test_a_scheduled_message_is_promoted_when_it_is_due(fleet: Fleet, clock) -> None:
     fleet.publish("a*2", priority=3)
     slot = fleet.slot()
     slot.fetch()
     slot.schedule(300)
     assert 0 < fleet.store.promote_scheduled(["jobs"]) <= 300
     assert fleet.drain() == "a2"
-    while fleet.store.promote_scheduled(["jobs"]) is not None:
-        pass
+    clock.advance(0.301)
+    assert fleet.store.promote_scheduled(["jobs"]) is None
     fleet.publish("urgent*1", priority=2)
     fleet.publish("same*1", priority=3)
     assert fleet.drain() == "urgent1 a1 same1"

@@ -66,13 +66,14 @@ def test_a_slow_change_shows_that_it_is_in_progress(page, send):
 
 
 def test_filters_and_the_order_are_in_the_url(page, send_for_tenants):
-    send_for_tenants({"acme": 1, "acorn": 2, "bolt": 3})
+    # The search also finds the tenants of earlier tests, because the dashboard keeps their history.
+    send_for_tenants({"sorted-a": 1, "sorted-b": 2, "bolt": 3})
     page.open("tenants")
-    page.fill("search", "ac\n")
-    page.wait_for_text("acorn .* acme .* 1.2 of 2")
+    page.fill("search", "sorted\n")
+    page.wait_for_text("sorted-b .* sorted-a .* 1.2 of 2")
     page.click("Tenant", selector="th a")
-    page.wait_for_text("acme .* acorn .* 1.2 of 2")
-    assert page.browser.current_url == f"{page.address}tenants?search=ac&sort=tenant"
+    page.wait_for_text("sorted-a .* sorted-b .* 1.2 of 2")
+    assert page.browser.current_url == f"{page.address}tenants?search=sorted&sort=tenant"
 
 
 def test_a_job_is_found_by_its_id_and_shows_what_blocks_it(page, app, store, fake_worker):
