@@ -4,7 +4,7 @@ Redis has no ``require``, so each script is bundled with the modules that it req
 that a script shares with Python, so that no value is written twice:
 
 - ``constants.LOCK_TTL_MS`` is replaced with that value from ``constants.py``,
-- ``models.Placement.FRONT`` with the value of that member of an enum in ``models.py``,
+- ``models.Placement.FRONT`` with the value of that member of an enum in ``models``,
 - ``kombu_names.SEP`` with that field of ``KombuNames``,
 - and ``keys.state(queue)`` with the concatenation that its entry of ``TEMPLATES`` in ``keys.py`` describes.
 

@@ -34,5 +34,5 @@ def set_clock(redis: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Callable[[
         source = scripts.load_script(name, kombu_names).source.replace(line, shifted)
         return scripts.Script(source, hashlib.sha1(source.encode()).hexdigest())
 
-    monkeypatch.setattr("celery_strategies.broker.store.load_script", load_shifted)
+    monkeypatch.setattr("celery_strategies.broker.store.base.load_script", load_shifted)
     return lambda minutes: redis.client.set("clock shift", minutes)

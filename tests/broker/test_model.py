@@ -20,7 +20,6 @@ from typing import TypeVar
 
 import pytest
 
-from celery_strategies.broker import store as store_module
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.models import (
     LimitId,
@@ -33,6 +32,8 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations import browse, queries
 from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
 from celery_strategies.broker.operations.editing import Edit, Planner, QueueEditor
+from celery_strategies.broker.store import queues as queue_operations
+from celery_strategies.broker.store import reservations as reservation_operations
 from celery_strategies.broker.usage.storage import fold_reports
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
@@ -83,12 +84,13 @@ pytestmark = [pytest.mark.medium, pytest.mark.real_time, pytest.mark.timeout(120
 @pytest.fixture
 def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     store = SimulatedStore(fleet.store.connection)
-    monkeypatch.setattr("celery_strategies.broker.store.load_script", load_script_with_clock)
-    monkeypatch.setattr(store_module, "time", store)
+    monkeypatch.setattr("celery_strategies.broker.store.base.load_script", load_script_with_clock)
+    for module in (queue_operations, reservation_operations):
+        monkeypatch.setattr(module, "time", store)
     monkeypatch.setattr(
         browse, "SCAN_BATCH_SIZE", 2
     )  # So that a scan of a few jobs takes several calls.
-    monkeypatch.setattr(store_module.logger, "disabled", True)
+    monkeypatch.setattr(reservation_operations.logger, "disabled", True)
     return store
 
 

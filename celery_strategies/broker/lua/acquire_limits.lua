@@ -1,7 +1,7 @@
 -- Acquire all task limits of a reserved job, or none. If one has no capacity, end the reservation and throttle the job.
 -- The given rules replace the stored ones, unless an operator has overridden those.
 -- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
---   models.py), task id
+--   `models`), task id
 -- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
 -- Safe to repeat: a job that was admitted is admitted again.
 local call = require('commands').call

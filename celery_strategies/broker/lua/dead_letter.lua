@@ -1,5 +1,5 @@
 -- End a reservation and keep its message as a dead letter.
--- ARGV: prefix, delivery tag, reason, cause (FailureCause in models.py), started (0 or 1), then optionally: name of
+-- ARGV: prefix, delivery tag, reason, cause (FailureCause in `models`), started (0 or 1), then optionally: name of
 --   the exception, traceback, stats entry (see stats.py)
 -- Returns: {queue, reason}; 1 if a stock worker has restored the message; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.

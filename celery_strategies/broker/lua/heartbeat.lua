@@ -2,8 +2,8 @@
 -- queue with a single active consumer adds to it. The work for each queue is in lib/registration.lua, which runs if the
 -- worker or something that concerns it has changed, and otherwise rarely.
 -- ARGV: prefix, worker id, digest of the description, renew locks (0 or 1), then optionally the description: info
---   (JSON; WorkerInfo in models.py), task names (optional JSON array), and optionally the options (JSON) of each queue
--- Returns: a JSON object with the fields of HeartbeatReply in models.py. Or, if the call has done nothing and must be
+--   (JSON; WorkerInfo in `models`), task names (optional JSON array), and optionally the options (JSON) of each queue
+-- Returns: a JSON object with the fields of HeartbeatReply in `models`. Or, if the call has done nothing and must be
 --   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
 -- Safe to repeat: the call only overwrites state.
 local clock = require('clock')

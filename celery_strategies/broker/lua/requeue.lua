@@ -1,6 +1,6 @@
 -- End a reservation and return its message to the front of the queue. A job that was rejected, or that keeps crashing,
 -- must not block the queue: it costs its tenant a turn and, unless its order matters, goes to the back.
--- ARGV: prefix, delivery tag, reason (RequeueReason in models.py), max deliveries (0 for unlimited)
+-- ARGV: prefix, delivery tag, reason (RequeueReason in `models`), max deliveries (0 for unlimited)
 -- Returns: 1; {queue, reason} if the job became a dead letter instead; 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local dead_letters = require('dead_letters')

@@ -1,7 +1,7 @@
 -- End a reservation and hold its message back for some time. A job that keeps its position in an ordered sequence is
 -- throttled by a paused limit of its own, and so blocks the jobs behind it.
 -- ARGV: prefix, delivery tag, due time (Unix ms on the worker's clock), delay until then (ms), placement
---   (Placement in models.py)
+--   (Placement in `models`)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local clock = require('clock')

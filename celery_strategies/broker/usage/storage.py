@@ -16,7 +16,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from celery_strategies.broker.connection import Reply, ResponseError
 from celery_strategies.broker.constants import FAILED_AT_FIELD, OTHER_TENANTS_FIELD
-from celery_strategies.broker.store import SCAN_SIZE, Store
+from celery_strategies.broker.store import Store
+from celery_strategies.broker.store.base import SCAN_SIZE
 from celery_strategies.broker.usage.ledger import (
     DECODE_ERRORS,
     RESOLUTIONS,

@@ -107,7 +107,7 @@ function dead_letters.make_evictable(queue, entry_id, letter)
 end
 
 -- Append a reserved message to its queue's stream, free its unique key, and count the failure. `failure` has `reason`,
--- `cause` (FailureCause in models.py), `started`, and optionally `error`, `traceback` and `stats_entry` (see stats.py).
+-- `cause` (FailureCause in `models`), `started`, and optionally `error`, `traceback` and `stats_entry` (see stats.py).
 -- Unless the cause is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua.
 -- The caller must still release the reservation.
 function dead_letters.add(reservation, message, failure)

@@ -1,4 +1,4 @@
--- Build and parse the identifiers of limits and subqueues. models.py has the Python side.
+-- Build and parse the identifiers of limits and subqueues. models/ids.py has the Python side.
 local ids = {
   -- The tenant of jobs without a tenant header.
   NO_TENANT = '',
@@ -26,7 +26,7 @@ function ids.retry_limit(queue, priority, tenant)
   return 'retry:' .. ids.sequence(queue, priority, tenant)
 end
 
--- Return a limit id's scope (LimitScope in models.py), then its queue for the scopes 'queue', 'tenants' and 'tenant',
+-- Return a limit id's scope (LimitScope in `models`), then its queue for the scopes 'queue', 'tenants' and 'tenant',
 -- then its tenant for 'tenant'. Other scopes, including 'retry', give no queue.
 function ids.parse_limit(limit_id)
   local scope, target = limit_id:match('^(%a+):(.*)$')

@@ -1,4 +1,4 @@
--- Queue options (QueueOptions in models.py), and wakeups for idle workers.
+-- Queue options (QueueOptions in `models`), and wakeups for idle workers.
 local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')

@@ -1,6 +1,6 @@
 -- The keys of unique and debounced jobs.
 --
--- The message of such a job ends with a marker: its key, a token, and its mode (see UniqueMarker in models.py). The
+-- The message of such a job ends with a marker: its key, a token, and its mode (see UniqueMarker in `models`). The
 -- key's hash names the one message that holds it, by its token. So only that message's end frees the key. Fields:
 --   token, id, queue   the message, its task id and its queue
 --   list, listed_at    set while the message is in this list of Kombu's, from which a stock worker may take it unseen

@@ -12,7 +12,7 @@ local MAX_DELAY_MS = 1000
 -- How many consumers of a higher priority are checked for a recent heartbeat.
 local MAX_CANDIDATES = 100
 
--- Return the description from a worker's last heartbeat (WorkerInfo in models.py), or an empty table.
+-- Return the description from a worker's last heartbeat (WorkerInfo in `models`), or an empty table.
 function workers.get_info(worker_id)
   local key = keys.worker(worker_id)
   return commands.decode(call('HGET', key, 'info'), key) or {}

@@ -1,0 +1,44 @@
+"""The data model of a snapshot: workers, queues, tenants and limits. This package does no I/O.
+
+Times are Unix timestamps in milliseconds, by the Redis clock. A *backlog* is the sum of the waiting, throttled and
+paused jobs.
+"""
+
+from __future__ import annotations
+
+from celery_strategies.admin.snapshot.broker import Partition, Snapshot
+from celery_strategies.admin.snapshot.jobs import (
+    QUEUED_STATES,
+    Activity,
+    JobCounts,
+    JobState,
+    Latency,
+    RunningJob,
+    Task,
+    Worker,
+    get_queued_state,
+)
+from celery_strategies.admin.snapshot.limits import UNUSED_RATE_WINDOW_MS, Limit
+from celery_strategies.admin.snapshot.queues import Queue, Tenant
+from celery_strategies.broker.models import INDEFINITELY
+from celery_strategies.broker.stats import Stats
+
+__all__ = [
+    "INDEFINITELY",
+    "QUEUED_STATES",
+    "UNUSED_RATE_WINDOW_MS",
+    "Activity",
+    "JobCounts",
+    "JobState",
+    "Latency",
+    "Limit",
+    "Partition",
+    "Queue",
+    "RunningJob",
+    "Snapshot",
+    "Stats",
+    "Task",
+    "Tenant",
+    "Worker",
+    "get_queued_state",
+]

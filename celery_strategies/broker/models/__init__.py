@@ -1,0 +1,86 @@
+"""Values that Python and the Lua scripts exchange, each with its one encoder and parser."""
+
+from __future__ import annotations
+
+from celery_strategies.broker.models.failures import Failure, FailureCause, RaisedError, Retention
+from celery_strategies.broker.models.ids import (
+    ALL_PRIORITIES,
+    DeliveryTag,
+    LimitId,
+    LimitScope,
+    QueueSpec,
+    SubqueueId,
+    get_broadcast_queue,
+    is_broadcast_queue,
+)
+from celery_strategies.broker.models.messages import (
+    BACKOFF_SINCE_PROPERTY,
+    GENERATION_HEADER,
+    Envelope,
+    UniqueMarker,
+    UniqueMode,
+    decode_envelope,
+    parse_scheduled_entry,
+    with_sequence_header,
+)
+from celery_strategies.broker.models.queues import (
+    INDEFINITELY,
+    STARVATION_REMEDY,
+    STARVATION_SECONDS,
+    QueueOptions,
+    TaskLimit,
+    serialize_rule,
+)
+from celery_strategies.broker.models.reservations import (
+    JobProgress,
+    Placement,
+    RequeueReason,
+    Reservation,
+    ReservationRecord,
+)
+from celery_strategies.broker.models.workers import (
+    HeartbeatReply,
+    LockState,
+    PendingWork,
+    RecoveredJobs,
+    WorkerInfo,
+)
+
+__all__ = [
+    "ALL_PRIORITIES",
+    "BACKOFF_SINCE_PROPERTY",
+    "GENERATION_HEADER",
+    "INDEFINITELY",
+    "STARVATION_REMEDY",
+    "STARVATION_SECONDS",
+    "DeliveryTag",
+    "Envelope",
+    "Failure",
+    "FailureCause",
+    "HeartbeatReply",
+    "JobProgress",
+    "LimitId",
+    "LimitScope",
+    "LockState",
+    "PendingWork",
+    "Placement",
+    "QueueOptions",
+    "QueueSpec",
+    "RaisedError",
+    "RecoveredJobs",
+    "RequeueReason",
+    "Reservation",
+    "ReservationRecord",
+    "Retention",
+    "SubqueueId",
+    "TaskLimit",
+    "UniqueMarker",
+    "UniqueMode",
+    "WorkerInfo",
+    "decode_envelope",
+    "get_broadcast_queue",
+    "is_broadcast_queue",
+    "parse_scheduled_entry",
+    "serialize_rule",
+    "with_sequence_header",
+]

@@ -1,0 +1,62 @@
+"""Failed jobs, and how many of them are kept."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+from celery_strategies.broker.constants import (
+    RETENTION_MAX_AGE,
+    RETENTION_MAX_BYTES,
+    RETENTION_MAX_JOBS,
+)
+
+
+class FailureCause(Enum):
+    """Why a job became a dead letter. The cause decides the exception on Celery's failure path."""
+
+    WORKER_LOST = "worker_lost"
+    NOT_REGISTERED = "not_registered"
+    #: The message cannot be decoded, or is not a valid task.
+    INVALID = "invalid"
+    #: An exception outside the task, for example in the result backend or in the key function of a limit.
+    ERROR = "error"
+    #: Celery has already taken its failure path.
+    REPORTED = "reported"
+
+
+class Failure(NamedTuple):
+    """A dead letter that a slot has claimed, to take Celery's failure path for it."""
+
+    queue: str
+    entry_id: str
+    message: bytes
+    reason: str
+    cause: FailureCause
+    #: Starts at 1.
+    attempt: int
+    #: Whether the job had started.
+    started: bool
+
+
+class RaisedError(NamedTuple):
+    """The exception with which a job has failed."""
+
+    #: The name of its class.
+    name: str
+    message: str
+    traceback: str
+
+
+class Retention(NamedTuple):
+    """How many failed jobs each queue keeps. Only jobs that have run count, and the oldest are dropped first.
+
+    Attributes:
+        max_jobs: The number of jobs. 0 keeps none.
+        max_bytes: The total size of their messages, reasons and tracebacks.
+        max_age: Seconds since a job has failed.
+    """
+
+    max_jobs: int = RETENTION_MAX_JOBS
+    max_bytes: int = RETENTION_MAX_BYTES
+    max_age: int = RETENTION_MAX_AGE

@@ -1,0 +1,145 @@
+"""The identifiers of queues, deliveries, limits and subqueues. ``lua/lib/ids.lua`` has the Lua side."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple, TypeAlias, cast
+
+from celery_strategies.broker.constants import (
+    BROADCAST_PREFIX,
+    ID_SEPARATOR,
+    LAST_PRIORITY,
+)
+from celery_strategies.settings import (
+    ALL_TENANTS,
+    DEFAULT_PRIORITY_STEPS,
+)
+
+#: Every priority that Kombu supports, highest first.
+ALL_PRIORITIES = tuple(range(LAST_PRIORITY + 1))
+_PAUSE_PREFIX = "pause of "
+#: What a limit applies to. ``tenants`` is the rule for each tenant of a queue that has no rule of its own.
+#: ``retry`` delays the first job of an ordered sequence. ``everywhere`` is the pause of a tenant in all queues.
+LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants", "retry", "everywhere"]
+
+
+class QueueSpec(NamedTuple):
+    """A queue, and the priorities whose lists a worker consumes, highest first."""
+
+    name: str
+    priorities: tuple[int, ...] = DEFAULT_PRIORITY_STEPS
+
+
+def get_broadcast_queue(worker_id: str) -> QueueSpec:
+    """Return the queue that holds one worker's copies of broadcast messages."""
+    return QueueSpec(BROADCAST_PREFIX + worker_id, (0,))
+
+
+def is_broadcast_queue(name: str) -> bool:
+    """Return whether a queue is a result of :func:`get_broadcast_queue`."""
+    return name.startswith(BROADCAST_PREFIX)
+
+
+class DeliveryTag(NamedTuple):
+    """Identify one delivery of a message to one slot."""
+
+    worker_id: str
+    slot: int
+    #: Unix time of the fetch in microseconds, by the Redis clock.
+    fetched_at_us: int
+
+    def encode(self) -> str:
+        """Return the tag as stored in Kombu's ``unacked`` hash."""
+        return f"{self.worker_id}:{self.slot}:{self.fetched_at_us}"
+
+    @classmethod
+    def parse(cls, text: str) -> DeliveryTag:
+        """Parse the result of :meth:`encode`.
+
+        Raises:
+            ValueError: The tag has another format, as those of stock workers do.
+        """
+        worker_id, slot, fetched_at_us = text.rsplit(":", 2)
+        return cls(worker_id, int(slot), int(fetched_at_us))
+
+
+class LimitId(NamedTuple):
+    """Identify a limit. Build one with a ``for_*`` class method."""
+
+    scope: LimitScope
+    #: None for a limit that spans all queues, such as that of a task.
+    queue: str | None = None
+    #: The name of the task limit or of the tenant.
+    name: str | None = None
+
+    @classmethod
+    def for_task(cls, name: str) -> LimitId:
+        """Identify a limit that ``@limit``, ``rate_limit`` or the settings put on tasks."""
+        return cls("task", name=name)
+
+    @classmethod
+    def for_task_pause(cls, task: str) -> LimitId:
+        """Identify the limit that stores the pause of a task."""
+        return cls.for_task(_PAUSE_PREFIX + task)
+
+    @property
+    def paused_task(self) -> str | None:
+        """The task, if this is a result of :meth:`for_task_pause`."""
+        name = self.name or ""
+        is_pause = self.scope == "task" and name.startswith(_PAUSE_PREFIX)
+        return name.removeprefix(_PAUSE_PREFIX) if is_pause else None
+
+    @classmethod
+    def for_queue(cls, queue: str) -> LimitId:
+        """Identify the limit of a whole queue."""
+        return cls("queue", queue)
+
+    @classmethod
+    def for_tenant(cls, queue: str, tenant: str) -> LimitId:
+        """Identify the limit of one tenant or group in a queue."""
+        return cls("tenant", queue, tenant)
+
+    @classmethod
+    def for_tenant_pause(cls, tenant: str) -> LimitId:
+        """Identify the pause of a tenant in all queues. Redis keeps it in ``paused_tenants``, not under this id."""
+        return cls("everywhere", name=tenant)
+
+    @classmethod
+    def for_selection(cls, queue: str, tenant: str | None) -> LimitId:
+        """Identify the limit that a user selected: of the queue (None), of every tenant (``*``), or of one."""
+        if tenant is None:
+            return cls.for_queue(queue)
+        return cls("tenants", queue) if tenant == ALL_TENANTS else cls.for_tenant(queue, tenant)
+
+    def encode(self) -> str:
+        """Return the identifier as used in Redis, such as ``task:crm`` or ``queue:emails``."""
+        parts = [part for part in (self.queue, self.name) if part is not None]
+        return f"{self.scope}:{ID_SEPARATOR.join(parts)}"
+
+    @classmethod
+    def parse(cls, text: str) -> LimitId:
+        """Parse the result of :meth:`encode`."""
+        scope, _, target = text.partition(":")
+        if scope == "task":
+            return cls.for_task(target)
+        parts = target.rsplit(ID_SEPARATOR, 1) if scope in ("tenant", "retry") else [target]
+        return cls(cast("LimitScope", scope), *parts)
+
+
+class SubqueueId(NamedTuple):
+    """Identify a subqueue: a FIFO list of one tenant's jobs within one priority of a queue."""
+
+    #: None for jobs without a tenant.
+    tenant: str | None = None
+    #: The task limit that throttles these jobs. Throttled jobs have their own subqueue so that they block no others.
+    limit: LimitId | None = None
+
+    def encode(self) -> str:
+        """Return the identifier as used in Redis."""
+        tenant = self.tenant or ""
+        return tenant + ID_SEPARATOR + self.limit.encode() if self.limit else tenant
+
+    @classmethod
+    def parse(cls, text: str) -> SubqueueId:
+        """Parse the result of :meth:`encode`."""
+        tenant, _, limit = text.partition(ID_SEPARATOR)
+        return cls(tenant or None, LimitId.parse(limit) if limit else None)

@@ -1,0 +1,83 @@
+"""A stored message, and what this package adds to its envelope."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple, TypeAlias, cast
+
+from kombu.utils import json as kombu_json
+
+from celery_strategies.broker.constants import (
+    MARKER_BYTE,
+    MARKER_FIELD,
+    SEQUENCE_HEADER,
+)
+
+#: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
+Envelope: TypeAlias = dict[str, Any]
+
+
+def decode_envelope(raw: bytes) -> Any:
+    """Decode a stored message as Kombu does, which restores UUIDs, dates and other typed values in its headers.
+
+    Raises:
+        Exception: ValueError for invalid JSON, or whatever the decoder of a typed value raises.
+    """
+    # Kombu's decoder takes twice as long, and few messages need it.
+    return kombu_json.loads(raw) if b'"__type__"' in raw else json.loads(raw)
+
+
+#: Until when a job holds its key. A debounced job holds it until it starts, and later calls replace its message.
+UniqueMode: TypeAlias = Literal["start", "end", "debounce"]
+
+
+class UniqueMarker(NamedTuple):
+    """The last field of a unique or debounced job's envelope. See ``lua/lib/unique.lua``."""
+
+    #: A hexadecimal digest.
+    key: str
+    #: Tells this message from all others with the same key, and from its own retries.
+    token: str
+    mode: UniqueMode
+
+    def encode(self) -> str:
+        """Return the marker as it is in the envelope."""
+        return " ".join(self)
+
+    @staticmethod
+    def may_be_in(raw: bytes) -> bool:
+        """Return whether a serialized message ends like one with a marker. Any other ends with two braces."""
+        return len(raw) > 1 and raw[-2] == MARKER_BYTE
+
+    @classmethod
+    def from_envelope(cls, envelope: Envelope) -> UniqueMarker | None:
+        """Return the marker of a message, if it has a valid one."""
+        if (text := envelope.get(MARKER_FIELD)) is None:
+            return None
+        match = isinstance(text, str) and re.fullmatch(r"(\w+) (\w+) (start|end|debounce)", text)
+        return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None
+
+
+#: The header that numbers the jobs of a debounce key in the order of their calls. A retry inherits it.
+GENERATION_HEADER = "x-strategies-generation"
+#: The message property with the Unix time at which a job first raised ``Backoff``.
+BACKOFF_SINCE_PROPERTY = "backoff_since"
+
+
+def with_sequence_header(
+    headers: Mapping[str, Any] | None, sequence_id: str | None
+) -> dict[str, Any]:
+    """Return a copy of *headers* with the sequence header set to *sequence_id*.
+
+    None removes the header, because a retry would otherwise inherit the previous value.
+    """
+    others = {name: value for name, value in (headers or {}).items() if name != SEQUENCE_HEADER}
+    return {**others, SEQUENCE_HEADER: sequence_id} if sequence_id else others
+
+
+def parse_scheduled_entry(entry: bytes) -> tuple[int, bytes]:
+    """Return the priority and the message in a member of a queue's ``scheduled`` set, as ``scheduled.lua`` does."""
+    match = re.match(rb"\S+ (\d) ", entry)
+    return (int(match[1]), entry[match.end() :]) if match else (0, entry)

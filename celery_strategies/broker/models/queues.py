@@ -1,0 +1,100 @@
+"""The options of a queue, and the rules of limits."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, NamedTuple
+
+from celery_strategies.settings import (
+    LimitRule,
+)
+
+#: For how long a queue's next job must wait behind queues of a better rank until the queue counts as starving.
+STARVATION_SECONDS = 60
+STARVATION_REMEDY = "Start a worker with -Q {queue}, add slots, or use --strategy round_robin"
+#: The end time of a pause that lasts until it is resumed.
+INDEFINITELY = 9_999_999_999_999
+
+
+class TaskLimit(NamedTuple):
+    """A limit that a job must acquire before it starts."""
+
+    name: str
+    rule: LimitRule
+    #: Whether the rate is multiplied by the number of the queue's consumers, as for Celery's ``rate_limit``.
+    per_worker: bool = False
+    #: The run time after which a job stops counting toward the concurrency; 0 for never.
+    duration_ms: float = 0
+    #: How many units of the rate the job uses. None for a limit without costs, where that is 1.
+    cost: float | None = None
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether the name ends with a key, as in ``sync[acme]``."""
+        return self.name.endswith("]")
+
+
+def serialize_rule(rule: LimitRule) -> dict[str, float]:
+    """Return the fields of a rule that differ from their defaults, as the scripts expect them."""
+    defaults = LimitRule._field_defaults
+    return {name: value for name, value in rule._asdict().items() if value != defaults[name]}
+
+
+@dataclass(frozen=True)
+class QueueOptions:
+    """How jobs are fetched from a queue. Stored in Redis, so that all workers apply the same options."""
+
+    #: The header that names a job's tenant or group. None turns fair share off.
+    tenant_header: str | None = None
+    weight_header: str | None = None
+    #: Whether tenants share run time rather than the number of jobs.
+    share_by_time: bool = False
+    #: Whether tenants are FIFO groups, whose jobs keep their order across retries.
+    ordered: bool = False
+    #: Whether the queue has a single active consumer, which runs one job at a time.
+    single_active: bool = False
+    queue_limit: LimitRule | None = None
+    tenant_limits: Mapping[str, LimitRule] = field(default_factory=dict)
+    #: The rule for each tenant that is not in ``tenant_limits``.
+    tenant_default_limit: LimitRule | None = None
+    #: An operator's replacement for ``tenant_default_limit``. Only scripts set this field.
+    tenant_default_override: LimitRule | None = None
+    #: Whether the queue or a tenant has ever had a limit or a pause. Only scripts set this field.
+    has_limits: bool = False
+    #: The header with a tenant's concurrency limit.
+    concurrency_header: str | None = None
+    #: Whether a message of the queue has ever had that header. Only scripts set this field.
+    has_header_limits: bool = False
+    #: Whether a message of the queue has ever had a weight other than 1. Only scripts set this field.
+    has_weights: bool = False
+
+    def encode(self) -> str:
+        """Return the options that are set, as JSON."""
+        options = {
+            name: serialize_rule(value) if isinstance(value, LimitRule) else value
+            for name, value in vars(self).items()
+        }
+        options["tenant_limits"] = {
+            tenant: serialize_rule(rule) for tenant, rule in self.tenant_limits.items()
+        }
+        return json.dumps({name: value for name, value in options.items() if value}, sort_keys=True)
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> QueueOptions:
+        """Parse options as stored in Redis."""
+        options = parse_known_fields(cls, text)
+        for name in ("queue_limit", "tenant_default_limit", "tenant_default_override"):
+            if name in options:
+                options[name] = LimitRule(**options[name])
+        options["tenant_limits"] = {
+            tenant: LimitRule(**rule) for tenant, rule in options.get("tenant_limits", {}).items()
+        }
+        return cls(**options)
+
+
+def parse_known_fields(cls: type[Any], text: str | bytes) -> dict[str, Any]:
+    """Parse a JSON object, without the fields that a newer version has added during a rolling deploy."""
+    stored = json.loads(text)
+    return {known.name: stored[known.name] for known in fields(cls) if known.name in stored}

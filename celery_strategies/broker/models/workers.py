@@ -1,0 +1,112 @@
+"""What a worker tells Redis about itself, and what it learns in return."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import NamedTuple
+
+from celery_strategies.broker.models.queues import (
+    parse_known_fields,
+)
+from celery_strategies.settings import (
+    MIN_HEARTBEAT_INTERVAL,
+)
+
+
+@dataclass(frozen=True)
+class WorkerInfo:
+    """The description that a worker sends with each heartbeat."""
+
+    name: str
+    pid: int = 0
+    #: Unix time in seconds. Where workers declare different queue options, the latest start wins.
+    started_at: float = 0
+    #: None for a Kombu consumer.
+    pool: str | None = None
+    #: See ``get_strategy_name``.
+    strategy: str = "priority"
+    consumer_priority: int = 0
+    #: The duration of the worker's lease, in seconds.
+    stale_after: float = 10
+    #: In seconds.
+    heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
+    #: In seconds. A standby worker polls once in three intervals.
+    polling_interval: float = 1
+    #: In rank order.
+    queues: tuple[str, ...] = ()
+    slots: int = 0
+    #: False until a slot has started to fetch.
+    ready: bool = False
+    #: Whether a shutdown has begun.
+    stopping: bool = False
+
+    def encode(self) -> str:
+        """Return the description as JSON."""
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> WorkerInfo:
+        """Parse the result of :meth:`encode`."""
+        info = parse_known_fields(cls, text)
+        info["queues"] = tuple(info.get("queues", ()))
+        return cls(**info)
+
+
+@dataclass(frozen=True)
+class LockState:
+    """The single active consumer locks that a worker holds, and the queues on which the worker is a standby."""
+
+    #: Fencing tokens by queue name.
+    held: Mapping[str, int] = field(default_factory=dict)
+    standby: tuple[str, ...] = ()
+
+
+class HeartbeatReply(NamedTuple):
+    """What a worker learns from a heartbeat."""
+
+    #: Changes whenever the worker has had to register again.
+    lease_id: int
+    #: The names, by id, of workers whose lease has expired.
+    stale_workers: Mapping[str, str]
+    locks: LockState
+    #: Seconds until the next heartbeat. The shortest interval if a queue has a single active consumer.
+    interval: float
+    #: Each of the worker's queues has at least this many consumers.
+    peers: int
+    #: The most other consumers that any of the worker's queues has.
+    competitors: int
+    #: Whether the worker's reservations must be refreshed before that is next due.
+    needs_refresh: bool
+    #: Log lines about damaged and foreign keys that scripts have recently met.
+    problems: list[str]
+    #: The queues whose options have changed, and for which the worker must call ``unblock_tenants``.
+    queues_to_unblock: list[str]
+
+
+class PendingWork(NamedTuple):
+    """Whether any of a worker's queues has work that no wakeup announces."""
+
+    #: Jobs that wait for their ETA, or for a rate or a pause.
+    has_timers: bool
+    #: Dead letters that have not taken Celery's failure path.
+    has_unreported_failures: bool
+    #: Jobs in subqueues.
+    has_classified_jobs: bool
+    #: Messages in Kombu's lists, in a queue with tenants.
+    has_unclassified_jobs: bool
+
+
+class RecoveredJobs(NamedTuple):
+    """How many of an unregistered worker's jobs were requeued, and how many became dead letters."""
+
+    requeued: int
+    dead_letters: int
+
+    @classmethod
+    def add_up(cls, batches: Sequence[RecoveredJobs]) -> RecoveredJobs:
+        """Return the total of several batches."""
+        return cls(
+            sum(batch.requeued for batch in batches), sum(batch.dead_letters for batch in batches)
+        )

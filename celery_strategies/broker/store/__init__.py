@@ -1,0 +1,19 @@
+"""The operations of workers on Redis: one typed method for each script in ``lua/``."""
+
+from __future__ import annotations
+
+from celery_strategies.broker.store.queues import QueueOperations
+from celery_strategies.broker.store.reservations import ReservationOperations
+from celery_strategies.broker.store.workers import WorkerOperations
+
+
+class Store(ReservationOperations, WorkerOperations, QueueOperations):
+    """Run operations over one Redis connection.
+
+    Any method may raise ``ConnectionLost``, or ``ResponseError`` if Redis refuses the call. The scripts are safe to
+    repeat after either error. A method that ends a reservation returns False if the reservation had already ended.
+
+    Args:
+        connection: The connection to use.
+        names: How Kombu names its keys.
+    """

@@ -1,0 +1,90 @@
+"""Run scripts and read large keys, for all operations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from typing import Literal
+
+from redis.exceptions import NoScriptError
+
+from celery_strategies.broker.connection import (
+    Argument,
+    RedisConnection,
+    Reply,
+)
+from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
+from celery_strategies.broker.models import (
+    QueueSpec,
+)
+from celery_strategies.broker.scripts import load_script
+
+#: The number of members of a sorted set that one call reads or writes.
+PAGE_SIZE = 100
+#: The number of elements that one step of a scan reads.
+SCAN_SIZE = 1000
+
+
+class BaseStore:
+    """A connection with its key names. The operations of ``Store`` build on this."""
+
+    #: Precedes the Pub/Sub channels of events, if the key prefix does not.
+    event_prefix: str | None = None
+
+    def __init__(self, connection: RedisConnection, names: KombuNames = DEFAULT_NAMES) -> None:
+        self.connection = connection
+        self.keys = Keys(names)
+
+    def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
+        """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
+        script = load_script(name, self.keys.names)
+        argv = ["" if argument is None else argument for argument in arguments]
+        rest = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *argv)
+        try:
+            return self.connection.execute("EVALSHA", script.sha1, *rest)
+        except NoScriptError:
+            return self.connection.execute("EVAL", script.source, *rest)
+
+    def close(self) -> None:
+        """Disconnect. The next call reconnects."""
+        self.connection.close()
+
+    def describe_error(self, error: Exception, queues: Iterable[QueueSpec]) -> str:
+        """Return a readable cause of a failed call. For WRONGTYPE, find the offending key among those of *queues*."""
+        if "WRONGTYPE" in str(error):
+            expected_types = dict.fromkeys(self.keys.kombu_lists(queues), "list")
+            expected_types |= {self.keys.unacked: "hash", self.keys.unacked_index: "zset"}
+            for key, expected in expected_types.items():
+                actual = self.connection.execute("TYPE", key).decode()
+                if actual not in (expected, "none"):
+                    return f"the key {key} is a {actual}, not a {expected}: rename or delete it"
+        return str(error).rstrip(".")
+
+    def scan_items(
+        self, command: Literal["HSCAN", "ZSCAN"], key: str
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the (field, value) pairs of a hash, or the (member, score) pairs of a sorted set. Pairs may repeat."""
+        cursor = b"0"
+        while True:
+            cursor, flat = self.connection.execute(command, key, cursor, "COUNT", SCAN_SIZE)
+            yield from zip(flat[::2], flat[1::2], strict=True)
+            if cursor == b"0":
+                return
+
+    def _read_sorted_set(self, key: str) -> list[bytes]:
+        """Return the members of a sorted set in order, reading a page at a time. The result is not a snapshot."""
+        members: list[bytes] = []
+        while page := self.connection.execute(
+            "ZRANGE", key, len(members), len(members) + PAGE_SIZE - 1
+        ):
+            members += page
+        return members
+
+
+@lru_cache(maxsize=256)
+def encode_queues(names: KombuNames, queues: tuple[QueueSpec, ...]) -> tuple[list[str], list[str]]:
+    """Return the KEYS and the trailing ARGV that describe *queues* to ``fetch.lua``."""
+    arguments: list[str] = []
+    for queue in queues:
+        arguments += (queue.name, "".join(map(str, queue.priorities)))
+    return Keys(names).kombu_lists(queues), arguments

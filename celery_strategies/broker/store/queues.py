@@ -1,0 +1,174 @@
+"""Change the limits of queues, and do their periodic maintenance."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+
+from celery_strategies.broker.connection import (
+    Argument,
+    Command,
+    ResponseError,
+)
+from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.broker.models import (
+    ALL_PRIORITIES,
+    Envelope,
+    LimitId,
+    PendingWork,
+    QueueSpec,
+    decode_envelope,
+    parse_scheduled_entry,
+    serialize_rule,
+)
+from celery_strategies.broker.store.base import BaseStore, encode_queues
+from celery_strategies.settings import LimitRule
+
+
+class QueueOperations(BaseStore):
+    """The operations on whole queues and limits."""
+
+    def set_default_limit(self, limit: LimitId, rule: LimitRule) -> None:
+        """Change the rule of a task limit, unless an operator has overridden it."""
+        self.run_script("set_limit", limit.encode(), json.dumps(serialize_rule(rule)), "default")
+
+    def override_limit(
+        self, limit: LimitId, rule: LimitRule | None, worker_id: str | None = None
+    ) -> None:
+        """Set a rule that takes precedence over code and settings. None clears the override.
+
+        Clearing restores no stored rule: a task limit has none until a slot next acquires it. For a queue or its
+        tenants, the jobs that are already running are counted at once: those of all workers, or of *worker_id*.
+        """
+        encoded = json.dumps(serialize_rule(rule or LimitRule()))
+        self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
+        if limit.queue is not None:
+            if worker_id is None:
+                self.reconcile_running()
+            else:
+                sum(self.refresh_reservations_in_batches(worker_id))
+            if limit.scope == "tenants":
+                self.unblock_tenants(limit.queue)
+
+    def pause_tenant(self, tenant: str, until_ms: float) -> None:
+        """Stop starting a tenant's jobs, in all queues, until a Unix time in milliseconds. 0 ends that pause."""
+        self.run_script("pause_tenant", tenant, until_ms)
+
+    def unblock_tenants(self, queue: str) -> None:
+        """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
+        for _ in self.unblock_tenants_in_batches(queue):
+            pass
+
+    def unblock_tenants_in_batches(self, queue: str) -> Iterator[None]:
+        """Do the work of :meth:`unblock_tenants`, yielding between the batches."""
+        for priority in ALL_PRIORITIES:
+            cursor = b"0"
+            while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
+                yield
+
+    def get_scheduled(self, queue: str) -> list[Envelope]:
+        """Return the messages that wait for their ETA, earliest first."""
+        entries = self._read_sorted_set(self.keys.scheduled(queue))
+        return [decode_envelope(parse_scheduled_entry(entry)[1]) for entry in entries]
+
+    def get_backlog(self, queue: QueueSpec) -> int:
+        """Return the number of waiting, throttled and paused jobs in a queue."""
+        counts = self.connection.pipeline(
+            ("HGET", self.keys.state(queue.name), "size"),
+            *(("LLEN", key) for key in self.keys.kombu_lists([queue])),
+        )
+        # The scripts report a key of the wrong type.
+        return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
+
+    def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
+        """Run ``refresh_reservations.lua`` for a worker, yielding the number of corrections in each batch."""
+        return self._run_with_cursor("refresh_reservations", worker_id)
+
+    def prune_running_in_batches(self, interval_ms: int = 0) -> Iterator[int]:
+        """Stop counting jobs without a reservation toward limits, unless any worker did so in the last *interval_ms*.
+
+        Yields:
+            The number of such jobs in each batch.
+        """
+        return self._run_with_cursor("prune_running", interval_ms)
+
+    def reconcile_running(self) -> int:
+        """Do now, for all workers, what their sidecars do periodically. Return the number of corrections."""
+        worker_ids = {member.decode() for member, _ in self.scan_items("ZSCAN", self.keys.workers)}
+        corrections = sum(sum(self.refresh_reservations_in_batches(each)) for each in worker_ids)
+        return corrections + sum(self.prune_running_in_batches())
+
+    def _run_with_cursor(self, script: str, argument: Argument) -> Iterator[int]:
+        """Repeat a script that returns a cursor and a count until the cursor is 0, and yield the counts."""
+        cursor = b"0"
+        while True:
+            cursor, count = self.run_script(script, argument, cursor)
+            yield count
+            if cursor == b"0":
+                return
+
+    def find_pending_work(
+        self, queues: Sequence[QueueSpec], with_tenants: Sequence[QueueSpec]
+    ) -> PendingWork:
+        """Check a worker's queues in one round trip. *with_tenants* are those of them whose jobs are classified."""
+        commands = _build_work_checks(self.keys.names, tuple(queues), tuple(with_tenants))
+        counts = self.connection.pipeline(*commands)
+        for count in counts:
+            if isinstance(count, ResponseError):
+                raise count
+        return PendingWork(*map(bool, counts))
+
+    def find_queues_with_messages(self, queues: Sequence[QueueSpec]) -> list[QueueSpec]:
+        """Return those queues that have messages in Kombu's lists."""
+        commands = [("EXISTS", *self.keys.kombu_lists([queue])) for queue in queues]
+        counts = self.connection.pipeline(*commands)
+        return [queue for queue, count in zip(queues, counts, strict=True) if count]
+
+    def has_stock_reservations(self) -> bool:
+        """Return whether Kombu's index has a message whose visibility timeout has begun. Ours begin in the future."""
+        return bool(self.connection.execute("ZCOUNT", self.keys.unacked_index, "-inf", time.time()))
+
+    # Periodic maintenance
+
+    def promote_scheduled(self, queues: Iterable[str]) -> int | None:
+        """Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
+
+        Returns:
+            Milliseconds until the next such time, or None if nothing is scheduled.
+        """
+        return self.run_script("promote_scheduled", time.time() * 1000, *queues)
+
+    def maintain_queues(self, queues: Sequence[QueueSpec]) -> dict[str, float]:
+        """Take checkpoints of the counters, apply the retention of failed jobs, and observe each queue's next job.
+
+        Returns:
+            For the first queues, as far as the call got: the seconds for which the next job has been the same.
+        """
+        _, arguments = encode_queues(self.keys.names, tuple(queues))
+        stalled_ms = self.run_script("maintain_queues", *arguments)
+        return {queue.name: ms / 1000 for queue, ms in zip(queues, stalled_ms, strict=False)}
+
+    def classify(self, worker_id: str, queue: QueueSpec, batch_size: int = 250) -> int | None:
+        """Move a batch of new messages from Kombu's lists to their tenants' subqueues.
+
+        Returns:
+            The number of messages moved, or None if another worker is classifying this queue.
+        """
+        return self.run_script("classify", worker_id, queue.name, batch_size, *queue.priorities)
+
+
+@lru_cache(maxsize=16)
+def _build_work_checks(
+    names: KombuNames, queues: tuple[QueueSpec, ...], with_tenants: tuple[QueueSpec, ...]
+) -> list[Command]:
+    """Return one ``EXISTS`` for each field of ``PendingWork``."""
+    keys = Keys(names)
+    groups = (
+        [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))],
+        [keys.unreported(name) for name, _ in queues],
+        [keys.subqueues(name, each) for name, priorities in queues for each in priorities],
+        keys.kombu_lists(with_tenants),
+    )
+    return [("EXISTS", *(group or [keys.nothing])) for group in groups]

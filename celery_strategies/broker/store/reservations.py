@@ -1,0 +1,274 @@
+"""Fetch a job, and end its reservation."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Iterable, Sequence
+
+from kombu.utils import json as kombu_json
+
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    Envelope,
+    Failure,
+    FailureCause,
+    LimitId,
+    Placement,
+    QueueSpec,
+    RaisedError,
+    RequeueReason,
+    Reservation,
+    SubqueueId,
+    TaskLimit,
+    serialize_rule,
+)
+from celery_strategies.broker.store.base import BaseStore, encode_queues
+from celery_strategies.strategies import Strategy
+
+logger = logging.getLogger(__name__)
+
+
+class ReservationOperations(BaseStore):
+    """The operations of a slot on the job that it holds."""
+
+    def fetch(
+        self,
+        worker_id: str,
+        slot: int,
+        queues: Sequence[QueueSpec],
+        strategy: Strategy = "priority",
+        *,
+        ack: DeliveryTag | None = None,
+        call_number: int = 0,
+        stats_entry: bytes = b"",
+    ) -> Reservation | None:
+        """Ack a slot's previous message and reserve its next one.
+
+        Args:
+            worker_id: A worker that has sent a heartbeat.
+            slot: The index of the slot within the worker.
+            queues: The queues to fetch from, in rank order.
+            strategy: How to choose among the queues.
+            ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
+            call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
+            stats_entry: How the acked job has ended, from ``stats.encode_stats_entry``.
+
+        Returns:
+            The slot's reservation, or None if no job may run.
+        """
+        lists, queue_arguments = encode_queues(self.keys.names, tuple(queues))
+        acked = ack.encode() if ack else None
+        arguments = (worker_id, slot, acked, strategy, call_number, stats_entry)
+        reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
+        if not reply:
+            return None
+        tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks = reply
+        source = SubqueueId.parse(subqueue.decode(errors="replace")) if subqueue else SubqueueId()
+        return Reservation(
+            DeliveryTag.parse(tag.decode()),
+            queue.decode(),
+            message,
+            int(fencing_token) if fencing_token else None,
+            source.limit,
+            sequence_id.decode(errors="replace") if sequence_id else None,
+            paused_tasks,
+            source.tenant,
+        )
+
+    def acquire_limits(
+        self, tag: DeliveryTag, limits: Iterable[TaskLimit], task_id: object = ""
+    ) -> bool:
+        """Acquire all of a reserved job's task limits, or none.
+
+        *task_id* identifies what the job has paid in advance toward a limit with costs.
+
+        Returns:
+            True if the job may start. Otherwise the reservation has ended, and the job is throttled in Redis.
+        """
+        requests = [
+            {
+                "id": LimitId.for_task(limit.name).encode(),
+                "rule": serialize_rule(limit.rule),
+                "per_worker": limit.per_worker,
+                "duration_ms": limit.duration_ms,
+                **({} if limit.cost is None else {"cost": limit.cost}),
+            }
+            for limit in limits
+        ]
+        return bool(
+            self.run_script("acquire_limits", tag.encode(), json.dumps(requests), ascii(task_id))
+        )
+
+    def start_unique(self, tag: DeliveryTag) -> bool:
+        """Free the unique key of a job that is about to start. Return False if the reservation has ended instead."""
+        return bool(self.run_script("start_unique", tag.encode(), time.time() * 1000))
+
+    def start_generation(self, key: str, generation: int, task_id: str) -> str | None:
+        """Record that a debounced job starts. If a later job of its key has started, return that job's id instead."""
+        later_id = self.run_script("start_generation", key, generation, task_id)
+        return None if later_id is None else later_id.decode(errors="replace")
+
+    def back_off(
+        self,
+        tag: DeliveryTag,
+        message: bytes,
+        delay: float,
+        target: Sequence[LimitId] | str,
+        stats_entry: bytes = b"",
+    ) -> bool:
+        """End a reservation, suspend limits for all workers, and make the job the first that waits for them.
+
+        Args:
+            tag: The reservation.
+            message: Replaces the reserved one.
+            delay: In seconds, at most a day.
+            target: The limits, or the name of a task that has none.
+            stats_entry: How the attempt has ended, from ``stats.encode_stats_entry``.
+        """
+        task, limits = (
+            (target, [LimitId.for_task_pause(target)])
+            if isinstance(target, str)
+            else (None, target)
+        )
+        arguments = (tag.encode(), message, delay * 1000, stats_entry, task)
+        return bool(self.run_script("back_off", *arguments, *(limit.encode() for limit in limits)))
+
+    def admit_suspect(self, tag: DeliveryTag, max_deliveries: int) -> bool:
+        """Return whether a redelivered job may start beside its worker's other jobs: see ``admit_suspect.lua``."""
+        return bool(self.run_script("admit_suspect", tag.encode(), max_deliveries))
+
+    def track_unknown_task(self, queue: str, task_id: str, name: str, grace_ms: int) -> int | None:
+        """Return for how many milliseconds a job has waited for a worker that knows its task; None to give up."""
+        return self.run_script(
+            "track_unknown_task", queue, ascii(task_id), json.dumps(name), grace_ms
+        )
+
+    def ack_early(self, tag: DeliveryTag) -> bool:
+        """Prevent redelivery of a job that is about to start. The slot keeps the reservation.
+
+        Returns:
+            False if the reservation has ended, so that the job must not start.
+        """
+        execute, encoded = self.connection.execute, tag.encode()
+        # The second command recognizes a repeated call.
+        return bool(
+            execute("ZREM", self.keys.unacked_index, encoded)
+            or execute("HEXISTS", self.keys.unacked, encoded)
+        )
+
+    def ack(self, tag: DeliveryTag, *, started: bool = True, stats_entry: bytes = b"") -> bool:
+        """End a reservation, delete its message, and count its *stats_entry*, as :meth:`fetch` does.
+
+        A job that has not *started* is refunded to limits and tenant.
+        """
+        return bool(self.run_script("ack", tag.encode(), int(started), stats_entry))
+
+    def classify_retry(self, tag: DeliveryTag) -> None:
+        """Move the retry that a reserved job has published to the front of the job's ordered sequence, if any."""
+        _, remaining = self.run_script("classify_retry", tag.encode())
+        while remaining > 0:  # Messages that are published from now on are behind the retry.
+            moved, left = self.run_script("classify_retry", tag.encode())
+            remaining = min(remaining - moved, left)
+
+    def requeue(self, tag: DeliveryTag, reason: RequeueReason, max_deliveries: int = 0) -> bool:
+        """End a reservation and return its message to the queue.
+
+        Args:
+            tag: The reservation.
+            reason: Decides whether the message goes to the front or the back.
+            max_deliveries: The number of crashes that makes the message a dead letter instead; 0 for unlimited.
+        """
+        reply = self.run_script("requeue", tag.encode(), reason.value, max_deliveries)
+        _log_dead_letter(reply)
+        return bool(reply)
+
+    def schedule(
+        self, tag: DeliveryTag, due_at: float, placement: Placement = Placement.FRONT
+    ) -> bool:
+        """End a reservation and make its message available again later.
+
+        Args:
+            tag: The reservation.
+            due_at: Unix time in seconds, on this machine's clock.
+            placement: Where the job waits, and where it returns.
+        """
+        delay_ms = max(0, due_at - time.time()) * 1000
+        return bool(
+            self.run_script("schedule", tag.encode(), due_at * 1000, delay_ms, placement.value)
+        )
+
+    def dead_letter(
+        self,
+        tag: DeliveryTag,
+        reason: str,
+        cause: FailureCause = FailureCause.INVALID,
+        *,
+        started: bool = False,
+        traceback: str = "",
+    ) -> bool:
+        """End a reservation, keep its message as a dead letter, and log the reason."""
+        text, trace = (each.encode(errors="backslashreplace") for each in (reason, traceback))
+        reply = self.run_script(
+            "dead_letter", tag.encode(), text, cause.value, int(started), None, trace
+        )
+        _log_dead_letter(reply)
+        return bool(reply)
+
+    def keep_failed(self, tag: DeliveryTag, error: RaisedError, stats_entry: bytes = b"") -> bool:
+        """End the reservation of a job whose failure Celery has recorded, and keep its message as a dead letter."""
+        name, reason, traceback = (text.encode(errors="backslashreplace") for text in error)
+        arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, stats_entry)
+        return bool(self.run_script("dead_letter", tag.encode(), *arguments))
+
+    def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
+        """Claim a dead letter that has not taken Celery's failure path. Each new claim lasts twice as long."""
+        reply = self.run_script("claim_failure", time.time() * 1000, claim_ms, *queues)
+        if not reply:
+            return None
+        queue, entry_id, message, reason, cause, attempt, started = reply
+        return Failure(
+            queue.decode(),
+            entry_id.decode(),
+            message,
+            reason.decode(),
+            FailureCause(cause.decode()),
+            attempt,
+            started == b"1",
+        )
+
+    def confirm_failure(self, failure: Failure, *, delete: bool = False) -> None:
+        """Record that a claimed dead letter has taken the failure path, and optionally delete the letter."""
+        self.run_script("confirm_failure", failure.queue, failure.entry_id, int(delete))
+
+    def replace_reserved_message(self, tag: DeliveryTag, queue: str, envelope: Envelope) -> None:
+        """Overwrite a message in Kombu's ``unacked`` hash, without waiting for a reply.
+
+        Does not check that the reservation still exists.
+        """
+        # The scripts cut off the end of the record by its length, so the queue is encoded as cjson does.
+        name = json.dumps(queue, ensure_ascii=False).replace("/", r"\/")
+        record = f'[{kombu_json.dumps(envelope)},"",{name}]'
+        self.connection.send_nowait(("HSET", self.keys.unacked, tag.encode(), record))
+
+    def get_reserved_message(self, tag: DeliveryTag) -> tuple[Envelope | None, bool]:
+        """Return a reserved message (None if the reservation has ended), and whether it was acked early.
+
+        The second result is also True if the reservation has ended.
+        """
+        record, score = self.connection.pipeline(
+            ("HGET", self.keys.unacked, tag.encode()),
+            ("ZSCORE", self.keys.unacked_index, tag.encode()),
+        )
+        return (json.loads(record)[0] if record else None), score is None
+
+
+def _log_dead_letter(reply: int | list[bytes]) -> None:
+    """Log the dead letter that a script reports as ``[queue, reason]``, if any."""
+    if isinstance(reply, list):
+        queue, reason = (part.decode(errors="replace") for part in reply)
+        logger.error(
+            "A job of queue %s became a dead letter: %s. See `celery strategies jobs list --state failed`",
+            *(queue, reason),
+        )

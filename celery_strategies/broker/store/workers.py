@@ -1,0 +1,180 @@
+"""Register and remove workers, and store what they tell each other."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from celery_strategies.broker.connection import (
+    Reply,
+    ResponseError,
+)
+from celery_strategies.broker.constants import UNREGISTER_BATCH_SIZE
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    HeartbeatReply,
+    JobProgress,
+    LockState,
+    QueueOptions,
+    RecoveredJobs,
+    ReservationRecord,
+    WorkerInfo,
+    get_broadcast_queue,
+)
+from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore
+
+
+class WorkerOperations(BaseStore):
+    """The operations on workers, their locks, revokes and events."""
+
+    def heartbeat(
+        self,
+        worker_id: str,
+        info: WorkerInfo,
+        *,
+        options: Iterable[QueueOptions] = (),
+        task_names: Sequence[str] = (),
+        renew_locks: bool = False,
+    ) -> HeartbeatReply:
+        """Register a worker, or renew its lease. The description is sent, in a second call, only if Redis asks for it.
+
+        Args:
+            worker_id: Unique for each start of a worker.
+            info: The worker's current description.
+            options: The options that the worker declares for each queue in *info*.
+            task_names: The tasks that the worker knows. They are sent only if Redis lacks them.
+            renew_locks: Whether to renew the single active consumer locks that the worker holds.
+        """
+        encoded_info, declared = info.encode(), [each.encode() for each in options]
+        digest = hashlib.sha256("".join([encoded_info, *declared]).encode()).hexdigest()[:20]
+        arguments = (worker_id, digest, int(renew_locks))
+        encoded = self.run_script("heartbeat", *arguments)
+        if encoded.startswith(b"describe"):
+            tasks = json.dumps(task_names) if task_names and encoded.endswith(b"tasks") else None
+            encoded = self.run_script("heartbeat", *arguments, encoded_info, tasks, *declared)
+        reply = json.loads(encoded.decode(errors="replace"))
+        held = {queue: int(token) for queue, token in reply["held"].items()}
+        return HeartbeatReply(
+            int(reply["lease_id"]),
+            reply["stale_workers"],
+            LockState(held, tuple(sorted(reply["standby"]))),
+            reply["interval_ms"] / 1000,
+            reply["peers"],
+            reply["competitors"],
+            reply["needs_refresh"],
+            list(reply["problems"]),
+            list(reply["queues_to_unblock"]),
+        )
+
+    def unregister(
+        self,
+        worker_id: str,
+        *,
+        only_if_stale: bool = False,
+        max_deliveries: int | None = None,
+        progress: Mapping[DeliveryTag, JobProgress] | None = None,
+    ) -> RecoveredJobs | None:
+        """Remove a stopped or dead worker. Requeue its jobs, except that started and acked ones become dead letters.
+
+        Args:
+            worker_id: The worker to remove.
+            only_if_stale: Whether to do nothing unless the worker's lease has expired.
+            max_deliveries: For a crashed worker, the number of crashes that makes a job a dead letter (0 for
+                unlimited). None for a shutdown, which counts against no job.
+            progress: How far each job got; a missing job had not started, or had finished if it is acked. None if
+                unknown: all count as started.
+
+        Returns:
+            The number of recovered jobs, or None if the worker is unknown or has sent another heartbeat.
+        """
+        batches = list(
+            self.unregister_in_batches(
+                worker_id,
+                only_if_stale=only_if_stale,
+                max_deliveries=max_deliveries,
+                progress=progress,
+            )
+        )
+        return RecoveredJobs.add_up(batches) if batches else None
+
+    def unregister_in_batches(
+        self,
+        worker_id: str,
+        *,
+        only_if_stale: bool = False,
+        max_deliveries: int | None = None,
+        progress: Mapping[DeliveryTag, JobProgress] | None = None,
+    ) -> Iterator[RecoveredJobs]:
+        """Do the work of :meth:`unregister`, yielding the result of each batch."""
+
+        def run_batch(tags: Sequence[DeliveryTag] | None) -> Reply:
+            """Settle the given reservations, or with None the next ones."""
+            known = encoded_tags = None
+            if progress is not None:
+                reported = progress if tags is None else [tag for tag in tags if tag in progress]
+                known = json.dumps({tag.encode(): progress[tag].value for tag in reported})
+            if tags is not None:
+                encoded_tags = json.dumps([tag.encode() for tag in tags])
+            arguments = (worker_id, int(only_if_stale), max_deliveries, known, encoded_tags)
+            return self.run_script("unregister", *arguments)
+
+        # The script would read and sort all reservations for each batch. Only the last batch is left to it.
+        tags = {reservation.tag for reservation in self.get_reservations(worker_id)}
+        oldest_first = sorted(tags, key=lambda tag: tag.fetched_at_us)
+        while len(oldest_first) > UNREGISTER_BATCH_SIZE:
+            if not (reply := run_batch(oldest_first[-UNREGISTER_BATCH_SIZE:])):
+                return
+            requeued, dead_letters, is_complete = reply
+            if is_complete:
+                del oldest_first[-UNREGISTER_BATCH_SIZE:]
+            yield RecoveredJobs(requeued, dead_letters)
+        while reply := run_batch(None):
+            yield RecoveredJobs(*reply[:2])
+
+    def get_reservations(self, worker_id: str) -> set[ReservationRecord]:
+        """Return a worker's reservations. The scripts report a key or a field that is invalid."""
+        records = set()
+        with suppress(ResponseError):
+            for field, value in self.scan_items("HSCAN", self.keys.worker(worker_id)):
+                if field.isdigit():
+                    with suppress(ValueError, KeyError, TypeError):
+                        records.add(ReservationRecord.parse(value))
+        return records
+
+    def release_locks(self, worker_id: str, queues: Iterable[str]) -> list[str]:
+        """Release a worker's single active consumer locks, and return the queues whose lock it held."""
+        return [queue.decode() for queue in self.run_script("release_locks", worker_id, *queues)]
+
+    def add_revoked(
+        self, task_ids: Sequence[str], ttl: int, max_records: int, queues: Sequence[str] = ()
+    ) -> None:
+        """Record revoked tasks, for workers that connect later.
+
+        Args:
+            task_ids: The tasks.
+            ttl: Seconds for which to keep a record.
+            max_records: Beyond this number, the records that expire first are dropped.
+            queues: The *ttl* begins when the last job that is now scheduled in these queues is due.
+        """
+        for start in range(0, len(task_ids), PAGE_SIZE):
+            page = map(str, task_ids[start : start + PAGE_SIZE])
+            self.run_script("add_revoked", ttl, max_records, json.dumps(queues), *page)
+
+    def prune_and_get_revoked(self, ttl: int, max_records: int) -> list[str]:
+        """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""
+        self.run_script("add_revoked", ttl, max_records, "[]")
+        return [task_id.decode() for task_id in self._read_sorted_set(self.keys.revoked)]
+
+    def publish_events(self, events: Iterable[tuple[str, str]]) -> None:
+        """Publish (channel, message) pairs with Pub/Sub, without waiting for a reply. Channels get the key prefix."""
+        prefix = self.event_prefix or self.keys.prefix
+        self.connection.send_nowait(
+            *(("PUBLISH", prefix + channel, message) for channel, message in events)
+        )
+
+    def enqueue_broadcast(self, worker_id: str, message: str) -> None:
+        """Add a message to a worker's broadcast queue, which is deleted when the worker is unregistered."""
+        key = self.keys.kombu_list(get_broadcast_queue(worker_id).name)
+        self.connection.execute("LPUSH", key, message)
