@@ -23,7 +23,7 @@ from celery_strategies.admin.snapshot import (
     RunningJob,
     Snapshot,
     Task,
-    Tenant,
+    TenantState,
     get_queued_state,
 )
 from celery_strategies.admin.workers import build_worker, count_slots
@@ -356,7 +356,7 @@ class _Collector:
         record: QueueRecord,
         subqueues: list[JobList],
         usage: UsageByTenant,
-    ) -> list[Tenant]:
+    ) -> list[TenantState]:
         """Return the tenants that have jobs, usage or an operator's change: paused ones first, then by backlog."""
         running = Counter(job.tenant for job in self.jobs_by_queue[queue])
         names = {*(subqueue.tenant for subqueue in subqueues), *running, *record.weight_overrides}
@@ -374,7 +374,7 @@ class _Collector:
         weights = record.weights | record.weight_overrides
         weights |= self._read_running_weights(queue, options, weights)
         tenants = [
-            Tenant(
+            TenantState(
                 name=name,
                 waiting=counts[name, JobState.WAITING],
                 throttled=counts[name, JobState.THROTTLED],

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration, format_rate
-from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot, Tenant
+from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot, TenantState
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import ALL_TENANTS
 
@@ -231,13 +231,13 @@ def _find_waiters(queue: Queue, now_ms: int, ages: list[float]) -> Iterator[Wait
             yield Waiter(name, queue.name, min(seconds, since_rate, since_own_rate))
 
 
-def _may_have_filled_its_limit(tenant: Tenant, seconds: float) -> bool:
+def _may_have_filled_its_limit(tenant: TenantState, seconds: float) -> bool:
     """Return whether a tenant's recent slot time suffices to fill its concurrency limit for half of *seconds*."""
     concurrency, usage = tenant.limit.concurrency, tenant.usage
     return bool(concurrency and usage and 2 * usage.slot_seconds >= concurrency * seconds)
 
 
-def _get_time_below_limit(tenant: Tenant, ages: list[float]) -> float:
+def _get_time_below_limit(tenant: TenantState, ages: list[float]) -> float:
     """Return for how many seconds a tenant has certainly been below its concurrency limit.
 
     Redis does not record that. But if the tenant is two jobs below its limit, two of its jobs have ended since it was
@@ -264,7 +264,7 @@ def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob], sl
     return longest >= MIN_WAIT_SECONDS or is_blocking
 
 
-def _suggest_limit(queue: Queue, tenant: Tenant) -> dict[str, str] | None:
+def _suggest_limit(queue: Queue, tenant: TenantState) -> dict[str, str] | None:
     """Return a limit that frees some of the slots that a tenant holds in a queue, as a percentage of its slots."""
     target = tenant.running - math.ceil(CUT_FRACTION * tenant.running)
     slots = sum(worker.slots for worker in queue.consumers)

@@ -17,7 +17,7 @@ from celery_strategies.admin.snapshot import (
     Queue,
     Snapshot,
     Task,
-    Tenant,
+    TenantState,
 )
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 
@@ -89,7 +89,7 @@ def _merge_queues(parts: list[Queue]) -> Queue:
     )
 
 
-def _merge_tenants(parts: list[Tenant]) -> Tenant:
+def _merge_tenants(parts: list[TenantState]) -> TenantState:
     """Add up one tenant of a queue."""
     usages = [part.usage for part in parts if part.usage]
     return replace(

@@ -21,7 +21,7 @@ from celery_strategies.admin.formatting import (
     format_tenant,
     format_time,
 )
-from celery_strategies.admin.snapshot import Queue, Tenant
+from celery_strategies.admin.snapshot import Queue, TenantState
 from celery_strategies.broker.usage.models import MAX_PERIOD
 from celery_strategies.cli.options import (
     CLIContext,
@@ -76,7 +76,7 @@ def tenants(
 
 def _describe_tenants(queue: Queue) -> list[dict[str, object]]:
     """Return a queue's tenants for JSON. If some usage has no name, a last entry has that and nothing else."""
-    usage, names = queue.usage, [each.name for each in fields(Tenant)]
+    usage, names = queue.usage, [each.name for each in fields(TenantState)]
     entries = [
         {name: getattr(tenant, name) for name in names}
         | {"usage": tenant.usage and _describe_usage(usage, tenant.usage)}

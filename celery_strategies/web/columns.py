@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState
-from celery_strategies.admin.snapshot import Latency, Limit, Queue, Task, Tenant, Worker
+from celery_strategies.admin.snapshot import Latency, Limit, Queue, Task, TenantState, Worker
 from celery_strategies.web.sharing import TenantRow
 from celery_strategies.web.tables import Column
 
@@ -67,7 +67,7 @@ QUEUE_COLUMNS: list[Column[Queue]] = [
     Column("throughput", lambda queue: queue.activity.throughput),
     Column("failure rate", lambda queue: queue.activity.failure_rate),
 ]
-TENANT_COLUMNS: list[Column[tuple[Queue, Tenant]]] = [
+TENANT_COLUMNS: list[Column[tuple[Queue, TenantState]]] = [
     Column("tenant", lambda row: row[1].name, is_text=True),
     Column("queue", lambda row: row[0].name, is_text=True),
     Column("waiting", lambda row: row[1].waiting),

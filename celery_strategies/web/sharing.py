@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 
 from celery_strategies.admin import Snapshot
 from celery_strategies.admin.latency import get_oldest
-from celery_strategies.admin.snapshot import Latency, Tenant
+from celery_strategies.admin.snapshot import Latency, TenantState
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
 from celery_strategies.web.charts import Charts, Line, build_chart, load_charts
 from celery_strategies.web.context import get_dashboard
@@ -58,7 +58,7 @@ class TenantRow:
     #: Its part of all slot time in the range.
     share: float | None
     #: None if it has no jobs now.
-    live: Tenant | None
+    live: TenantState | None
     last_active: int | None = None
 
     @property

@@ -12,7 +12,7 @@ from celery_strategies.admin.snapshot.jobs import (
     Worker,
 )
 from celery_strategies.admin.snapshot.limits import Limit
-from celery_strategies.admin.snapshot.queues import Queue, Tenant
+from celery_strategies.admin.snapshot.queues import Queue, TenantState
 from celery_strategies.broker.models import (
     STARVATION_SECONDS,
     LimitId,
@@ -170,7 +170,7 @@ class Snapshot:
         """
         return list(self.queues.values()) if name is None else [self.get_queue(name)]
 
-    def find_tenants(self, queue_name: str | None = None) -> list[tuple[Queue, Tenant]]:
+    def find_tenants(self, queue_name: str | None = None) -> list[tuple[Queue, TenantState]]:
         """Return tenants with their queues: paused ones first, then those with the most queued and running jobs.
 
         Args:

@@ -21,7 +21,7 @@ from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCou
 
 
 @dataclass(frozen=True)
-class Tenant:
+class TenantState:
     """A tenant in one queue. Scheduled and failed jobs are not tracked by tenant."""
 
     #: None groups the jobs that have no tenant.
@@ -64,7 +64,7 @@ class Queue:
     kombu_lists: list[JobList]
     subqueues: list[JobList]
     #: Those with jobs, usage, a weight override, a limit override or a pause. Paused ones first, then by backlog.
-    tenants: dict[str | None, Tenant]
+    tenants: dict[str | None, TenantState]
     running_jobs: list[RunningJob]
     #: The live workers with the highest consumer priority.
     consumers: list[Worker]
