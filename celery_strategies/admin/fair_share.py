@@ -13,6 +13,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from celery_strategies.broker.constants import (
     CATCH_UP_TURNS,
+    LOAD_SKEW,
     LOAD_TOLERANCE,
     MAX_CANDIDATES,
     MAX_IDLE_CANDIDATES,
@@ -137,16 +138,10 @@ class FairQueue(Generic[Job]):
     def _select(self) -> _TenantState[Job]:
         """Return the tenant with the lowest finish time among those that are not passed over."""
         candidates = [self._tenants[name] for _, name in self._idle[:1]]
-        candidates += heapq.nsmallest(
-            MAX_CANDIDATES,
-            self._busy.values(),
-            key=lambda each: (
-                each.running / each.weight,
-                each.finish_time,
-                each.running,
-                each.name,
-            ),
-        )
+        by_load: dict[float, _TenantState[Job]] = {}
+        for each in sorted(self._busy.values(), key=lambda each: (each.finish_time, each.name)):
+            by_load.setdefault(each.running / each.weight * (1 + each.running * LOAD_SKEW), each)
+        candidates += [by_load[load] for load in heapq.nsmallest(MAX_CANDIDATES, by_load)]
         tenant = _select_among(candidates)
         if tenant.running and len(self._idle) > 1:
             later = heapq.nsmallest(MAX_IDLE_CANDIDATES, self._idle)[1:]

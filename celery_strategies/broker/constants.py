@@ -54,8 +54,8 @@ MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 #: second) at weight 1 takes ``TURN_UNITS * TIE_RANGE``. Every weight up to 16 divides ``TURN_UNITS``, so equal shares
 #: tie exactly, and the remainder modulo ``TIE_RANGE`` breaks the tie.
 TURN_UNITS, TIE_RANGE = 720720, 4096
-#: How many of the least loaded tenants a fetch compares. No tenant is passed over wrongly because of this bound,
-#: but one with a higher load misses its turns, and so its part of the slots that do not divide evenly.
+#: How many tenants with running jobs a fetch compares, the least loaded first. Tenants with the same weight and the same
+#: number of running jobs count as one.
 MAX_CANDIDATES = 16
 #: How many tenants without a running job are compared, in the order of their turns, with one that has running jobs.
 MAX_IDLE_CANDIDATES = 64
@@ -64,6 +64,8 @@ MAX_IDLE_CANDIDATES = 64
 CATCH_UP_TURNS = 4
 #: Makes loads that differ only by rounding, such as 3 / 0.3 and 1 / 0.1, count as equal.
 LOAD_TOLERANCE = 1 - 1e-9
+#: A load is stored higher by this fraction for each running job, so that 10 jobs at weight 10 sort after 1 at weight 1.
+LOAD_SKEW = 2**-36
 #: A job's run time moves its tenant's mean by one part in this many of their difference.
 RUN_TIME_SMOOTHING = 8
 

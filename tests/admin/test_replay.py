@@ -51,13 +51,13 @@ def test_short_jobs_wait_for_one_long_job_instead_of_all():
     assert replay_log(jobs, 2, "jobs")[10:] == [50, 51, 52]
 
 
-def test_slots_that_do_not_divide_evenly_go_to_the_16_least_loaded_tenants():
+def test_slots_that_do_not_divide_evenly_follow_the_weights():
     rng = random.Random(1)
     jobs = [LoggedJob(0, "big", rng.uniform(0.5, 1.5), 10) for _ in range(1000)]
     jobs += [LoggedJob(0, f"t{number % 40}", rng.uniform(0.5, 1.5)) for number in range(4000)]
     waits = replay_log(jobs, 70, "jobs")
     run_time = sum(job.run_time for job, wait in zip(jobs[:1000], waits, strict=False) if wait < 50)
-    assert round(run_time / 50) == 11
+    assert round(run_time / 50) == 14
 
 
 def test_a_log_may_be_compressed_unsorted_and_have_weights_and_other_columns(tmp_path):

@@ -75,6 +75,14 @@ def test_the_tenant_with_the_fewest_running_jobs_is_found_among_many(fleet: Flee
     assert [slot.fetch() for _ in range(3)] == ["t25-3", "t25-4", "t25-5"]
 
 
+def test_many_light_tenants_do_not_keep_a_heavy_one_from_its_part_of_the_odd_slots(fleet: Fleet):
+    """A fifth of the 70 slots is 14. The light tenants share the 56 others, so some hold one and some two."""
+    fleet.publish("heavy*400:10 " + " ".join(f"light{number}-*50" for number in range(40)))
+    fleet.classify()
+    starts = count_starts([fleet.slot() for _ in range(70)], Slot.fetch, 1500)
+    assert starts["h"] == pytest.approx(300, rel=0.03)
+
+
 def test_running_jobs_count_on_all_workers_and_in_all_priorities(fleet: Fleet):
     fleet.heartbeat("other")
     fleet.publish("a*9 b*9", priority=5)

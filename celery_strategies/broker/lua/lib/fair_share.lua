@@ -25,7 +25,7 @@ local TIE_RANGE = constants.TIE_RANGE
 -- The number of tenants whose mean run time a queue remembers.
 local MAX_RUN_TIMES = 10000
 -- An entry of `loads`: finish time, running jobs, weight, tenant. Equal loads are thus sorted by finish time.
-local ENTRY_FORMAT, FINISH_TIME_DIGITS = '%020.0f %d %s %s', 20
+local ENTRY_FORMAT = '%020.0f %d %s %s'
 local BUSY = '-inf'
 
 local fair_share = {
@@ -120,7 +120,7 @@ local function place(state, finish_time, count)
   end
   if count > 0 then
     local entry = ENTRY_FORMAT:format(finish_time, count, state.weight, tenant)
-    call('ZADD', loads, count / state.weight, entry)
+    call('ZADD', loads, count / state.weight * (1 + count * constants.LOAD_SKEW), entry)
     call('HSET', keys.state(queue), state.field, entry)
   elseif state.entry then
     call('HDEL', keys.state(queue), state.field)
@@ -210,22 +210,22 @@ local function build_turn(queue, priority, tenant, finish_time, count)
   return turn
 end
 
--- Return the entry that has the lowest finish time among those that are not passed over, or nil. `entries` are sorted
--- by load. `level` is as for is_passed_over(), from the tenants without an entry.
-local function select_entry(entries, level)
-  local best, best_time, previous = nil, math.huge, nil
-  for i = 1, #entries do
-    -- An entry with the same running jobs and weight as the one before has a later finish time, and is not parsed.
-    if not previous or entries[i]:find(previous, FINISH_TIME_DIGITS + 1, true) ~= FINISH_TIME_DIGITS + 1 then
-      local finish_time, suffix, count, weight = entries[i]:match('^(%S+)( (%d+) (%S+) )')
-      if fair_share.is_passed_over(count / weight, level) then
-        break
-      elseif tonumber(finish_time) < best_time then
-        best, best_time = entries[i], tonumber(finish_time)
-      end
-      -- This does not disqualify an earlier entry, whose load is no higher than this one's.
-      level, previous = math.min(level, (count + 1) / weight), suffix
+-- Return the entry of `loads` that has the lowest finish time among those that are not passed over, or nil. `level` is
+-- as for is_passed_over(), from the tenants without an entry. Of the tenants that have the same running jobs and weight,
+-- only the first is read, because the others have later finish times.
+local function select_entry(loads, level)
+  local best, best_time, lowest = nil, math.huge, '0'
+  for _ = 1, constants.MAX_CANDIDATES do
+    local entry = call('ZRANGEBYSCORE', loads, lowest, '(' .. level, 'LIMIT', '0', '1')[1]
+    local finish_time, count, weight = (entry or ''):match('^(%S+) (%d+) (%S+) ')
+    if not entry or fair_share.is_passed_over(count / weight, level) then
+      break
+    elseif tonumber(finish_time) < best_time then
+      best, best_time = entry, tonumber(finish_time)
     end
+    -- This does not disqualify an earlier entry, whose load is no higher than this one's.
+    level = math.min(level, (count + 1) / weight)
+    lowest = '' .. count / weight * (1 + (count + 0.5) * constants.LOAD_SKEW) -- Just above this entry's score.
   end
   return best, best_time
 end
@@ -252,13 +252,11 @@ function fair_share.peek(queue, priority)
   local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
   local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '2')
   local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
-  local level = idle and 1 / idle.weight or math.huge
-  local entries = call('ZRANGEBYSCORE', loads, '0', '(' .. level, 'LIMIT', '0', constants.MAX_CANDIDATES)
-  local entry, finish_time = select_entry(entries, level)
+  local entry, finish_time = select_entry(loads, idle and 1 / idle.weight or math.huge)
   if found[3] and finish_time < idle.finish_time then
     -- The entry outweighs the first tenant without a running job, but maybe not a later one. This does not happen at
     -- equal weights.
-    entry, finish_time = select_entry(entries, get_idle_level(queue, priority))
+    entry, finish_time = select_entry(loads, get_idle_level(queue, priority))
   end
   if idle and idle.finish_time <= finish_time then
     return idle
