@@ -54,8 +54,8 @@ MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 #: second) at weight 1 takes ``TURN_UNITS * TIE_RANGE``. Every weight up to 16 divides ``TURN_UNITS``, so equal shares
 #: tie exactly, and the remainder modulo ``TIE_RANGE`` breaks the tie.
 TURN_UNITS, TIE_RANGE = 720720, 4096
-#: How many tenants with running jobs a fetch compares, the least loaded first. Tenants with the same weight and the same
-#: number of running jobs count as one.
+#: How many tenants with running jobs a fetch compares, the least loaded first. Tenants with the same weight and the
+#: same number of running jobs count as one.
 MAX_CANDIDATES = 16
 #: How many tenants without a running job are compared, in the order of their turns, with one that has running jobs.
 MAX_IDLE_CANDIDATES = 64

@@ -211,8 +211,8 @@ local function build_turn(queue, priority, tenant, finish_time, count)
 end
 
 -- Return the entry of `loads` that has the lowest finish time among those that are not passed over, or nil. `level` is
--- as for is_passed_over(), from the tenants without an entry. Of the tenants that have the same running jobs and weight,
--- only the first is read, because the others have later finish times.
+-- as for is_passed_over(), from the tenants without an entry. Of the tenants that have the same running jobs and
+-- weight, only the first is read, because the others have later finish times.
 local function select_entry(loads, level)
   local best, best_time, lowest = nil, math.huge, '0'
   for _ = 1, constants.MAX_CANDIDATES do
