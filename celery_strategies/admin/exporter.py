@@ -54,7 +54,8 @@ METRICS = {
     "longest_run_seconds": Metric("Runtime of the oldest running job.", ("queue",)),
     "consumers": Metric("Workers that consume a queue, excluding standby workers.", ("queue",)),
     "latency_seconds": Metric(
-        "Age of the oldest job that could run. Absent if unknown. May be a lower bound.", ("queue",)
+        "Age of the oldest waiting job whose tenant is within its limit. Absent if unknown. May be a lower bound.",
+        ("queue",),
     ),
     "starving": Metric(
         "1 if the priority strategy has kept a queue waiting for a minute.", ("queue",)

@@ -21,24 +21,27 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_
     fingerprint, next_since_ms = record.next_job or (None, now_ms)
     stalled_seconds, by_tenant = 0.0, defaultdict[str | None, list[Latency | None]](list)
     ages: list[Latency | None] = []
-    is_full = queue.limit.is_full
     for job_list, raw in reader.peek(
-        [each for each in queue.job_lists if _lacks_only_a_slot(queue, each, now_ms)]
+        [each for each in queue.job_lists if _is_waiting(queue, each)]
     ):
         age = _get_age(reader, job_list, raw, now_ms)
-        if not is_full and fingerprint and get_fingerprint(raw) == fingerprint:
-            stalled_seconds = max(0, now_ms - next_since_ms) / 1000
-            age = age or Latency(stalled_seconds, is_lower_bound=True)
-        if not is_full:
+        # A tenant that exceeds its own limit delays only itself, which is the purpose of that limit.
+        if not job_list.is_subqueue or queue.tenants[job_list.tenant].limit.get_capacity(now_ms):
+            is_next = fingerprint and get_fingerprint(raw) == fingerprint
+            if is_next and queue.limit.get_capacity(now_ms):
+                stalled_seconds = max(0, now_ms - next_since_ms) / 1000
+                age = age or Latency(stalled_seconds, is_lower_bound=True)
             ages.append(age)
         if job_list.is_subqueue:
             by_tenant[job_list.tenant].append(age)
-    if record.first_due_ms is not None and queue.limit.get_capacity(now_ms):
+    if record.first_due_ms is not None and not queue.limit.paused_until_ms:
         ages.append(Latency(max(0, now_ms - record.first_due_ms) / 1000))
     tenants = {}
     for name, tenant in queue.tenants.items():
-        wait = get_oldest(by_tenant.get(name, ()))
-        tenants[name] = replace(tenant, latency=Latency(0) if is_full else wait, slot_wait=wait)
+        latency = get_oldest(by_tenant.get(name, ()))
+        needs_slot = queue.limit.available_at_ms <= now_ms and tenant.limit.get_capacity(now_ms)
+        slot_wait = latency if needs_slot else Latency(0)
+        tenants[name] = replace(tenant, latency=latency, slot_wait=slot_wait)
     return replace(
         queue, tenants=tenants, latency=get_oldest(ages), stalled_seconds=stalled_seconds
     )
@@ -54,14 +57,11 @@ def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
     return Latency(max(each.seconds for each in known), is_lower_bound)
 
 
-def _lacks_only_a_slot(queue: Queue, job_list: JobList, now_ms: int) -> bool:
-    """Return whether a list's next job waits only for its turn, or for room in the queue's concurrency limit."""
-    queue_allows_at_ms = max(queue.limit.available_at_ms, queue.limit.paused_until_ms or 0)
-    if job_list.waits_for or queue_allows_at_ms > now_ms:
+def _is_waiting(queue: Queue, job_list: JobList) -> bool:
+    """Return whether a list's jobs are neither throttled nor paused."""
+    if job_list.waits_for or queue.limit.paused_until_ms:
         return False
-    if not job_list.is_subqueue:
-        return True
-    return bool(queue.tenants[job_list.tenant].limit.get_capacity(now_ms))
+    return not (job_list.is_subqueue and queue.tenants[job_list.tenant].limit.paused_until_ms)
 
 
 def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int) -> Latency | None:

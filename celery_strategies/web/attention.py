@@ -8,13 +8,21 @@ from typing import Literal
 
 from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
 from celery_strategies.admin.crowding import find_crowding
-from celery_strategies.admin.formatting import format_age, format_count, format_pause, format_task
+from celery_strategies.admin.formatting import (
+    format_age,
+    format_count,
+    format_latency,
+    format_pause,
+    format_task,
+)
 from celery_strategies.admin.partitions import check_partition_health
 from celery_strategies.admin.snapshot import Limit
 from celery_strategies.web.rendering import build_url
 
 #: The overview names this many failure groups, and this many pauses. One more entry counts the others.
 MAX_FAILURE_GROUPS, MAX_PAUSES = 3, 20
+#: A queue at its limit is reported from this latency on, in seconds. The alert ``CeleryHighLatency`` has the same.
+HIGH_LATENCY = 15 * 60
 
 
 @dataclass(frozen=True)
@@ -77,7 +85,7 @@ def _check_crowding(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:
-    """Report the queues that starve, and those that have jobs but no consumer."""
+    """Report the queues that starve, that have jobs but no consumer, or whose jobs wait long for their limit."""
     for finding in check_jobs(snapshot):
         if finding.check == "starvation":
             yield Problem("starving", "danger", finding.message, build_url("queues"), finding.hint)
@@ -89,6 +97,15 @@ def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:
                 f"{queue.name} has {format_count(count)}, but no worker with -P strategies",
                 build_url("queue", name=queue.name),
                 f"Unless a stock worker consumes it, start one with -Q {queue.name}",
+            )
+        is_late = queue.latency and queue.latency.seconds >= HIGH_LATENCY
+        if is_late and not queue.limit.get_capacity(snapshot.now_ms):
+            yield Problem(
+                "at limit",
+                "warning",
+                f"{queue.name} is at its limit, and a job has waited {format_latency(queue.latency)}",
+                build_url("queue", name=queue.name),
+                "Add slots or raise the percentage" if queue.limit.percent else "Raise the limit",
             )
 
 

@@ -74,6 +74,27 @@ def test_latency_leaves_out_the_jobs_that_could_not_run(
     Control(app, store).pause("jobs", "paused")
     queue = get_queue()
     assert (get_minutes(queue.latency), get_minutes(queue.tenants["acme"].latency)) == (10, 10)
+    assert get_minutes(queue.tenants["capped"].latency) == 50
+    assert queue.tenants["capped"].slot_wait == queue.tenants["paused"].latency == (0, False)
+    Control(app, store).pause("jobs")
+    assert get_queue().latency == get_queue().tenants["capped"].latency == (0, False)
+
+
+@pytest.mark.parametrize("header", [None, "fair_key"])
+@pytest.mark.parametrize(
+    "rule", [LimitRule(1), LimitRule(percent=10), LimitRule(interval_ms=3_600_000)], ids=repr
+)
+def test_latency_includes_the_wait_for_the_limit_of_the_queue(
+    app, store, get_queue, publish_old, fake_worker, rule, header
+):
+    store.set_queue_options("jobs", QueueOptions(tenant_header=header, queue_limit=rule))
+    for minutes in (50, 40):
+        publish_old(minutes, "acme")
+    assert fake_worker().fetch()
+    queue = get_queue()
+    assert not queue.limit.get_capacity(int(1000 * time.time()))
+    assert get_minutes(queue.latency) == get_samples(app)["latency_seconds", "jobs"] // MINUTE == 40
+    assert not header or get_minutes(queue.tenants["acme"].latency) == 40
 
 
 def test_the_latency_of_a_scheduled_job_counts_from_its_eta(

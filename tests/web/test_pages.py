@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from dataclasses import replace
 
 import pytest
@@ -107,6 +108,20 @@ def test_a_starving_queue_is_reported_with_the_remedy(app, store, send, fake_wor
     [problem] = find_problems(snapshot, [])
     assert problem.message.startswith("jobs is starving: no job has started for 21 min")
     assert problem.hint.startswith("Start a worker with -Q jobs")
+
+
+@pytest.mark.parametrize(
+    ("minutes", "concurrency", "is_reported"), [(20, 1, True), (10, 1, False), (20, 2, False)]
+)
+def test_a_long_wait_for_the_limit_of_a_queue_is_reported(
+    app, store, fake_worker, minutes, concurrency, is_reported
+):
+    store.override_limit(LimitId.for_queue("jobs"), LimitRule(concurrency))
+    for _ in range(2):
+        app.send_task("work", sent_at=time.time() - 60 * minutes - 1)
+    fake_worker().fetch()
+    messages = [each.message for each in find_problems(collect_snapshot(app, store), [])]
+    assert messages == ["jobs is at its limit, and a job has waited 20 min"] * is_reported
 
 
 def test_the_overview_counts_the_pauses_and_failures_that_it_leaves_out(

@@ -37,9 +37,9 @@ QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED
 
 
 class Latency(NamedTuple):
-    """The age of the oldest job that could run, counted from its publication or its ETA.
+    """The age of the oldest waiting or due job, counted from its publication or its ETA. Without one, it is 0.
 
-    That is a waiting or due job whose queue and tenant are within their limits. Without one, the latency is 0.
+    A job that waits for its tenant's own limit counts for the latency of that tenant, but not for that of the queue.
     """
 
     seconds: float

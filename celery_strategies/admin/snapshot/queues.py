@@ -36,7 +36,7 @@ class TenantState:
     latency: Latency | None = None
     #: The tenant's part of ``Queue.usage``. None if it has none, or is not among the heaviest tenants.
     usage: Usage | None = None
-    #: Like ``latency``, but also while other jobs fill the concurrency limit of the queue.
+    #: Like ``latency``, but 0 while a free slot would not help: the tenant is at its limit, or the queue at its rate.
     slot_wait: Latency | None = None
 
     @property
