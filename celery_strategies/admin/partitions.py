@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import count
 
@@ -104,16 +104,22 @@ def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def _check_header_limits(snapshot: Snapshot) -> Iterator[Finding]:
-    """Warn about fixed limits in the headers of a spread queue's jobs. No worker can refuse those when it starts."""
-    for queue in snapshot.queues.values():
-        limits = [tenant.limit for tenant in queue.tenants.values()]
-        count = sum(limit.is_from_header and limit.percent is None for limit in limits)
-        if count and (partitions := snapshot.count_partitions(queue.name)) > 1:
+    """Warn about tenants whose jobs set a fixed limit in several partitions, although producers keep them in one."""
+    parts = [each.snapshot for each in snapshot.partitions.values() if each.snapshot]
+    for name in snapshot.queues:
+        places = Counter(
+            tenant.name
+            for part in parts
+            if name in part.queues
+            for tenant in part.queues[name].tenants.values()
+            if tenant.limit.is_from_header and tenant.limit.percent is None
+        )
+        if count := sum(number > 1 for number in places.values()):
             message = (
-                f"the jobs of {format_count(count, 'tenant')} in {queue.name} set a concurrency limit, "
-                f"which applies in each of the queue's {partitions} partitions separately"
+                f"the jobs of {format_count(count, 'tenant')} in {name} set a concurrency limit, "
+                "but are in several partitions, each of which applies it separately"
             )
-            hint = "return a percentage from the tenant function, or map the queue to one partition"
+            hint = "give all producers the same settings and mapping, or use a percentage"
             yield Finding("partitions", message, hint, is_error=False)
 
 

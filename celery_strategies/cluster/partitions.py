@@ -64,12 +64,12 @@ class PartitionMap:
         """Return the partitions to which producers publish a queue's jobs."""
         return self.by_queue.get(queue, (DEFAULT_PARTITION,))
 
-    def choose(self, queue: str, unique_key: str | None = None) -> str:
-        """Return the partition for a new job: a random one of its queue's, or always the same one for a unique key."""
+    def choose(self, queue: str, key: str | None = None) -> str:
+        """Return the partition for a new job: a random one of its queue's, or always the same one for a key."""
         names = self.get_partitions(queue)
-        if unique_key is None:
+        if key is None:
             return _random.choice(names)
-        return names[zlib.crc32(unique_key.encode()) % len(names)]
+        return names[zlib.crc32(key.encode()) % len(names)]
 
     def get_key_prefix(self, partition: str) -> str:
         """Return what precedes all keys of a partition. A configured prefix that has a hash tag is used as it is."""

@@ -23,6 +23,7 @@ from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
+from celery_strategies.broker.constants import PARTITION_KEY_PROPERTY
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.cluster import routes
 from celery_strategies.cluster.clients import RetryingClient
@@ -260,9 +261,13 @@ class Channel(_KombuChannel):
     # Queues
 
     def _put(self, queue: str, message: Any, **kwargs: Any) -> None:
-        """Push a message to a random partition of its queue. If that one is moving or down, try the others first."""
+        """Push a message to the partition of its key, or a random one. If that is moving or down, try the others."""
         partitions = self.partition_map.get_partitions(queue)
-        *others, last = random.SystemRandom().sample(partitions, len(partitions))
+        order = random.SystemRandom().sample(partitions, len(partitions))
+        if key := message["properties"].get(PARTITION_KEY_PROPERTY):
+            home = self.partition_map.choose(queue, str(key))
+            order.sort(key=lambda partition: partition != home)
+        *others, last = order
         if others:
             for partition in (*others, last):
                 with suppress(RefusedError), self._send_to(partition, wait=False):

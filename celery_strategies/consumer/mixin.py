@@ -31,6 +31,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.delivery import Delivery, get_delivery
@@ -313,6 +314,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                 queue.name: consumer for consumer in consumers for queue in consumer.queues
             }
             context.broker.select_server(connection)
+            copy_pauses(context.broker.servers[0], context.settings.partition)
             context.set_queues(resolve_queues(queues, context.settings, channel.priority_steps))
             yield connection, channel, consumers
 

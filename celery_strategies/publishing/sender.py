@@ -12,7 +12,11 @@ from celery import Celery
 from kombu import Producer, Queue
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
+from celery_strategies.broker.constants import (
+    PARTITION_KEY_PROPERTY,
+    SENT_AT_HEADER,
+    SENT_AT_PROPERTY,
+)
 from celery_strategies.publishing.errbacks import add_errback_headers
 from celery_strategies.publishing.tenant import Publication, get_header_specs, resolve_headers
 from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
@@ -134,4 +138,7 @@ class StrategiesSender:
                 for raw in filter(None, (spec.weight_header, spec.concurrency_header)):
                     headers.pop(raw, None)
             headers = {**resolved, **headers}
+            # Each partition of a cluster would allow the whole number. A percentage adds up correctly.
+            if resolved and isinstance(headers.get(spec.concurrency_header or ""), int):
+                options[PARTITION_KEY_PROPERTY] = resolved.get(spec.name_header)
         options["headers"] = {**headers, SENT_AT_HEADER: round(time.time(), 3)}

@@ -11,6 +11,7 @@ from kombu.utils.json import dumps
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import QueueOptions, get_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import resolve_queues
@@ -57,6 +58,7 @@ class QueueDeclarer(Consumer):
         lists = [queue for queue in self.queues if not is_broadcast(queue)]
         # A signal receiver or a bootstep may have added queues since the check at startup.
         validate_placement(lists, context.settings, context.broker.servers[0])
+        copy_pauses(context.broker.servers[0], context.settings.partition)
         queues = resolve_queues(lists, context.settings, self.channel.priority_steps)
         copies = get_broadcast_queue(context.worker_id)
         # First, because a stock worker receives a broadcast ahead of its queues. Copies outlive their subscription.

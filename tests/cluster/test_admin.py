@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import re
 import signal
+from collections import Counter
 from functools import partial
 
 import pytest
 from celery import chord
 from prometheus_client import CollectorRegistry
 
+from celery_strategies import Tenant
 from celery_strategies.admin import (
     Jobs,
     JobSelector,
@@ -23,9 +25,12 @@ from celery_strategies.admin import (
 )
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
+from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.usage.ledger import encode_report
 from celery_strategies.broker.usage.storage import fold_reports, send_reports
+from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker
+from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import Settings
 from celery_strategies.web import create_app
@@ -170,7 +175,50 @@ def test_doctor_reports_limits_and_pauses_that_do_not_span_the_partitions(
     assert [each for each in findings if "paused" in each] == [
         "bolt in all queues is paused, but not in partition c"
     ]
-    assert any("2 tenants in jobs set a concurrency limit" in each for each in findings)
+    assert any("1 tenant in jobs set a concurrency limit" in each for each in findings)
+
+
+def test_a_fixed_limit_in_a_header_holds_in_a_spread_queue(app, map_queues, store, send, command):
+    limits = {"acme": 2, "bolt": "50%", "cora": None}
+    app.conf.strategies_fair_share = lambda job: Tenant(job.args[0], 1, limits[job.args[0]])
+    map_queues(jobs=["a", "b"])
+    send(" ".join([*limits] * 40))
+    starts = Counter()
+    for name in "ab":
+        partition = store(name)
+        register(partition, name)
+        fetched = (partition.fetch(name, slot, [QueueSpec("jobs")]) for slot in range(9))
+        starts.update((each.tenant, name) for each in fetched)
+    assert sorted(starts["acme", name] for name in "ab") == [0, 2]
+    assert all(starts[tenant, name] for tenant in ("bolt", "cora") for name in "ab")
+    assert json.loads(command("doctor --json")) == []
+
+
+@pytest.mark.parametrize(("kind", "name"), [("tenant", "acme"), ("task", "late")])
+def test_a_pause_that_ends_while_it_is_copied_does_not_remain(
+    app, map_queues, store, command, monkeypatch, kind, name
+):
+    command(f"pause --{kind} {name}")
+    map_queues(jobs="a")
+    pause = getattr(PartitionStore, f"pause_{kind}")
+
+    def resume_and_pause(*arguments):
+        monkeypatch.setattr(PartitionStore, f"pause_{kind}", pause)
+        command(f"resume --{kind} {name}")
+        pause(*arguments)
+
+    monkeypatch.setattr(PartitionStore, f"pause_{kind}", resume_and_pause)
+    copy_pauses(app.connection_for_read(), "a")
+    assert getattr(PartitionStore, f"pause_{kind}") is pause
+    assert get_overrides(store("a")) == {}
+
+
+def test_a_failure_to_copy_the_pauses_is_logged(app, map_queues, store, caplog):
+    map_queues(jobs="a")
+    default = store("default")
+    default.connection.execute("SET", default.keys.paused_tenants, "wrong type")
+    copy_pauses(app.connection_for_read(), "a")
+    assert "Cannot copy the pauses of tenants and tasks to partition a" in caplog.text
 
 
 def test_changes_apply_in_every_partition(app, map_queues, store, send, command):

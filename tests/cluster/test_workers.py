@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 from collections import Counter
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -19,6 +20,9 @@ from celery_strategies import (
     publish,
     unique,
 )
+from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.operations.limits import get_overrides
+from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.topics import EventBus
 from tests.cluster.project import add_tasks
 from tests.support.redis_cluster import PARTITIONS
@@ -289,8 +293,11 @@ def test_purge_reaches_every_partition_of_a_queue(cluster, app, map_queues, star
     assert "No job matches" in command("jobs list")
 
 
-def test_the_mixin_consumes_a_partition_and_kombu_s_own_consumer_says_that_it_cannot(cluster):
+def test_the_mixin_consumes_a_partition_and_kombu_s_own_consumer_says_that_it_cannot(
+    cluster, command
+):
     bodies = []
+    command("pause --tenant acme")
 
     class Consumer(StrategyConsumerMixin):
         connection = Connection(cluster.url, transport_options={"partitions": {"jobs": "a"}})
@@ -311,6 +318,24 @@ def test_the_mixin_consumes_a_partition_and_kombu_s_own_consumer_says_that_it_ca
             connection.Consumer([Queue("jobs")]).consume()
     Consumer().run()
     assert bodies == ["hello"]
+    with closing(open_partitions(Consumer.connection)) as partitions:
+        assert list(get_overrides(partitions.get("a"))) == [LimitId.for_tenant_pause("acme")]
+
+
+def test_a_worker_brings_the_pauses_of_tenants_and_tasks_to_a_new_partition(
+    cluster, app, map_queues, make_worker, send, command
+):
+    app.conf.strategies_fair_share = True
+    command("pause --tenant acme")
+    command("pause --task late")
+    map_queues(jobs="a")
+    send("a1", tenant="acme")
+    send("b1", task="late", tenant="bolt")
+    send("b2 b3", tenant="bolt")
+    worker = make_worker()
+    while worker.step():
+        pass
+    assert json.loads(command("status --json"))["queues"]["jobs"]["paused"] == 2
 
 
 def test_kombu_reads_only_the_queues_of_the_default_partition(cluster):

@@ -27,6 +27,7 @@ from greenlet import getcurrent, greenlet
 from kombu.serialization import prepare_accept_content
 
 from celery_strategies.broker.pool import StorePool
+from celery_strategies.cluster.placement import place_worker
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution.delivery import TimeLimits
@@ -90,7 +91,9 @@ class InProcessWorker:
         cleanup.enter_context(override_app(app))
         #: Broadcast jobs arrive when the test calls its ``drain_events``.
         self.connection = connection = cleanup.enter_context(app.connection_for_read())
-        settings = load_settings(app.conf)
+        settings = place_worker(
+            load_settings(app.conf), connection, [app.amqp.queues[name] for name in queues]
+        )
         settings = replace(settings, ranks={**get_subscription_ranks(app), **settings.ranks})
         self.context = context = ContextWithoutSidecar(
             connection,

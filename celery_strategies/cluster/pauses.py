@@ -1,0 +1,60 @@
+"""Bring the pauses that apply in all queues to a partition that was added after they began."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing
+
+from kombu import Connection
+
+from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.operations.limits import get_overrides
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.cluster.stores import PartitionStore, open_partitions
+
+logger = logging.getLogger(__name__)
+
+
+def copy_pauses(connection: Connection, partition: str | None) -> None:
+    """Copy the pauses of tenants and tasks from the default partition. Workers call this before they fetch.
+
+    An error of Redis is only logged. ``doctor`` then reports the pauses that are missing.
+    """
+    if partition in (None, DEFAULT_PARTITION):
+        return
+    try:
+        with closing(open_partitions(connection)) as partitions:
+            _copy(partitions.default, partitions.get(partition))
+    except REDIS_ERRORS as error:
+        logger.warning(
+            "Cannot copy the pauses of tenants and tasks to partition %s: %s", partition, error
+        )
+
+
+def _copy(source: PartitionStore, target: PartitionStore) -> None:
+    """Add the pauses that *target* lacks."""
+    pauses = _read(source)
+    missing = pauses.keys() - _read(target).keys()
+    for limit in missing:
+        if task := limit.paused_task:
+            target.pause_task(task, pauses[limit])
+        else:
+            target.pause_tenant(str(limit.name), pauses[limit])
+    if not missing:
+        return
+    # A resume goes from the default partition to the others. It may have passed the target just before the copy.
+    for limit in missing - _read(source).keys():
+        if task := limit.paused_task:
+            target.resume_task(task)
+        else:
+            target.pause_tenant(str(limit.name), 0)
+
+
+def _read(store: PartitionStore) -> dict[LimitId, int]:
+    """Return the end of each pause that applies in all queues, as a Unix time in milliseconds."""
+    return {
+        limit: record.paused_until_ms
+        for limit, record in get_overrides(store).items()
+        if record.paused_until_ms and (limit.paused_task or limit.scope == "everywhere")
+    }
