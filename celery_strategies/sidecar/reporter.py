@@ -9,7 +9,7 @@ from itertools import islice
 
 from celery_strategies.broker.models import HeartbeatReply, is_broadcast_queue
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.broker.usage.storage import fold_reports, send_reports
 from celery_strategies.ipc.shared import SharedState

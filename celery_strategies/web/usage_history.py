@@ -7,17 +7,17 @@ dashboard that starts late catches up. Times are Unix timestamps in seconds.
 
 from __future__ import annotations
 
-import json
 import sqlite3
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
 from celery_strategies.admin import Snapshot
 from celery_strategies.admin.crowding import Crowding
+from celery_strategies.broker.usage.encoding import decode_interval, encode_interval
 from celery_strategies.broker.usage.ledger import RESOLUTIONS
-from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Usage, UsageByTenant, shorten_name
+from celery_strategies.broker.usage.models import DEFAULT_PERIOD, UsageByTenant, shorten_name
 from celery_strategies.web.history import CLEANUP_INTERVAL_SECONDS, History
 
 
@@ -51,7 +51,7 @@ MIN_INCIDENT_SECONDS = 5
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS copies (length INTEGER, time INTEGER, copied_at INTEGER, PRIMARY KEY (length, time));
 CREATE TABLE IF NOT EXISTS usage (
-    length INTEGER, time INTEGER, queue TEXT, slot_seconds REAL, data TEXT, PRIMARY KEY (length, time, queue)
+    length INTEGER, time INTEGER, queue TEXT, slot_seconds REAL, data BLOB, PRIMARY KEY (length, time, queue)
 );
 CREATE TABLE IF NOT EXISTS seen (queue TEXT, tenant TEXT, time INTEGER, PRIMARY KEY (queue, tenant)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS incidents (
@@ -153,7 +153,7 @@ class UsageHistory:
                 part.start_ms // 1000 // length * length,
                 name,
                 part.total.slot_seconds,
-                _encode(part),
+                encode_interval(part),
             )
             for name, part in used
         ]
@@ -222,7 +222,8 @@ class UsageHistory:
             for length, time in [key for each in hours for key in cover.select(0, each)[0]]:
                 query = "SELECT queue, data FROM usage WHERE length = ? AND time = ?"
                 queues = {
-                    name: _decode(data) for name, data in database.execute(query, (length, time))
+                    name: decode_interval(data)
+                    for name, data in database.execute(query, (length, time))
                 }
                 intervals.append(Interval(time, min(time + length, copies[length, time]), queues))
         return intervals
@@ -309,29 +310,3 @@ def add_up_queues(intervals: Iterable[Interval]) -> dict[str, UsageByTenant]:
         for name, usage in interval.queues.items():
             parts[name].append(usage)
     return {name: UsageByTenant.add_up(each) for name, each in parts.items()}
-
-
-def _encode(part: UsageByTenant) -> str:
-    """Return an interval as JSON. The entry of the others is last."""
-    rows = [
-        [
-            name,
-            round(each.slot_seconds, 3),
-            each.starts,
-            each.failures,
-            round(each.wait_total, 3),
-            [*each.wait_buckets.items()],
-        ]
-        for name, each in [*part.tenants.items(), (None, part.others)]
-    ]
-    return json.dumps([part.start_ms, part.end_ms, rows], separators=(",", ":"))
-
-
-def _decode(data: str) -> UsageByTenant:
-    """Parse the result of :func:`_encode`."""
-    start_ms, end_ms, rows = json.loads(data)
-    *tenants, (_, others) = [
-        (name, Usage(seconds, starts, failures, waited, Counter(dict(buckets))))
-        for name, seconds, starts, failures, waited, buckets in rows
-    ]
-    return UsageByTenant(start_ms, end_ms, dict(tenants), others)

@@ -16,7 +16,7 @@ from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import INDEFINITELY, Partition
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec
-from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.broker.usage.storage import send_reports
 from celery_strategies.cli import strategies

@@ -12,12 +12,12 @@ from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.constants import MAX_USAGE_NAMES, REPORTS_PER_FOLD
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.usage import storage
+from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.ledger import (
     MAX_COUNTED_TENANTS,
     RESOLUTIONS,
     Counters,
     Timeline,
-    encode_report,
 )
 from celery_strategies.broker.usage.models import MAX_PERIOD, Usage, UsageByTenant
 from tests.broker.fleet import FAIR, Fleet

@@ -9,7 +9,7 @@ from functools import partial
 
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.usage import storage
-from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
 
 

@@ -26,7 +26,7 @@ from celery_strategies.admin import (
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.limits import get_overrides
-from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.storage import fold_reports, send_reports
 from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker

@@ -11,7 +11,7 @@ from datetime import datetime, timezone
 import pytest
 
 from celery_strategies.broker.models import QueueSpec
-from celery_strategies.broker.usage.ledger import encode_report
+from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, shorten_name
 from celery_strategies.broker.usage.storage import send_reports
 

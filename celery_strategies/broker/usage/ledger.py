@@ -9,14 +9,22 @@ would not do: one second of a new tenant's flood is less than an hour of any oth
 
 from __future__ import annotations
 
-import json
 import zlib
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
+from celery_strategies.broker.usage.encoding import (
+    compress,
+    decompress,
+    dump_period,
+    dump_tenants,
+    dump_usage,
+    load_period,
+    load_tenants,
+    load_usage,
+)
 from celery_strategies.broker.usage.models import (
     DEFAULT_PERIOD,
     MAX_PERIOD,
@@ -126,15 +134,15 @@ class Counters:
     def encode(self) -> bytes:
         """Return the form in which Redis stores the counters."""
         total, tenants, others = self.figures.total, self.figures.tenants, self.figures.others
-        figures = [_dump_usage(total), _dump_tenants(tenants), _dump_usage(others)]
+        figures = [dump_usage(total), dump_tenants(tenants), dump_usage(others)]
         scores = list(self.scores.items())
-        return _compress([*figures, scores, self.recent_total, self.updated_ms, self.created_ms])
+        return compress([*figures, scores, self.recent_total, self.updated_ms, self.created_ms])
 
     @classmethod
     def decode(cls, encoded: bytes) -> Counters:
         """Reverse :meth:`encode`."""
-        total, tenants, others, scores, recent_total, updated_ms, created_ms = _decompress(encoded)
-        figures = UsageCounters(_load_usage(total), _load_tenants(tenants), _load_usage(others))
+        total, tenants, others, scores, recent_total, updated_ms, created_ms = decompress(encoded)
+        figures = UsageCounters(load_usage(total), load_tenants(tenants), load_usage(others))
         return cls(figures, dict(scores), recent_total, updated_ms, created_ms)
 
 
@@ -185,7 +193,7 @@ class Timeline:
     def _get_interval(self, start_ms: int) -> UsageByTenant:
         """Return one interval, which may be empty."""
         if row := self.ended_rows.pop(start_ms, None):
-            self.intervals[start_ms] = _load_period(0, 0, *row)
+            self.intervals[start_ms] = load_period(0, 0, *row)
         return self.intervals.get(start_ms) or UsageByTenant()
 
     def get_intervals(self, start_ms: int, now_ms: int, created_ms: int) -> list[UsageByTenant]:
@@ -208,20 +216,20 @@ class Timeline:
                 rows.append([start_ms, None, *row])
             elif interval := self.intervals.get(start_ms):
                 heaviest = interval.keep_heaviest(self.resolution.names)
-                rows.append([start_ms, None, *_dump_period(heaviest)])
+                rows.append([start_ms, None, *dump_period(heaviest)])
         scores = [(name, round(score, 3)) for name, score in self.scores.get(current, {}).items()]
-        rows.append([current, scores, *_dump_period(self._get_interval(current))])
-        return _compress(rows)
+        rows.append([current, scores, *dump_period(self._get_interval(current))])
+        return compress(rows)
 
     @classmethod
     def decode(cls, resolution: Resolution, encoded: bytes) -> Timeline:
         """Reverse :meth:`encode`."""
         timeline = cls(resolution)
-        for start_ms, scores, tenants, others in _decompress(encoded):
+        for start_ms, scores, tenants, others in decompress(encoded):
             if scores is None:
                 timeline.ended_rows[start_ms] = [tenants, others]
             else:
-                timeline.intervals[start_ms] = _load_period(0, 0, tenants, others)
+                timeline.intervals[start_ms] = load_period(0, 0, tenants, others)
                 timeline.scores[start_ms] = dict(scores)
         return timeline
 
@@ -248,59 +256,3 @@ def _take_part(report: UsageByTenant, fraction: float, *, has_counts: bool) -> U
 
     tenants = {name: take(usage) for name, usage in report.tenants.items()}
     return UsageByTenant(tenants=tenants, others=take(report.others))
-
-
-# Encoding. Values are compressed JSON, because most of their bytes are names that recur in every interval.
-
-
-def encode_report(report: UsageByTenant) -> bytes:
-    """Return a report with only its heaviest tenants by name. Of its period, only the length is kept."""
-    heaviest = report.keep_heaviest(MAX_USAGE_NAMES)
-    return _compress([report.end_ms - report.start_ms, *_dump_period(heaviest, digits=6)])
-
-
-def decode_report(end_ms: int, encoded: bytes) -> UsageByTenant:
-    """Reverse :func:`encode_report`, for a report that Redis has received at *end_ms*."""
-    length_ms, tenants, others = _decompress(encoded)
-    return _load_period(end_ms - max(0, length_ms), end_ms, tenants, others)
-
-
-def _dump_period(usage: UsageByTenant, digits: int = 3) -> list[Any]:
-    return [_dump_tenants(usage.tenants, digits), _dump_usage(usage.others, digits)]
-
-
-def _load_period(start_ms: int, end_ms: int, tenants: Any, others: Any) -> UsageByTenant:
-    return UsageByTenant(start_ms, end_ms, _load_tenants(tenants), _load_usage(others))
-
-
-def _dump_tenants(tenants: Mapping[str | None, Usage], digits: int | None = None) -> list[Any]:
-    return [[name, *_dump_usage(usage, digits)] for name, usage in tenants.items()]
-
-
-def _load_tenants(rows: Iterable[Any]) -> dict[str | None, Usage]:
-    return {name: _load_usage(values) for name, *values in rows}
-
-
-def _dump_usage(usage: Usage, digits: int | None = None) -> list[float]:
-    """Return the figures, with seconds rounded to *digits*, then the first wait bucket and the counts from there on."""
-    seconds = [usage.slot_seconds, usage.wait_total]
-    if digits is not None:
-        seconds = [round(each, digits) for each in seconds]
-    buckets = usage.wait_buckets
-    first, last = min(buckets, default=0), max(buckets, default=-1)
-    counts = [buckets.get(index, 0) for index in range(first, last + 1)]
-    return [*seconds, usage.starts, usage.failures, first, *counts]
-
-
-def _load_usage(values: Iterable[Any]) -> Usage:
-    slot_seconds, wait_total, starts, failures, first, *counts = values
-    buckets = Counter({index: count for index, count in enumerate(counts, first) if count})
-    return Usage(slot_seconds, starts, failures, wait_total, buckets)
-
-
-def _compress(value: object) -> bytes:
-    return zlib.compress(json.dumps(value, separators=(",", ":")).encode(), level=3)
-
-
-def _decompress(encoded: bytes) -> Any:
-    return json.loads(zlib.decompress(encoded))

@@ -18,13 +18,13 @@ from celery_strategies.broker.connection import Reply, ResponseError
 from celery_strategies.broker.constants import FAILED_AT_FIELD, OTHER_TENANTS_FIELD
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import SCAN_SIZE
+from celery_strategies.broker.usage.encoding import decode_report
 from celery_strategies.broker.usage.ledger import (
     DECODE_ERRORS,
     RESOLUTIONS,
     Counters,
     Resolution,
     Timeline,
-    decode_report,
     select_resolution,
 )
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
