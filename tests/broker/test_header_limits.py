@@ -127,6 +127,8 @@ def test_a_due_job_of_an_idle_tenant_brings_its_limit(fleet, clock, publish):
     clock.advance(2)
     fleet.store.promote_scheduled(["jobs"])
     assert count_starts(fleet) == 1
+    publish(3)
+    assert count_starts(fleet) == 2
 
 
 @pytest.mark.parametrize(

@@ -107,3 +107,13 @@ def test_a_queue_without_a_percentage_does_not_count_its_slots(fleet):
     fleet.publish("a*3")
     assert count_starts(fleet) == 2
     assert not fleet.client.hexists(KEYS.state("jobs"), "slots")
+
+
+@pytest.mark.parametrize("rule", [HALF, LimitRule(2)], ids=repr)
+def test_jobs_without_a_tenant_have_no_tenant_limit_but_yield_the_next_slot(fleet, rule):
+    join(fleet, "worker", 4, replace(FAIR, tenant_default_limit=rule))
+    fleet.publish("-*9")
+    assert fleet.fetch(4) == "-1 -2 -3 -4"
+    fleet.publish("a*1")
+    fleet.ack("-1")
+    assert fleet.fetch() == "a1"
