@@ -52,8 +52,8 @@ MAX_STATUS_TASKS, MAX_STATUS_TENANTS = 10, 3
 def status(context: CLIContext, watch: bool, as_json: bool) -> None:
     """Show the queues, the busiest tasks, and the workers.
 
-    Latency is the age of the oldest waiting job. Throughput, failure rate and run time cover the last five
-    minutes. "-" means unknown, or that nothing has happened from which to compute the figure.
+    Latency is the age of the oldest waiting job whose tenant is within its limit. Throughput, failure rate and run
+    time cover the last five minutes. "-" means unknown, or that nothing has happened from which to compute the figure.
     """
     with connect(context.app) as store:
         while True:
