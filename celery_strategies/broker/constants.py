@@ -29,8 +29,6 @@ SEQUENCE_HEADER = "x-strategies-sequence"
 #: The message property with the Unix time of publication, from which queue latency is computed. Unlike a header, tasks
 #: do not see it.
 SENT_AT_PROPERTY = "sent_at"
-#: The message property that keeps jobs together in a queue that is spread over several partitions of a cluster.
-PARTITION_KEY_PROPERTY = "partition_key"
 #: The header with the Unix time of publication, which shows that a producer has tried to set the tenant or group.
 SENT_AT_HEADER = "fair_sent"
 #: The message property with the Unix time at which the delay of a debounced call, or of a back-off, ends.

@@ -10,22 +10,23 @@ from kombu import Connection
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.operations.limits import get_overrides
-from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION, get_partition
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
 
 logger = logging.getLogger(__name__)
 
 
-def copy_pauses(connection: Connection, partition: str | None) -> None:
-    """Copy the pauses of tenants and tasks from the default partition. Workers call this before they fetch.
+def copy_pauses(connection: Connection) -> None:
+    """Copy the pauses of tenants and tasks from the default partition to that of a worker, before it fetches.
 
     An error of Redis is only logged. ``doctor`` then reports the pauses that are missing.
     """
-    if partition in (None, DEFAULT_PARTITION):
+    partition = get_partition(connection)
+    if partition == DEFAULT_PARTITION:  # Also on a single server.
         return
     try:
         with closing(open_partitions(connection)) as partitions:
-            _copy(partitions.default, partitions.get(partition))
+            _copy(partitions.default, partitions.own)
     except REDIS_ERRORS as error:
         logger.warning(
             "Cannot copy the pauses of tenants and tasks to partition %s: %s", partition, error

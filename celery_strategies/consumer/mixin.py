@@ -314,7 +314,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                 queue.name: consumer for consumer in consumers for queue in consumer.queues
             }
             context.broker.select_server(connection)
-            copy_pauses(context.broker.servers[0], context.settings.partition)
+            copy_pauses(context.broker.servers[0])
             context.set_queues(resolve_queues(queues, context.settings, channel.priority_steps))
             yield connection, channel, consumers
 

@@ -12,13 +12,14 @@ from celery import Celery
 from kombu import Producer, Queue
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.broker.constants import (
-    PARTITION_KEY_PROPERTY,
-    SENT_AT_HEADER,
-    SENT_AT_PROPERTY,
-)
+from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.publishing.errbacks import add_errback_headers
-from celery_strategies.publishing.tenant import Publication, get_header_specs, resolve_headers
+from celery_strategies.publishing.tenant import (
+    PARTITION_KEY_PROPERTY,
+    Publication,
+    get_header_specs,
+    resolve_headers,
+)
 from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
 from celery_strategies.settings import Settings, read_settings
 from celery_strategies.upstream import TaskSender, override_priority_steps

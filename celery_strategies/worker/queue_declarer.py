@@ -58,7 +58,7 @@ class QueueDeclarer(Consumer):
         lists = [queue for queue in self.queues if not is_broadcast(queue)]
         # A signal receiver or a bootstep may have added queues since the check at startup.
         validate_placement(lists, context.settings, context.broker.servers[0])
-        copy_pauses(context.broker.servers[0], context.settings.partition)
+        copy_pauses(context.broker.servers[0])
         queues = resolve_queues(lists, context.settings, self.channel.priority_steps)
         copies = get_broadcast_queue(context.worker_id)
         # First, because a stock worker receives a broadcast ahead of its queues. Copies outlive their subscription.

@@ -30,7 +30,7 @@ from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.storage import fold_reports, send_reports
 from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker
-from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.cluster.stores import PartitionStore, get_confining_options
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.settings import Settings
 from celery_strategies.web import create_app
@@ -61,6 +61,12 @@ def register(store, name, queue="jobs"):
         options=[FAIR],
     )
     store.classify(name, QueueSpec(queue))
+
+
+def confine(app, partition):
+    """Return the connection of a worker in a partition."""
+    options = get_confining_options(app.connection_for_read(), partition)
+    return app.connection_for_read(transport_options=options)
 
 
 def get_metric(app, name, tenants=10, **labels):
@@ -208,7 +214,7 @@ def test_a_pause_that_ends_while_it_is_copied_does_not_remain(
         pause(*arguments)
 
     monkeypatch.setattr(PartitionStore, f"pause_{kind}", resume_and_pause)
-    copy_pauses(app.connection_for_read(), "a")
+    copy_pauses(confine(app, "a"))
     assert getattr(PartitionStore, f"pause_{kind}") is pause
     assert get_overrides(store("a")) == {}
 
@@ -217,7 +223,7 @@ def test_a_failure_to_copy_the_pauses_is_logged(app, map_queues, store, caplog):
     map_queues(jobs="a")
     default = store("default")
     default.connection.execute("SET", default.keys.paused_tenants, "wrong type")
-    copy_pauses(app.connection_for_read(), "a")
+    copy_pauses(confine(app, "a"))
     assert "Cannot copy the pauses of tenants and tasks to partition a" in caplog.text
 
 
