@@ -309,6 +309,21 @@ def test_a_tenant_whose_turn_is_far_off_holds_up_nobody(fleet: Fleet, clock: Clo
     assert fleet.store.promote_scheduled(["jobs"]) is None, "no waiter is left"
 
 
+def test_a_tenant_whose_turns_go_to_due_jobs_holds_up_nobody(fleet: Fleet, clock: Clock):
+    limit, slot = TaskLimit("mail", LimitRule(5)), fleet.slot()
+    throttle_tenants(fleet, slot, limit, "a*1 b*2")
+    fleet.publish("a*6")
+    for _ in range(6):
+        assert slot.fetch()
+        slot.schedule(1000)
+    clock.advance(60)
+    fleet.store.promote_scheduled(["jobs"])
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    clock.advance(0.1)
+    fleet.store.promote_scheduled(["jobs"])
+    assert fetch_tenants(slot, 4).count("b") == 2
+
+
 def test_busy_slots_keep_no_timer_for_each_limit(fleet: Fleet, clock: Clock):
     slot = fleet.slot()
     for name in "xyz":
@@ -347,6 +362,21 @@ def test_an_overtaken_job_starts_although_its_tenant_is_passed_over(fleet, clock
     overtake(fleet, clock, limit, slot)
     fleet.publish("a*5 c*5")
     assert [start_some_limited(slot, limit) for _ in range(3)] == ["A", "B", "c"]
+
+
+def test_the_first_of_several_overtaken_jobs_gets_the_next_slot(fleet: Fleet, clock: Clock):
+    limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
+    throttle_tenants(fleet, slot, limit, "a*1:0.01 b*1:0.01")
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    fleet.store.override_limit(LimitId.for_task("mail"), LimitRule(1))  # This unblocks b too.
+    fleet.store.override_limit(LimitId.for_task("mail"), LimitRule(0))
+    assert slot.fetch() is None
+    fleet.publish("c*9")
+    fleet.classify()
+    fleet.store.override_limit(LimitId.for_task("mail"), None)
+    clock.advance(0.1)
+    assert fleet.store.promote_scheduled(["jobs"]) is None, "no waiter is left"
+    assert slot.fetch() == "a1"
 
 
 def test_overtaken_jobs_exceed_the_share_by_one_slot_however_many_limits_there_are(fleet: Fleet):

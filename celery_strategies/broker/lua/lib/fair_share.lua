@@ -284,9 +284,9 @@ function fair_share.is_turn_near(queue, priority, tenant)
 end
 
 -- Let an unblocked subqueue start the priority's next job, even if its tenant is passed over. A priority has at most
--- one such subqueue.
+-- one such subqueue. The first keeps the mark, or the waiters behind it could take its slot every time.
 function fair_share.mark_overdue(queue, priority, subqueue)
-  call('HSET', keys.state(queue), 'overdue:' .. priority, subqueue)
+  call('HSETNX', keys.state(queue), 'overdue:' .. priority, subqueue)
 end
 
 -- Undo mark_overdue(), if this subqueue is the marked one.

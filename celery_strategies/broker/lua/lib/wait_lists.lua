@@ -216,7 +216,9 @@ function wait_lists.postpone_timer(limit_id, queue)
   local tenant = ids.parse_subqueue(subqueue)
   -- At most one timer is thus postponed for a tenant, however many limits it waits for.
   local is_first = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1] == subqueue
-  if not (is_first and fair_share.is_turn_near(queue, priority, tenant)) then
+  -- Due jobs go first, and may take all of the tenant's turns for hours.
+  local has_due = call('EXISTS', keys.due(queue, priority, tenant)) == 1
+  if has_due or not (is_first and fair_share.is_turn_near(queue, priority, tenant)) then
     return false
   end
   call('ZADD', keys.timers(queue), clock.now_ms + RECHECK_MS, limit_id)
