@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet, build_message
 
@@ -19,11 +17,12 @@ def test_a_tenant_at_its_cap_does_not_hide_the_job_behind_its_backlog(fleet: Fle
     assert fleet.fetch(2) == "b1 ."
 
 
-@pytest.mark.real_time
-def test_a_fetch_runs_as_many_commands_with_a_large_backlog_as_with_a_small_one(fleet: Fleet):
+def test_a_fetch_runs_as_many_commands_with_a_large_backlog_as_with_a_small_one(
+    fleet: Fleet, clock
+):
     def count_commands(backlog: int) -> int:
         """Serve 50 tenants that are queued behind the backlog of another."""
-        fleet.client.flushall()
+        clock.flush_redis()
         fleet.heartbeat("worker")
         fleet.store.set_queue_options("jobs", FAIR)
         fleet.client.lpush("jobs", *[build_message("whale", "whale")] * backlog)

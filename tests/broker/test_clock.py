@@ -12,7 +12,6 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import Fleet
-from tests.support.waiting import wait_until
 
 SetClock = Callable[[int], None]
 either_way = pytest.mark.parametrize("minutes", [-10, 10], ids=["back", "forward"])
@@ -20,7 +19,7 @@ either_way = pytest.mark.parametrize("minutes", [-10, 10], ids=["back", "forward
 
 @either_way
 def test_living_workers_stay_alive_and_dead_ones_are_found(
-    fleet: Fleet, set_clock: SetClock, minutes: int
+    fleet: Fleet, clock, set_clock: SetClock, minutes: int
 ) -> None:
     for _ in range(2):
         fleet.heartbeat("living", stale_after=60)
@@ -33,12 +32,12 @@ def test_living_workers_stay_alive_and_dead_ones_are_found(
 
     assert not find_stale()
     found: set[str] = set()
-    wait_until(lambda: found.update(find_stale()) or "dead" in found)
+    clock.advance_until(lambda: found.update(find_stale()) or "dead" in found)
     assert found == {"dead"}
 
 
 @either_way
-def test_a_rate_limit_keeps_working(fleet: Fleet, set_clock: SetClock, minutes: int) -> None:
+def test_a_rate_limit_keeps_working(fleet: Fleet, clock, set_clock: SetClock, minutes: int) -> None:
     rate = TaskLimit("api", LimitRule(interval_ms=400))
     fleet.publish("a*9")
     assert [fleet.slot().start(rate) for _ in range(3)] == ["a1", None, None]
@@ -50,14 +49,14 @@ def test_a_rate_limit_keeps_working(fleet: Fleet, set_clock: SetClock, minutes: 
         fleet.store.promote_scheduled(["jobs"])
         return slot.start(rate)
 
-    started = wait_until(start, timeout=5)
+    started = clock.advance_until(start, limit=5)
     assert started.startswith("a")
     assert start() is None
 
 
 @either_way
 def test_a_lock_is_handed_over_and_never_lets_two_jobs_run(
-    fleet: Fleet, set_clock: SetClock, minutes: int
+    fleet: Fleet, clock, set_clock: SetClock, minutes: int
 ) -> None:
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     fleet.publish("a*3")
@@ -67,12 +66,12 @@ def test_a_lock_is_handed_over_and_never_lets_two_jobs_run(
     set_clock(minutes)
     assert other.fetch() is None
     leader.ack()
-    assert wait_until(other.fetch, timeout=5) == "a2"
+    assert clock.advance_until(other.fetch, limit=5) == "a2"
 
 
 @pytest.mark.parametrize("keep_position", [False, True], ids=["eta", "retry in a sequence"])
 def test_a_backward_step_strands_no_scheduled_job(
-    fleet: Fleet, set_clock: SetClock, keep_position: bool
+    fleet: Fleet, clock, set_clock: SetClock, keep_position: bool
 ) -> None:
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     fleet.publish("a*1")
@@ -81,5 +80,5 @@ def test_a_backward_step_strands_no_scheduled_job(
     slot.schedule(200, keep_position)
     set_clock(-10)
     fleet.heartbeat("worker", queues=["jobs"])
-    wait_until(lambda: fleet.store.promote_scheduled(["jobs"]) is None)
+    clock.advance_until(lambda: fleet.store.promote_scheduled(["jobs"]) is None)
     assert slot.fetch() == "a1"

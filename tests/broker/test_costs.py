@@ -33,7 +33,6 @@ def run_at(fleet: Fleet, set_clock):
     return run_at
 
 
-@pytest.mark.real_time
 def test_a_job_starts_when_its_cost_has_accrued(fleet: Fleet, run_at):
     fleet.publish("a*4")
     starts = {minute: run_at(minute, {"a": 4}) for minute in range(8)}
@@ -44,14 +43,12 @@ def test_a_job_starts_when_its_cost_has_accrued(fleet: Fleet, run_at):
     }
 
 
-@pytest.mark.real_time
 def test_a_job_above_the_burst_runs_and_later_jobs_wait_for_its_excess(fleet: Fleet, run_at):
     fleet.publish("a*1 b*1")
     starts = [run_at(minute, {"a": 25, "b": 1}) for minute in (0, 15, 16)]
     assert starts == [["a1"], [], ["b1"]]
 
 
-@pytest.mark.real_time
 def test_small_jobs_of_other_tenants_do_not_starve_a_large_one(fleet: Fleet, run_at):
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*100")
@@ -60,7 +57,6 @@ def test_small_jobs_of_other_tenants_do_not_starve_a_large_one(fleet: Fleet, run
     assert "b1" in [name for minute in range(1, 14) for name in run_at(minute, {"a": 1, "b": 50})]
 
 
-@pytest.mark.real_time
 def test_a_job_that_does_not_start_gets_its_cost_back(fleet: Fleet, run_at):
     fleet.publish("a*1")
     slot = fleet.slot()
@@ -69,7 +65,6 @@ def test_a_job_that_does_not_start_gets_its_cost_back(fleet: Fleet, run_at):
     assert run_at(0, {"a": 10}) == ["a1"]
 
 
-@pytest.mark.real_time
 def test_after_a_backoff_its_job_goes_first_and_no_burst_follows(fleet: Fleet, run_at):
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*3 b*3")
@@ -81,7 +76,6 @@ def test_after_a_backoff_its_job_goes_first_and_no_burst_follows(fleet: Fleet, r
     assert [run_at(minute, {}) for minute in (0, 29, 30, 31)] == [[], [], ["b1"], ["a1"]]
 
 
-@pytest.mark.real_time
 def test_a_job_that_was_fetched_before_a_backoff_does_not_start(fleet: Fleet, run_at):
     fleet.publish("a*2")
     limit = TaskLimit("api", LimitRule(2))

@@ -132,27 +132,24 @@ def test_tenants_run_as_soon_as_the_default_tenant_limit_is_raised(fleet: Fleet)
     assert fleet.fetch(3) == "a3 b3 ."
 
 
-@pytest.mark.real_time
-def test_a_pause_ends_by_itself(fleet: Fleet) -> None:
+def test_a_pause_ends_by_itself(fleet: Fleet, clock) -> None:
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*1 b*1")
-    seconds, _ = fleet.client.time()
-    fleet.store.pause("jobs", "a", seconds * 1000 + 1200)
+    fleet.store.pause("jobs", "a", clock.time() * 1000 + 1200)
     assert fleet.fetch(2) == "b1 ."
     while (wait := fleet.store.promote_scheduled(["jobs"])) is not None:
         assert wait <= 1200
+        clock.advance(0.1)
     assert fleet.fetch() == "a1"
 
 
-@pytest.mark.real_time
-def test_a_queue_can_be_paused(fleet: Fleet) -> None:
+def test_a_queue_can_be_paused(fleet: Fleet, clock) -> None:
     fleet.publish("a*2")
     fleet.store.pause("jobs", None, 9e12)
     assert fleet.fetch() == "."
     fleet.store.resume("jobs")
     assert fleet.fetch() == "a1"
-    seconds, _ = fleet.client.time()
-    fleet.store.pause("jobs", None, seconds * 1000 - 1)  # Already expired.
+    fleet.store.pause("jobs", None, clock.time() * 1000 - 1)  # Already expired.
     assert fleet.fetch() == "a2"
 
 

@@ -10,7 +10,6 @@ from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import QueueOptions, RequeueReason
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import Fleet, build_message
-from tests.support.waiting import wait_until
 
 GROUPS = QueueOptions(tenant_header="fair_key", tenant_default_limit=LimitRule(1), ordered=True)
 
@@ -53,8 +52,7 @@ def test_a_retry_is_not_overtaken_behind_a_large_unclassified_backlog(groups: Fl
     assert [first.fetch() for _ in range(3)] == ["a1 at last", "a2", "a3"]
 
 
-@pytest.mark.real_time
-def test_a_group_waits_until_its_retry_is_due(groups: Fleet) -> None:
+def test_a_group_waits_until_its_retry_is_due(groups: Fleet, clock) -> None:
     groups.publish("a*2 b*2")
     first, other = groups.slot(), groups.slot()
     assert [first.fetch(), other.fetch()] == ["a1", "b1"]
@@ -68,7 +66,7 @@ def test_a_group_waits_until_its_retry_is_due(groups: Fleet) -> None:
         groups.store.promote_scheduled(["jobs"])
         return first.fetch()
 
-    assert wait_until(fetch_when_due) == "a1 again"
+    assert clock.advance_until(fetch_when_due) == "a1 again"
     assert first.fetch() == "a2"
 
 

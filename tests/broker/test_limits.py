@@ -198,14 +198,13 @@ def test_an_unused_limit_expires(fleet: Fleet) -> None:
     assert not fleet.client.exists("strategies:blocked_queues:task:crm", "strategies:running")
 
 
-@pytest.mark.real_time
-def test_celerys_rate_limit_is_that_of_all_workers_together(fleet: Fleet) -> None:
+def test_celerys_rate_limit_is_that_of_all_workers_together(fleet: Fleet, clock) -> None:
     """Two workers that consume the queue start twice as many as one."""
     hourly = TaskLimit("rate of task", LimitRule(interval_ms=3_600_000), per_worker=True)
 
     def next_start(*workers: str) -> float:
         """Return in how many ms the next job may start, with these workers."""
-        fleet.client.flushall()
+        clock.flush_redis()
         for worker in workers:
             fleet.heartbeat(worker, queues=["jobs", "other"])
             fleet.heartbeat(worker, queues=["jobs"])

@@ -82,7 +82,6 @@ def test_the_retry_of_a_job_without_a_group_blocks_nothing(fleet: Fleet):
 
 @pytest.mark.parametrize("options", [QueueOptions(), FAIR], ids=["plain", "fair"])
 @pytest.mark.parametrize("throttled", [False, True], ids=["free", "throttled"])
-@pytest.mark.real_time
 def test_due_jobs_precede_the_backlog_in_the_order_of_their_etas(fleet: Fleet, options, throttled):
     fleet.store.set_queue_options("jobs", options)
     holder, slot = occupy_crm(fleet), fleet.slot()

@@ -255,8 +255,7 @@ def test_scripts_are_loaded_again_after_a_flush(fleet: Fleet) -> None:
     assert slot.fetch() == "a2"
 
 
-@pytest.mark.real_time
-def test_unacked_records_have_kombus_format(fleet: Fleet) -> None:
+def test_unacked_records_have_kombus_format(fleet: Fleet, clock) -> None:
     fleet.publish("a*1", 'q/"x"')
     slot = fleet.slot('q/"x"')
     slot.fetch()
@@ -265,4 +264,4 @@ def test_unacked_records_have_kombus_format(fleet: Fleet) -> None:
     assert (raw["headers"]["id"], exchange, key) == ("a1", "", 'q/"x"')
     # The visibility timeout counts from the end of the worker's lease of 10 seconds.
     score = fleet.client.zscore("unacked_index", slot.held.tag.encode())
-    assert abs(score - 10 - fleet.client.time()[0]) < 5
+    assert abs(score - 10 - clock.time()) < 5

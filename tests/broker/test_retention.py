@@ -33,7 +33,6 @@ def test_kombu_restores_no_job_before_the_lease_has_expired(fleet: Fleet, has_he
 
 
 @pytest.mark.parametrize("is_retry", [False, True], ids=["eta", "retry in a sequence"])
-@pytest.mark.real_time
 def test_a_revoke_is_kept_until_the_last_scheduled_job_is_due(fleet: Fleet, is_retry):
     fleet.store.set_queue_options("jobs", replace(FAIR, ordered=True))
     fleet.publish("a*1")

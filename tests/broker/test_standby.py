@@ -6,12 +6,13 @@ import pytest
 
 from celery_strategies.broker.models import QueueOptions
 from tests.broker.fleet import Fleet
-from tests.support.waiting import wait_until
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("minutes", [-1, 1], ids=["back", "forward"])
-def test_a_standby_waits_and_takes_over_after_a_step_of_the_clock(fleet: Fleet, set_clock, minutes):
+def test_a_standby_waits_and_takes_over_after_a_step_of_the_clock(
+    fleet: Fleet, clock, set_clock, minutes
+):
     def renew_high():
         fleet.heartbeat("high", consumer_priority=10, queues=["jobs"], stale_after=2)
 
@@ -26,4 +27,4 @@ def test_a_standby_waits_and_takes_over_after_a_step_of_the_clock(fleet: Fleet, 
     set_clock(minutes)
     renew_high()
     assert fetch_as_standby() is None
-    assert wait_until(fetch_as_standby) == "a1"
+    assert clock.advance_until(fetch_as_standby) == "a1"

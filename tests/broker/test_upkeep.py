@@ -13,7 +13,6 @@ from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.broker.test_order import SINGLE
-from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -63,9 +62,9 @@ def test_workers_that_come_and_go_do_not_make_their_equals_register_again(fleet:
     assert heartbeat("resident", 2) == usual
 
 
-@pytest.mark.real_time
 def test_a_standby_learns_that_the_preferred_worker_has_come_frozen_returned_and_stopped(
     fleet: Fleet,
+    clock,
 ):
     def is_standby() -> bool:
         return bool(fleet.heartbeat("standby", queues=["jobs"]).locks.standby)
@@ -76,7 +75,7 @@ def test_a_standby_learns_that_the_preferred_worker_has_come_frozen_returned_and
     assert not is_standby()
     send_preferred()
     assert is_standby()
-    wait_until(lambda: not is_standby(), timeout=5)
+    clock.advance_until(lambda: not is_standby(), limit=5)
     send_preferred()
     assert is_standby()
     send_preferred(stopping=True)
@@ -108,10 +107,9 @@ def test_a_backward_step_of_the_clock_shortens_the_leases_of_a_large_fleet(fleet
     assert max(scores) - min(scores) < 30_000
 
 
-@pytest.mark.real_time
-def test_recovery_is_linear_in_the_jobs_and_keeps_their_order(fleet: Fleet):
+def test_recovery_is_linear_in_the_jobs_and_keeps_their_order(fleet: Fleet, clock):
     def recover(count: int) -> int:
-        fleet.client.flushall()
+        clock.flush_redis()
         fleet.heartbeat("dead")
         tenant, slots = f"t{count}-", [fleet.slot(worker="dead") for _ in range(count)]
         fleet.publish(f"{tenant}*{count}")
@@ -160,7 +158,6 @@ def test_empty_queues_are_checked_in_groups_that_hide_no_job(fleet: Fleet, strat
     assert slot.fetch() == f"{used[-1]}:1"
 
 
-@pytest.mark.real_time
 def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
     def find_stale() -> list[str]:
         return list(fleet.heartbeat("rare", stale_after=600, heartbeat_interval=10).stale_workers)
@@ -193,14 +190,13 @@ def test_a_worker_with_rare_heartbeats_gets_time_for_one_after_a_step_of_the_clo
     assert "rare" in find_stale(2)
 
 
-@pytest.mark.real_time
-def test_a_heartbeat_asks_for_a_refresh_after_a_duration_and_after_a_new_limit(fleet: Fleet):
+def test_a_heartbeat_asks_for_a_refresh_after_a_duration_and_after_a_new_limit(fleet: Fleet, clock):
     info = WorkerInfo("worker", queues=("jobs",))
     fleet.declare(info, FAIR)
     fleet.publish("a*1")
     fleet.slot().start(TaskLimit("crm", LimitRule(1), duration_ms=700))
     assert not fleet.declare(info, FAIR).needs_refresh
-    wait_until(lambda: fleet.declare(info, FAIR).needs_refresh)
+    clock.advance_until(lambda: fleet.declare(info, FAIR).needs_refresh)
     assert sum(fleet.store.refresh_reservations_in_batches("worker")) == 1
 
     fleet.declare(WorkerInfo("alone", queues=("elsewhere",)), FAIR)

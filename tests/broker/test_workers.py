@@ -14,23 +14,23 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
-from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
-@pytest.mark.real_time
-def test_a_dead_workers_messages_are_next_in_their_order(fleet: Fleet, tenants: bool) -> None:
+def test_a_dead_workers_messages_are_next_in_their_order(
+    fleet: Fleet, clock, tenants: bool
+) -> None:
     if tenants:
         fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(4)))
     fleet.publish("a*8")
     fleet.heartbeat("dead", stale_after=0.02)
     slots = [fleet.slot(worker="dead") for _ in range(4)]
     assert [slots[number].fetch() for number in (3, 1, 2, 0)] == ["a1", "a2", "a3", "a4"]
-    wait_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
+    clock.advance_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
     fleet.heartbeat("dead")
     assert fleet.store.unregister("dead", only_if_stale=True) is None
     fleet.heartbeat("dead", stale_after=0.02)
-    wait_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
+    clock.advance_until(lambda: "dead" in fleet.heartbeat("worker").stale_workers)
     assert fleet.store.unregister("dead", only_if_stale=True) == (4, 0)
     assert fleet.store.unregister("dead", only_if_stale=True) is None
     assert fleet.drain() == "a1 a2 a3 a4 a5 a6 a7 a8"
@@ -47,11 +47,10 @@ def test_a_worker_with_many_slots_is_unregistered_in_batches_that_keep_the_order
     assert fleet.drain().split() == names
 
 
-@pytest.mark.real_time
-def test_a_worker_is_stale_only_after_its_own_lease(fleet: Fleet) -> None:
+def test_a_worker_is_stale_only_after_its_own_lease(fleet: Fleet, clock) -> None:
     fleet.heartbeat("long lease", stale_after=60)
     fleet.heartbeat("short lease", stale_after=2)
-    stale = wait_until(lambda: fleet.heartbeat("worker", stale_after=1).stale_workers)
+    stale = clock.advance_until(lambda: fleet.heartbeat("worker", stale_after=1).stale_workers)
     assert list(stale) == ["short lease"]
 
 
@@ -132,8 +131,7 @@ def test_a_queue_with_one_consumer_runs_one_job_at_a_time_in_order(fleet: Fleet)
     assert other.held.fencing_token > first
 
 
-@pytest.mark.real_time
-def test_a_lock_expires_unless_it_is_renewed(fleet: Fleet) -> None:
+def test_a_lock_expires_unless_it_is_renewed(fleet: Fleet, clock) -> None:
     fleet.store.set_queue_options("jobs", QueueOptions(single_active=True))
     fleet.publish("a*3")
     fleet.heartbeat("v")
@@ -142,7 +140,7 @@ def test_a_lock_expires_unless_it_is_renewed(fleet: Fleet) -> None:
     leader.ack()
     assert other.fetch() is None
     fleet.heartbeat("worker", renew_locks=True, queues=["jobs"])
-    assert wait_until(other.fetch) == "a2"
+    assert clock.advance_until(other.fetch) == "a2"
 
 
 def test_a_queue_is_left_to_living_workers_of_higher_priority(fleet: Fleet) -> None:
@@ -159,14 +157,13 @@ def test_a_queue_is_left_to_living_workers_of_higher_priority(fleet: Fleet) -> N
     assert low.fetch() == "a2"
 
 
-@pytest.mark.real_time
-def test_a_standby_polls_every_third_interval(fleet: Fleet) -> None:
+def test_a_standby_polls_every_third_interval(fleet: Fleet, clock) -> None:
     fleet.heartbeat("high", consumer_priority=1, queues=["jobs"])
     fleet.heartbeat("low", queues=["jobs"], polling_interval=0.02)
     fleet.publish("a*2")
     low = fleet.slot(worker="low")
     assert low.fetch() == "a1"
-    assert wait_until(low.fetch) == "a2"
+    assert clock.advance_until(low.fetch) == "a2"
 
 
 def test_workers_of_equal_priority_and_of_other_queues_do_not_matter(fleet: Fleet) -> None:

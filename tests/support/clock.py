@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
-from typing import Any
+from typing import Any, TypeVar
 from unittest.mock import patch
 
 from celery import Celery
@@ -15,6 +15,8 @@ from redis import Redis
 from celery_strategies.broker import scripts
 from celery_strategies.broker.connection import RedisConnection
 from celery_strategies.ipc import runs
+
+T = TypeVar("T")
 
 #: The Unix time in microseconds. Each script adds one, because the time of a fetch identifies its delivery.
 KEY = "test clock"
@@ -32,6 +34,7 @@ class Clock:
     def __init__(self, client: Redis) -> None:
         self._client = client
         self._now_ms = 1000 * int(time.time())
+        self._server_offset_us = 0
         client.set(KEY, 1000 * self._now_ms)
 
     def time(self) -> float:
@@ -42,6 +45,25 @@ class Clock:
         """Let time pass, to the nearest millisecond."""
         self._now_ms += round(1000 * seconds)
         self._client.incrby(KEY, 1000 * round(1000 * seconds))
+
+    def advance_until(self, condition: Callable[[], T], limit: float = 20) -> T:
+        """Let time pass in steps of 10 ms, for up to *limit* seconds, and return the first truthy result."""
+        deadline = self.time() + limit
+        while not (value := condition()):
+            assert self.time() < deadline, f"not within {limit} s: {condition}"
+            self.advance(0.01)
+        return value
+
+    def set_server_offset(self, seconds: float) -> None:
+        """Step the clock of Redis, so that it is this far ahead of ``time.time()``, or behind if negative."""
+        previous, self._server_offset_us = self._server_offset_us, round(10**6 * seconds)
+        self._client.incrby(KEY, self._server_offset_us - previous)
+
+    def flush_redis(self) -> None:
+        """Delete all keys except the one that holds the time."""
+        now = self._client.get(KEY)
+        self._client.flushall()
+        self._client.set(KEY, now)
 
     @contextmanager
     def install(self, app: Celery) -> Iterator[None]:
