@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import subprocess
 import sys
 import time
@@ -81,7 +82,7 @@ def show_failover() -> None:
             tasks.post_entry.delay(number)
         print_order("both alive", 3)
         time.sleep(0.1)  # Interrupt entry 4, rather than the acknowledgement of entry 3.
-        primary.kill()
+        primary.process.kill()
         print_order("primary killed", 3)
 
 
@@ -93,12 +94,8 @@ def show_kombu_program() -> None:
         producer = connection.Producer()
         for queue, name in [*messages, ("refunds", "refund")]:
             producer.publish({"name": name}, routing_key=queue, headers={"fair_key": name[0]})
-    command = (sys.executable, str(Path(__file__).with_name("kombu_consumer.py")))
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
-        try:
-            print(f"  {'run order':<18}", *(program.stdout.readline().strip() for _ in range(6)))
-        finally:
-            program.terminate()
+    with run_program(sys.executable, "kombu_consumer.py", ready="Handled ", count=6) as program:
+        print(f"  {'run order':<18}", *re.findall(r"Handled (\w+)", program.log.read_text()))
 
 
 def run_partition_workers() -> ExitStack:

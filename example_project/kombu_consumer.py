@@ -27,7 +27,7 @@ class Dispatcher(StrategyConsumerMixin):
 
     def dispatch(self, body, message):
         """Handle one message."""
-        print(body["name"], flush=True)
+        print(f"Handled {body['name']}", flush=True)
         message.ack()
 
 

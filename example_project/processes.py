@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from tempfile import NamedTemporaryFile
+from typing import NamedTuple
 
 #: Seconds to wait for a program to start, or for a job to finish.
 TIMEOUT = 60
@@ -17,9 +18,16 @@ TIMEOUT = 60
 CELERY = (sys.executable, "-W", "ignore", "-m", "celery", "-A", "proj")
 
 
+class Program(NamedTuple):
+    """A running program, and the file that has its output."""
+
+    process: subprocess.Popen[bytes]
+    log: Path
+
+
 @contextmanager
-def run_program(*command: str, ready: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a program during a ``with`` block, which begins once the program has printed *ready*."""
+def run_program(*command: str, ready: str, count: int = 1) -> Iterator[Program]:
+    """Run a program during a ``with`` block, which begins once the program has printed *ready*, *count* times."""
     with NamedTemporaryFile() as output:
         log = Path(output.name)
         # A separate session keeps Ctrl-C from stopping Redis before the workers.
@@ -28,14 +36,22 @@ def run_program(*command: str, ready: str) -> Iterator[subprocess.Popen[bytes]]:
         )
         try:
             deadline = time.monotonic() + TIMEOUT
-            while ready not in log.read_text():
+            while log.read_text().count(ready) < count:
                 if process.poll() is not None or time.monotonic() > deadline:
                     sys.exit(f"{' '.join(command)} did not start:\n{log.read_text()}")
                 time.sleep(0.02)
-            yield process
+            yield Program(process, log)
         finally:
-            process.terminate()
-            process.wait()
+            stop_process(process)
+
+
+def stop_process(process: subprocess.Popen[bytes]) -> None:
+    """Terminate a process and wait for it. It may need Redis to stop, so only a second Ctrl-C ends the wait."""
+    process.terminate()
+    try:
+        process.wait()
+    finally:
+        process.wait()
 
 
 @contextmanager
@@ -53,7 +69,7 @@ def run_redis(directory: Path) -> Iterator[str]:
 
 def run_worker(
     queues: str, *options: str, name: str = "example", pool: str = "strategies", slots: int = 1
-) -> AbstractContextManager[subprocess.Popen[bytes]]:
+) -> AbstractContextManager[Program]:
     """Run ``celery worker`` on the comma-separated *queues* during a ``with`` block."""
     return run_program(
         *(*CELERY, "worker", "-P", pool, "-Q", queues, "-c", str(slots), "-n", f"{name}@%h"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shutil
@@ -38,7 +39,12 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
     command = [sys.executable, ROOT / "example_project/run.py", "--dashboard", f"--port={port}"]
     with log.open("w") as output, subprocess.Popen(command, stdout=output) as example:
         try:
-            wait_until(lambda: "Dashboard: " in log.read_text() or example.poll(), timeout=100)
+            # The example limits each of its own steps. Their total depends on the load.
+            wait_until(
+                lambda: "Dashboard: " in log.read_text() or example.poll() is not None,
+                timeout=math.inf,
+                interval=0.1,
+            )
             assert read_documented_output() in log.read_text()
             assert "refund A1 B1 A2 B2 A3" in log.read_text()  # From the Kombu program.
             for pattern in (
@@ -50,6 +56,7 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
                 wait_until(partial(is_on_overview, port, pattern), pattern, 60, interval=0.5)
         finally:
             example.send_signal(signal.SIGTERM)
+            print(log.read_text())  # Shown only if the test fails.
     assert example.returncode == 0
     with pytest.raises(OSError, match="refused"):
         urlopen(f"http://127.0.0.1:{port}/")
@@ -65,7 +72,6 @@ def test_example_runs_every_job_on_a_changing_cluster():
 
 @pytest.mark.exhaustive
 @pytest.mark.system
-@pytest.mark.timeout(400)
 def test_example_runs_in_a_fresh_clone_without_redis_or_conda(tmp_path):
     clone, programs = tmp_path / "clone", tmp_path / "bin"
     shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "__pycache__", "*.egg-info"))
