@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
+from functools import cache
 from typing import Any, TypeVar
 from unittest.mock import patch
 
 from celery import Celery
 from redis import Redis
 
-from celery_strategies.broker import scripts
+from celery_strategies.broker import publish
 from celery_strategies.broker.connection import RedisConnection
+from celery_strategies.broker.keys import KombuNames
+from celery_strategies.broker.scripts import Script, load_script
+from celery_strategies.broker.store import base
 from celery_strategies.ipc import runs
 
 T = TypeVar("T")
@@ -23,6 +28,13 @@ KEY = "test clock"
 READ_KEY = f"""(function(us)
   return {{ string.format('%d', math.floor(us / 1e6)), string.format('%d', us % 1e6) }}
 end)(redis.call('INCR', '{KEY}'))"""
+
+
+@cache
+def load_with_clock(name: str, kombu_names: KombuNames) -> Script:
+    """Return a script that reads the time from ``KEY``."""
+    source = load_script(name, kombu_names).source.replace("redis.call('TIME')", READ_KEY)
+    return Script(source, hashlib.sha1(source.encode()).hexdigest())
 
 
 class Clock:
@@ -61,17 +73,14 @@ class Clock:
 
     def flush_redis(self) -> None:
         """Delete all keys except the one that holds the time."""
-        now = self._client.get(KEY)
+        now: Any = self._client.get(KEY)
         self._client.flushall()
         self._client.set(KEY, now)
 
     @contextmanager
     def install(self, app: Celery) -> Iterator[None]:
         """Replace the real time inside the block."""
-        read_source, execute = scripts.read_source, RedisConnection.execute
-
-        def read_with_clock(name: str) -> str:
-            return read_source(name).replace("redis.call('TIME')", READ_KEY)
+        execute = RedisConnection.execute
 
         def execute_with_clock(connection: RedisConnection, *command: Any) -> Any:
             if command == ("TIME",):
@@ -82,13 +91,10 @@ class Clock:
 
         with (
             patch.object(RedisConnection, "execute", execute_with_clock),
-            patch.object(scripts, "read_source", read_with_clock),
+            patch.object(base, "load_script", load_with_clock),
+            patch.object(publish, "load_script", load_with_clock),
             patch.object(time, "time", self.time),
             patch.object(runs, "monotonic", self.time),
             patch.object(app, "now", lambda: datetime.fromtimestamp(self.time(), app.timezone)),
         ):
-            scripts.load_script.cache_clear()
-            try:
-                yield
-            finally:
-                scripts.load_script.cache_clear()
+            yield
