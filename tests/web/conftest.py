@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
 
 import pytest
 from celery import Celery
@@ -17,8 +15,6 @@ from celery_strategies.broker.store import Store
 from celery_strategies.web import create_app, failures
 from celery_strategies.web.views import jobs
 from tests.admin import conftest as admin_fixtures
-from tests.support.redis_server import RedisServer
-from tests.support.waiting import wait_until
 from tests.web.browser import DashboardPage, DashboardServer, start_browser
 from tests.web.client import DashboardClient
 
@@ -32,29 +28,10 @@ def browser() -> Iterator[Chrome]:
     browser.quit()
 
 
-@pytest.fixture(scope="session")
-def shared_dashboard(
-    session_redis: RedisServer, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[DashboardServer]:
-    """The server that most tests share. Its history persists between tests."""
-    settings = {"broker_url": session_redis.url}
-    dashboard = DashboardServer(tmp_path_factory.mktemp("web"), session_redis.url, settings)
-    yield dashboard
-    dashboard.close()
-
-
 @pytest.fixture
-def dashboard(shared_dashboard: DashboardServer, redis: RedisServer) -> DashboardServer:
-    """The shared server, once its cached snapshot no longer shows the previous test's data."""
-    seconds, microseconds = redis.client.time()
-
-    def is_current() -> bool:
-        with urlopen(f"{shared_dashboard.address}workers", timeout=20) as response:
-            [now_ms] = re.findall(r'data-snapshot-ms="(\d+)"', response.read().decode())
-        return int(now_ms) > seconds * 1000 + microseconds / 1000
-
-    wait_until(is_current, "the dashboard has a new snapshot", interval=0.1)
-    return shared_dashboard
+def dashboard(start_dashboard: Callable[..., DashboardServer]) -> DashboardServer:
+    """A server for this test alone. A shared one would show the history of earlier tests."""
+    return start_dashboard()
 
 
 @pytest.fixture
@@ -77,7 +54,7 @@ def start_dashboard(app: Celery, tmp_path: Path) -> Iterator[Callable[..., Dashb
 
 @pytest.fixture
 def open_page(
-    browser: Chrome, dashboard: DashboardServer, start_dashboard: Callable[..., DashboardServer]
+    browser: Chrome, start_dashboard: Callable[..., DashboardServer]
 ) -> Iterator[Callable[..., DashboardPage]]:
     """Return a factory of page objects. The test fails if the browser logs an error."""
     browser.get_log("browser")

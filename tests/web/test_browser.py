@@ -66,7 +66,6 @@ def test_a_slow_change_shows_that_it_is_in_progress(page, send):
 
 
 def test_filters_and_the_order_are_in_the_url(page, send_for_tenants):
-    # The search also finds the tenants of earlier tests, because the dashboard keeps their history.
     send_for_tenants({"sorted-a": 1, "sorted-b": 2, "bolt": 3})
     page.open("tenants")
     page.fill("search", "sorted\n")

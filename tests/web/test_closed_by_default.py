@@ -60,13 +60,11 @@ def test_local_access_requires_a_loopback_peer(build_client, peer, status):
     assert get_status(build_client(auth.local), environ_base={"REMOTE_ADDR": peer}) == status
 
 
-@pytest.mark.parametrize(
-    "header", ["Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP", "Via"]
-)
-def test_local_access_rejects_a_reverse_proxy_on_the_same_host(shared_dashboard, header):
+def test_local_access_rejects_a_reverse_proxy_on_the_same_host(dashboard):
     """Uses the real server, because Waitress removes some of these headers by default."""
-    assert send_request(shared_dashboard, "audit-log")[0] == 200
-    assert send_request(shared_dashboard, "audit-log", **{header: "127.0.0.1"})[0] == 403
+    assert send_request(dashboard, "audit-log")[0] == 200
+    for header in ("Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP", "Via"):
+        assert send_request(dashboard, "audit-log", **{header: "127.0.0.1"})[0] == 403, header
 
 
 def test_local_access_rejects_the_http_version_of_a_bare_proxy(build_client):
