@@ -17,10 +17,12 @@ from click.testing import CliRunner
 from kombu import pools
 
 from celery_strategies.cli import strategies
+from celery_strategies.publishing import validation
 from tests.support.clock import Clock
 from tests.support.in_process import InProcessWorker
 from tests.support.project import LOG, make_app
 from tests.support.redis_server import RedisServer
+from tests.support.scheduling import Scheduling, sort_longest_first
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
 from tools.environment import NO_VENV
@@ -45,14 +47,31 @@ DIRECTORY_MARKERS = {
 collect_ignore = ["neighbours", "checker/test_seeds.py"]
 
 
-def pytest_configure() -> None:
-    """Make the scripts that tests start use the environment under test instead of ``.venv``."""
+def pytest_configure(config: pytest.Config) -> None:
+    """Prepare a process for running tests."""
+    # The scripts that tests start must use the environment under test instead of .venv.
     os.environ[NO_VENV] = "1"
+    if hasattr(config, "workerinput"):
+        # Linux divides the CPUs among sessions first (autogroups, in sched(7)), and each worker, sidecar and Redis has
+        # its own. In one session, all of xdist's processes and their browsers would get as much as a single worker.
+        os.setsid()
 
 
 def pytest_xdist_auto_num_workers() -> int:
     """Make ``-n auto`` start two processes per CPU, because tests spend much of their time waiting."""
     return min(2 * len(os.sched_getaffinity(0)), 16)
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
+    """Replace the scheduler of ``--dist=loadfile``."""
+    return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
+
+
+@pytest.hookimpl(trylast=True)  # After the selection by markers.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Under xdist, start with the files that take longest."""
+    if hasattr(config, "workerinput"):
+        sort_longest_first(items)
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
@@ -68,13 +87,20 @@ def pytest_itemcollected(item: pytest.Function) -> None:
     is_variant = parameters.get("stock") or parameters.get("pool", "prefork") != "prefork"
     if is_variant and item.get_closest_marker("e2e"):
         item.add_marker("slow")
-        if parameters.get("pool") == "eventlet":  # It shares nearly all of its code with gevent.
+        # Eventlet shares nearly all of its code with gevent, and a stock worker runs none of ours.
+        if parameters.get("stock") or parameters.get("pool") == "eventlet":
             item.add_marker("exhaustive")
 
 
 def get_parameters(item: pytest.Function) -> dict[str, Any]:
     """Return a test's parameters, including those of its fixtures."""
     return item.callspec.params if hasattr(item, "callspec") else {}
+
+
+@pytest.fixture(autouse=True)
+def reset_log_throttle() -> None:
+    """Keep a producer's error in one test from suppressing the same log line in the next."""
+    validation.throttle.last_logged.clear()
 
 
 @pytest.fixture(scope="session")
@@ -235,7 +261,10 @@ def shared_worker(shared_worker_and_redis: tuple[Worker, RedisServer]) -> Iterat
 
 
 @pytest.fixture
-def make_worker(app: Celery) -> Iterator[Callable[..., InProcessWorker]]:
+def make_worker(
+    app: Celery,
+    start_redis: object,  # Requested so that the test's servers outlive its workers.
+) -> Iterator[Callable[..., InProcessWorker]]:
     """Create an in-process worker: ``make_worker("alerts,reports", slots=2, strategies_strategy="max_len")``.
 
     The keywords change the app's settings.

@@ -35,8 +35,8 @@ def main() -> None:
     has_paths = any(
         path.exists() and path.is_relative_to(environment.ROOT / "tests") for path in paths
     )
-    # The slow tests mostly wait, for leases and timeouts. The others keep a CPU busy for about half of their time.
-    processes = min((4 if options.slow or options.all else 2) * len(os.sched_getaffinity(0)), 16)
+    # The slow tests often wait, for leases and timeouts. More processes than these only add to the load.
+    processes = min((3 if options.slow or options.all else 2) * len(os.sched_getaffinity(0)), 16)
     defaults = [] if has_paths else ["-n", str(processes)]
     if options.fast:
         defaults += ["-m", "not (slow or system or e2e or medium)"]

@@ -17,7 +17,7 @@ from celery_strategies.broker.models import RequeueReason
 from celery_strategies.broker.store import Store
 from tests.consumer.program import Program
 from tests.support.in_process import ContextWithoutSidecar
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import ROOT, save_coverage
 
 
@@ -75,7 +75,7 @@ def test_consumes_by_strategy_and_rank_and_stops_on_sigterm(redis, publish, star
     assert log.wait(4) == ["b:1", "a:1", "a:2", "a:3"]
     wait_until(lambda: is_drained(redis), "all are acknowledged")
     program.terminate()
-    assert program.wait(5) == 0
+    assert wait_for_exit(program, 5) == 0
 
 
 def test_messages_can_be_acknowledged_rejected_or_requeued(redis, publish, run_program, log):
@@ -120,7 +120,7 @@ def test_stops_on_sigterm_while_redis_is_down(start_redis, start_program):
     wait_until(lambda: server.client.exists("strategies:workers"), "the consumer is registered")
     server.stop()
     program.terminate()
-    assert program.wait(30) == 0
+    assert wait_for_exit(program) == 0
 
 
 def test_should_stop_interrupts_the_initial_connection_attempts():

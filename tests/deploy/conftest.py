@@ -18,7 +18,7 @@ import yaml
 
 from tests.docs.page import parse_blocks
 from tests.support.redis_server import free_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import ROOT
 
 DEPLOY = ROOT / "deploy"
@@ -63,7 +63,7 @@ class Program:
 
     def output(self) -> str:
         """Wait for a successful exit and return the output."""
-        assert self.process.wait(100) == 0, self.log.read_text()
+        assert wait_for_exit(self.process, 100) == 0, self.log.read_text()
         return self.log.read_text()
 
     def kill(self) -> None:
@@ -72,12 +72,12 @@ class Program:
             with suppress(ProcessLookupError):
                 if os.getsid(int(folder.name)) == self.process.pid:
                     os.kill(int(folder.name), signal.SIGKILL)
-        self.process.wait(20)
+        wait_for_exit(self.process)
 
     def terminate(self) -> int:
         """Send SIGTERM, as Docker, Kubernetes and systemd do, and return the exit code."""
         self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(30)
+        return wait_for_exit(self.process)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ import pytest
 
 from tests.deploy.conftest import DEPLOY, Program, get_doc_commands
 from tests.support.redis_server import free_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
 
 CONFIG = """
 apiVersion: v1
@@ -49,7 +49,7 @@ def run(start, tmp_path) -> Callable[[str], Program]:
         " --service-account-issuer test --service-account-key-file key --service-account-signing-key-file key"
     )
     wait_until(
-        lambda: run("kubectl get --raw /readyz").process.wait(30) == 0,
+        lambda: wait_for_exit(run("kubectl get --raw /readyz").process) == 0,
         "Kubernetes answers",
         60,
         0.5,
@@ -68,7 +68,7 @@ def run_steps(run: Callable[[str], Program], lines: list[str]) -> str:
         for pod in (
             run("kubectl get pods -o name --field-selector status.phase=Pending").output().split()
         ):
-            run(f"kubectl patch {pod} --subresource status -p '{READY}'").process.wait(30)
+            wait_for_exit(run(f"kubectl patch {pod} --subresource status -p '{READY}'").process)
         return program.process.poll() is not None
 
     for line in lines:

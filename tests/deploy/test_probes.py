@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.deploy.conftest import get_containers, load_yaml
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
 
 WORKER = get_containers()["worker"]
 STARTUP, LIVENESS = (WORKER[name]["exec"]["command"] for name in ("startupProbe", "livenessProbe"))
@@ -22,14 +22,14 @@ def test_busy_workers_pass_and_a_frozen_worker_fails(start, start_worker, send, 
     frozen = start_worker("jobs", "-n", "celery@%h")
     send("a b c d", "jobs", "work", 600)
     log.wait(4)
-    wait_until(lambda: start(STARTUP).process.wait(30) == 0, "the worker has started")
+    wait_until(lambda: wait_for_exit(start(STARTUP).process) == 0, "the worker has started")
     for probe in (LIVENESS, HEALTH):
         assert "is alive" in start(probe).output()
 
     for process in sorted(frozen.processes()):
         os.kill(process, signal.SIGSTOP)
-    wait_until(lambda: start(LIVENESS).process.wait(30), "the probe fails", interval=2)
-    assert start(HEALTH).process.wait(30) == 3
+    wait_until(lambda: wait_for_exit(start(LIVENESS).process), "the probe fails", interval=2)
+    assert wait_for_exit(start(HEALTH).process) == 3
     # By now the other workers have been busy for longer than the lease lasts.
     for worker in busy:
         assert command(f"alive {worker.name}") == f"{worker.name} is alive\n"
@@ -49,11 +49,11 @@ def test_a_dead_worker_of_the_same_name_does_not_count(start, start_worker, comm
         timeout=delay,
         interval=0.2,
     )
-    assert start(STARTUP).process.wait(30) == 3
+    assert wait_for_exit(start(STARTUP).process) == 3
     assert "celery@" in command("status")
-    assert start(LIVENESS).process.wait(30) == 1
+    assert wait_for_exit(start(LIVENESS).process) == 1
     start_worker("jobs", "-n", "celery@%h")
-    wait_until(lambda: start(STARTUP).process.wait(30) == 0, "the new worker counts")
+    wait_until(lambda: wait_for_exit(start(STARTUP).process) == 0, "the new worker counts")
 
 
 def test_no_worker_is_killed_while_redis_is_down(start, start_redis):
@@ -61,16 +61,18 @@ def test_no_worker_is_killed_while_redis_is_down(start, start_redis):
     redis.stop()
     worker = start(WORKER["args"], redis.url)
     worker.wait_for("Cannot connect to redis")
-    assert start(STARTUP, redis.url).process.wait(30) == 1
+    assert wait_for_exit(start(STARTUP, redis.url).process) == 1
     assert "Redis is unreachable" in start(LIVENESS, redis.url).output()
     redis.start()
     worker.wait_for(" ready.")
-    wait_until(lambda: start(STARTUP, redis.url).process.wait(30) == 0, "the worker has started")
+    wait_until(
+        lambda: wait_for_exit(start(STARTUP, redis.url).process) == 0, "the worker has started"
+    )
 
     redis.process.send_signal(signal.SIGSTOP)
     assert "Redis is unreachable" in start(LIVENESS, redis.url).output()
     redis.process.send_signal(signal.SIGCONT)
-    wait_until(lambda: start(STARTUP, redis.url).process.wait(30) == 0, "the worker is back")
+    wait_until(lambda: wait_for_exit(start(STARTUP, redis.url).process) == 0, "the worker is back")
 
     # A full Redis still accepts heartbeats.
     redis.client.config_set("maxmemory", 1)
@@ -92,4 +94,4 @@ def test_a_worker_whose_processes_crash_does_not_replace_the_old_ones(start, tmp
         )
     start(WORKER["args"]).wait_for("exited during startup")
     assert "no slot" in start(LIVENESS).output()
-    assert start(STARTUP).process.wait(30) == 1
+    assert wait_for_exit(start(STARTUP).process) == 1

@@ -27,8 +27,8 @@ from textwrap import dedent
 from typing import NamedTuple
 
 from tests.support.redis_server import RedisServer
-from tests.support.waiting import wait_until
-from tests.support.worker import ROOT, STARTUP_TIMEOUT
+from tests.support.waiting import wait_for_exit, wait_until
+from tests.support.worker import PYTHONPATH, ROOT, STARTUP_TIMEOUT
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
@@ -107,7 +107,7 @@ class PageRunner:
         self.env = {
             **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": PYTHONPATH,
             "PYTHONUNBUFFERED": "1",
             # Most modules are never imported, so compiling on first import is much faster.
             "PIP_COMPILE": "false",
@@ -116,8 +116,8 @@ class PageRunner:
         }
         (directory / "example_project").symlink_to(ROOT / "example_project")
 
-    def run_page(self, page: Path) -> None:
-        """Execute every Python and console block of a page."""
+    def run_page(self, page: Path, *, install: bool = True) -> None:
+        """Execute every Python and console block of a page. Without *install*, use the tests' own packages."""
         for block in parse_blocks(page):
             if block.language == "python":
                 self.write(block, page.name)
@@ -129,7 +129,8 @@ class PageRunner:
                     elif command == ". .venv/bin/activate":
                         self.activate()
                     elif command.startswith("pip install"):
-                        self.install(command, location)
+                        if install:
+                            self.install(command, location)
                     else:
                         self.run(command, output, location)
 
@@ -176,7 +177,7 @@ class PageRunner:
             self.running.append(self.start(command, log))
 
         def has_expected_output() -> bool:
-            failed = 0 if is_server else self.start(command, log).wait(180)
+            failed = 0 if is_server else wait_for_exit(self.start(command, log), 180)
             text = log.read_text()
             return (
                 (not failed or "Error:" in expected)
@@ -209,10 +210,10 @@ class PageRunner:
     def stop(self, process: subprocess.Popen[bytes]) -> None:
         """Interrupt a process, as Ctrl-C does, and wait for it to exit."""
         process.send_signal(signal.SIGINT)
-        process.wait(20)
+        wait_for_exit(process)
 
     def close(self) -> None:
         """Kill the remaining processes without waiting for their jobs."""
         for process in self.running:
             os.killpg(process.pid, signal.SIGKILL)
-            process.wait(20)
+            wait_for_exit(process)

@@ -27,9 +27,19 @@ def runner(redis, page, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # Each command starts a new Python process.
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_page_examples_run(runner: PageRunner, page: Path) -> None:
+    runner.run_page(page, install=page.name == "tutorial.md")
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "page",
+    [page for page in PAGES if "$ pip install" in page.read_text() and page.name != "tutorial.md"],
+    ids=lambda page: page.name,
+)
+def test_page_installs_all_that_its_examples_need(runner: PageRunner, page: Path) -> None:
     runner.run_page(page)
 
 
@@ -54,6 +64,7 @@ def test_inline_and_reference_commands_run(app, start_worker, send, log, command
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_readme_benchmark_prints_four_results():
     [line] = [line for line in extract_code(ROOT / "README.md") if "benchmarks/" in line]
     short = [sys.executable, *line.split()[1:], "--rounds", "1", "--jobs", "200"]

@@ -272,7 +272,10 @@ def test_remote_control_does_not_sit_out_its_backoff(app, broker, start):
     worker.wait_for_line("Trying again in 8.")
     broker.start()
     wait_until(
-        lambda: worker.log().count("Connected to redis") == 2, "the consumer reconnects", timeout=7
+        lambda: worker.log().count("Connected to redis") == 2,
+        "the consumer reconnects",
+        timeout=7,
+        scale_timeout=False,
     )
 
 

@@ -10,7 +10,7 @@ import sqlite3
 from contextlib import closing
 
 from tests.support.redis_server import free_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import STARTUP_TIMEOUT
 
 DAG = """
@@ -56,11 +56,11 @@ def test_the_scheduler_runs_a_dag_on_our_worker(app, redis, start_program, tmp_p
     def airflow(line):
         return start_program("airflow", *line.split(), env=env)
 
-    assert airflow("db migrate").wait(STARTUP_TIMEOUT) == 0
+    assert wait_for_exit(airflow("db migrate"), STARTUP_TIMEOUT) == 0
     # Tasks report their state and their result to this server.
     airflow(f"api-server --apps execution --host 127.0.0.1 --port {port}")
     worker = airflow("celery worker --concurrency 1 --skip-serve-logs --without-mingle")
-    assert airflow("dags reserialize").wait(STARTUP_TIMEOUT) == 0
+    assert wait_for_exit(airflow("dags reserialize"), STARTUP_TIMEOUT) == 0
     wait_until(lambda: is_listening(port), "the API server listens", STARTUP_TIMEOUT)
     airflow("scheduler --skip-serve-logs")
 
@@ -77,4 +77,4 @@ def test_the_scheduler_runs_a_dag_on_our_worker(app, redis, start_program, tmp_p
     assert stats["pool"]["implementation"].startswith("celery_strategies.")
     assert stats["total"] == {"execute_workload": 1}
     worker.terminate()
-    assert worker.wait(30) == 0
+    assert wait_for_exit(worker) == 0

@@ -113,10 +113,9 @@ def test_invalid_tenant_is_ignored(broker: Broker, make_app: MakeApp, value: Any
     [(0, 2, (None, 2), "weight"), (3, 0, (3, None), "concurrency limit")],
 )
 def test_an_invalid_weight_or_limit_leaves_the_rest_of_the_tenant(
-    broker: Broker, make_app: MakeApp, caplog, monkeypatch, weight, concurrency, expected, omitted
+    broker: Broker, make_app: MakeApp, caplog, weight, concurrency, expected, omitted
 ) -> None:
     """A job that lost its tenant would escape the tenant's pause, and could join another tenant."""
-    monkeypatch.setattr(validation.throttle, "last_logged", {})
     app = make_app(strategies_fair_share=lambda _: ("acme", weight, concurrency))
     app.tasks["add"].delay()
     names = ("fair_key", "fair_weight", "fair_concurrency")
@@ -132,7 +131,6 @@ def test_repeated_errors_are_logged_once_per_interval(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(validation.throttle, "last_logged", {})
     app = make_app(strategies_fair_share=lambda _: 3.5, strategies_group_key=lambda _: {}["order"])
     for _ in range(3):
         app.tasks["add"].delay()

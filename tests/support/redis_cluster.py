@@ -185,7 +185,7 @@ class RedisCluster:
         for _ in range(12):
             call(replica, "CLUSTER", "FAILOVER")
             with suppress(AssertionError):
-                wait_until(is_promoted, timeout=6)
+                wait_until(is_promoted, timeout=6, scale_timeout=False)
                 break
         assert is_promoted(), replica.log()
         self._promoted_at[replica] = time.monotonic()

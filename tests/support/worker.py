@@ -19,15 +19,17 @@ from kombu.exceptions import OperationalError
 from kombu.pidbox import Mailbox
 from redis import RedisError
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
+#: For the programs that tests start.
+PYTHONPATH = os.pathsep.join(map(str, (ROOT, ROOT / "tests/support/fast_start")))
 GREEN_POOLS = ("gevent", "eventlet")
 #: In seconds. A start takes several seconds of CPU time, and a dozen workers may start on two CPUs at once.
 STARTUP_TIMEOUT = 90
 #: Environments in which a worker sees only the system calls of another platform.
 MACOS, WINDOWS = (
-    {"PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests/support" / name)))}
+    {"PYTHONPATH": os.pathsep.join(map(str, (PYTHONPATH, ROOT / "tests/support" / name)))}
     for name in ("macos", "windows")
 )
 #: Options of workers. In the last two, Celery's consumer reads nothing, and so does not notice a restart of Redis.
@@ -46,7 +48,7 @@ def project_environment(
     settings = {name: value for name, value in settings.items() if name != "deprecated_settings"}
     return {
         **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": PYTHONPATH,
         "TEST_PROJECT": json.dumps({"log_url": log_url, "settings": settings, "stock": stock}),
     }
 
@@ -59,7 +61,11 @@ def save_coverage(get_pids: Callable[[], Sequence[int]]) -> None:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGWINCH)
         with suppress(AssertionError):  # A process may be suspended, or may have exited.
-            wait_until(lambda: all(Path(folder, str(pid)).exists() for pid in pids), timeout=2)
+            wait_until(
+                lambda: all(Path(folder, str(pid)).exists() for pid in pids),
+                timeout=2,
+                scale_timeout=False,
+            )
 
 
 def can_ping(settings: Mapping[str, Any]) -> bool:
@@ -195,7 +201,7 @@ class Worker:
 
     def wait(self) -> int:
         """Wait for the main process and its descendants to exit, and return the exit code."""
-        code = self.process.wait(30)
+        code = wait_for_exit(self.process)
         wait_until(lambda: not self.processes(), f"all processes of {self.name} have exited")
         return code
 

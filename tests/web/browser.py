@@ -17,7 +17,7 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.remote.webelement import WebElement
 
 from tests.support.redis_server import free_port
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import STARTUP_TIMEOUT, project_environment
 
 OPTIONS = (
@@ -92,7 +92,7 @@ class DashboardServer:
 
     def close(self) -> None:
         self.process.terminate()
-        self.process.wait(20)
+        wait_for_exit(self.process)
 
 
 class DashboardPage:
