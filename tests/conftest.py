@@ -87,8 +87,9 @@ def pytest_itemcollected(item: pytest.Function) -> None:
     is_variant = parameters.get("stock") or parameters.get("pool", "prefork") != "prefork"
     if is_variant and item.get_closest_marker("e2e"):
         item.add_marker("slow")
-        # Eventlet shares nearly all of its code with gevent, and a stock worker runs none of ours.
-        if parameters.get("stock") or parameters.get("pool") == "eventlet":
+        # A stock worker runs none of our code, and eventlet shares nearly all of it with gevent. Solo has one slot,
+        # and tests/compatibility compares that pool with Celery's.
+        if parameters.get("stock") or parameters.get("pool") in ("eventlet", "solo"):
             item.add_marker("exhaustive")
 
 

@@ -29,6 +29,7 @@ def test_worker_replies_to_remote_control(celery_setup: CeleryTestSetup):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("worker_options", "order"),
     [

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot
 from tests.support.waiting import wait_until
+
+#: test_actions.py tests the actions without a browser, and test_browser.py the dialogs.
+pytestmark = pytest.mark.exhaustive
 
 
 def test_see_what_failed_and_retry_it(page, send, start_worker, log):
