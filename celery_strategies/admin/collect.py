@@ -146,7 +146,8 @@ def _collect_partition(
         },
         task_limits=task_limits,
         tasks=_build_tasks(collector.worker_records, queues.values(), task_limits),
-        retention=queries.get_retention(store),
+        retention=(retention := queries.get_retention(store)),
+        failed_budget=queries.get_failed_budget(store, retention),
         tenant_pauses=collector.collect_tenant_pauses(queues.values()),
     )
 

@@ -390,7 +390,7 @@ class Control:
         return total
 
     def set_retention(self, retention: Retention) -> None:
-        """Change how many failed jobs each queue keeps, and drop the surplus now.
+        """Change how many failed jobs are kept, and drop the surplus now.
 
         Args:
             retention: The new limits.
@@ -399,6 +399,8 @@ class Control:
             ValueError: A limit is not an integer from 0 to 10**15.
         """
         for name, value in retention._asdict().items():
+            if name == "max_bytes" and value is None:
+                continue
             if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 10**15:
                 raise ValueError(f"{name} = {value!r}: must be an integer from 0 to 10**15")
         for store in self._get_stores():

@@ -30,7 +30,7 @@ class JobFailure:
         reason: The exception's message, or why no worker could run the job.
         traceback: None if no task code raised the exception.
         failed_at_ms: By the Redis clock.
-        has_run: False if the job never started. The retention does not drop such a job.
+        has_run: False if the job never started. Such a job is dropped only if Redis is nearly full.
     """
 
     error: str

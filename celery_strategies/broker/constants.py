@@ -93,7 +93,13 @@ REPORTS_PER_FOLD = 16
 #: tenants beyond ``MAX_USAGE_NAMES``.
 FAILED_AT_FIELD, OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}at", f"{ID_SEPARATOR}others"
 #: The defaults of ``Retention``. The age is in seconds.
-RETENTION_MAX_JOBS, RETENTION_MAX_BYTES, RETENTION_MAX_AGE = 10_000, 50_000_000, 30 * 86_400
+RETENTION_MAX_JOBS, RETENTION_MAX_AGE = 10_000, 30 * 86_400
+#: By default, the failed jobs of all queues may take this share of ``maxmemory``, within these bounds.
+FAILED_SHARE, MIN_FAILED_BYTES, MAX_FAILED_BYTES = 0.1, 500_000, 50_000_000
+#: The default on a server that does not tell its ``maxmemory``. The smallest hosted plans have 25 MB.
+FALLBACK_FAILED_BYTES = 2_500_000
+#: Above this share of ``maxmemory``, failed jobs are dropped to make room for waiting ones.
+NEARLY_FULL = 0.8
 
 # The bounds of one script call
 

@@ -25,6 +25,8 @@ TEMPLATES = {
     "pruned": "pruned",
     "overrides": "overrides",
     "retention": "retention",
+    "evictable_bytes": "evictable_bytes",
+    "protected_bytes": "protected_bytes",
     "subscriptions": "subscriptions",
     "worker": "worker:<id>",
     "usage_report_number": "usage_report_number:<id>",

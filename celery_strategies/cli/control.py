@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
+from typing import Any
 
 import click
 from celery import Celery
@@ -19,6 +19,7 @@ from celery_strategies.admin.formatting import (
     format_resumption,
 )
 from celery_strategies.admin.snapshot import INDEFINITELY
+from celery_strategies.broker.operations.queries import get_failed_budget
 from celery_strategies.cli.options import (
     CLIContext,
     Duration,
@@ -253,9 +254,12 @@ def rollback(context: CLIContext, queue: str) -> None:
 
 @click.command(epilog=format_example("retention --jobs 50000 --age 60d"))
 @click.option(
-    "--jobs", "max_jobs", type=click.IntRange(0, 10**15), help="Number of jobs. 0 keeps none."
+    "--jobs", "max_jobs", type=click.IntRange(0, 10**15), help="Jobs in each queue. 0 keeps none."
 )
-@click.option("--megabytes", type=click.IntRange(0, 10**9), help="Their total size.")
+@click.option(
+    "--megabytes", type=click.IntRange(0, 10**9), help="Memory for the jobs of all queues."
+)
+@click.option("--auto-size", is_flag=True, help="Let that memory follow maxmemory, as by default.")
 @click.option(
     "--age", "max_age", type=Duration(), help="Time since the failure, such as 12h or 7d."
 )
@@ -266,23 +270,37 @@ def retention(
     context: CLIContext,
     max_jobs: int | None,
     megabytes: int | None,
+    auto_size: bool,
     max_age: float | None,
     force: bool,
     as_json: bool,
 ) -> None:
-    """Show or change how many failed jobs each queue keeps.
+    """Show or change how many failed jobs are kept.
 
-    The oldest are dropped first. A job that has never started is not counted, and is never dropped.
+    The oldest are dropped first. A job that has never started is dropped only if Redis is nearly full.
     """
+    if auto_size and megabytes is not None:
+        raise click.UsageError("--auto-size and --megabytes exclude each other")
     values = {
         "max_jobs": max_jobs,
         "max_bytes": megabytes and megabytes * 10**6,
         "max_age": max_age,
     }
-    changes = {name: int(value) for name, value in values.items() if value is not None}
+    changes: dict[str, Any] = {
+        name: int(value) for name, value in values.items() if value is not None
+    }
+    if auto_size:
+        changes["max_bytes"] = None
     with _open_control(context.app) as control:
-        limits = control.snapshot.retention._replace(**changes)
-        if not force and any(map(operator.lt, limits, control.snapshot.retention)):
+        previous = control.snapshot.retention
+        limits = previous._replace(**changes)
+        budget = get_failed_budget(control.store, limits)
+        is_lower = (
+            limits.max_jobs < previous.max_jobs
+            or limits.max_age < previous.max_age
+            or budget < control.snapshot.failed_budget
+        )
+        if is_lower and not force:
             _confirm_deletion("the failed jobs that exceed the lower limits")
         if changes:
             with show_progress("Dropping failed jobs"):
@@ -290,11 +308,11 @@ def retention(
         queues = collect_snapshot(context.app, control.store).queues.values()
     dropped = {queue.name: queue.failed_dropped for queue in queues if queue.failed_dropped}
     if as_json:
-        print_json({**limits._asdict(), "dropped": dropped})
+        print_json({**limits._asdict(), "budget": budget, "dropped": dropped})
         return
     print_line(
-        f"Each queue keeps up to {format_count(limits.max_jobs, 'failed job')} and "
-        f"{limits.max_bytes / 10**6:g} MB, for {format_duration(limits.max_age)}"
+        f"Each queue keeps up to {format_count(limits.max_jobs, 'failed job')} for "
+        f"{format_duration(limits.max_age)}, and all queues share {round(budget / 10**6, 1):g} MB"
     )
     for name, count in dropped.items():
         print_line(f"{name}: {format_count(count)} dropped so far")

@@ -1,32 +1,47 @@
-"""The retention drops the oldest failed jobs and counts them, but never a job that has not run."""
+"""The retention drops the oldest failed jobs and counts them, and lets no kind of them fill Redis."""
 
 from __future__ import annotations
+
+from contextlib import closing
 
 import pytest
 
 from celery_strategies.broker.models import FailureCause, QueueSpec, RaisedError, Retention
-from celery_strategies.broker.operations.queries import get_retention
-from tests.broker.fleet import Fleet, build_message, get_name
+from celery_strategies.broker.operations.queries import get_failed_budget, get_retention
+from tests.broker.fleet import Fleet, get_name
 
 
-def fail(fleet: Fleet, jobs: str, traceback: str = "") -> None:
+def fail(fleet: Fleet, jobs: str, traceback: str = "", queue: str = "jobs") -> None:
     """Publish jobs, and let each of them fail."""
-    fleet.publish(jobs)
-    slot = fleet.slot()
+    fleet.publish(jobs, queue)
+    slot = fleet.slot(queue)
     while slot.fetch():
         assert fleet.store.keep_failed(slot.pop_tag(), RaisedError("ValueError", "", traceback))
 
 
-def get_kept(fleet: Fleet) -> tuple[str, int]:
+def get_kept(fleet: Fleet, queue: str = "jobs") -> tuple[str, int]:
     """Return the names of the kept jobs, and the number dropped."""
-    names = [
-        get_name(letter["message"]) for _, letter in fleet.client.xrange("strategies:{jobs}:dead")
-    ]
-    return " ".join(names), int(fleet.client.hget("strategies:{jobs}:state", "evicted") or 0)
+    letters = fleet.client.xrange(fleet.store.keys.dead(queue))
+    names = [get_name(letter["message"]) for _, letter in letters]
+    return " ".join(names), int(fleet.client.hget(fleet.store.keys.state(queue), "evicted") or 0)
+
+
+def measure_letters(fleet: Fleet) -> int:
+    """Return the memory that Redis reports for the letters of all queues."""
+    keys = (key for key in fleet.all_keys() if key.endswith((":dead", ":evictable")))
+    return sum(fleet.client.memory_usage(key, samples=0) for key in keys)
+
+
+@pytest.fixture
+def small_fleet(start_redis):
+    """A fleet on a server of 8 MB. Its lease is long, because its clock runs."""
+    with closing(Fleet(start_redis("--maxmemory", "8000000"))) as fleet:
+        fleet.heartbeat("worker", stale_after=3600)
+        yield fleet
 
 
 def test_the_retention_has_defaults(fleet: Fleet):
-    assert get_retention(fleet.store) == (10000, 50000000, 30 * 86400)
+    assert get_retention(fleet.store) == (10000, None, 30 * 86400)
 
 
 def test_a_failure_is_kept_together_with_its_ack(fleet: Fleet):
@@ -45,8 +60,7 @@ def test_the_number_is_capped(fleet: Fleet):
 
 
 def test_the_bytes_are_capped_and_freed_by_a_retry(fleet: Fleet):
-    size = len(build_message("a1", "a")) + 1000
-    fleet.store.set_retention(Retention(max_bytes=2 * size), [])
+    fleet.store.set_retention(Retention(max_bytes=9000), [])
     fail(fleet, "a*3", "x" * 1000)
     assert get_kept(fleet) == ("a2 a3", 1)
     fail(fleet, "b*1", "x" * 10_000)
@@ -83,3 +97,75 @@ def test_only_a_job_that_has_run_and_was_reported_is_dropped(fleet: Fleet, start
     assert get_kept(fleet) == ("a1", 3)
     fleet.store.confirm_failure(fleet.store.claim_failure(["jobs"], 1000))
     assert get_kept(fleet) == (("", 4) if started else ("a1", 3))
+
+
+@pytest.mark.parametrize(("count", "size"), [(25, 8200), (150, 600)])
+def test_all_queues_share_a_tenth_of_maxmemory(small_fleet: Fleet, count, size):
+    for number in range(5):
+        fail(small_fleet, f"a*{count}", "x" * size, f"q{number}")
+    assert get_failed_budget(small_fleet.store, Retention()) == 800_000
+    assert 500_000 < measure_letters(small_fleet) <= 800_000
+
+
+def test_a_server_that_hides_its_size_is_taken_to_be_small(start_redis):
+    server = start_redis("--user", "default", "on", "nopass", "~*", "&*", "+@all", "-info")
+    with closing(Fleet(server)) as fleet:
+        fail(fleet, "a*30", "x" * 100_000)
+        assert get_failed_budget(fleet.store, Retention()) == 2_500_000
+        assert get_kept(fleet)[1] == 11
+
+
+def test_a_storm_in_one_queue_spares_the_failures_of_another(fleet: Fleet):
+    fleet.store.set_retention(Retention(max_bytes=50_000), [])
+    fail(fleet, "rare*1", queue="quiet")
+    fail(fleet, "a*20", "x" * 10_000)
+    assert (get_kept(fleet, "quiet"), get_kept(fleet)) == (("rare1", 0), ("a18 a19 a20", 17))
+
+
+def test_failed_jobs_make_room_for_a_backlog(small_fleet: Fleet):
+    small_fleet.store.set_retention(Retention(max_bytes=8_000_000), [])
+    fail(small_fleet, "a*20", "x" * 60_000)
+    assert get_kept(small_fleet)[1] == 0
+    while small_fleet.client.info("memory")["used_memory"] < 7_000_000:
+        small_fleet.client.lpush("other", "x" * 10_000)
+    small_fleet.store.maintain_queues([QueueSpec("jobs")])
+    assert 0 < get_kept(small_fleet)[1] < 20
+
+
+@pytest.mark.parametrize("started", [False, True], ids=["never started", "not reported"])
+def test_other_dead_letters_are_dropped_only_when_redis_is_nearly_full(small_fleet: Fleet, started):
+    slot, dropped = small_fleet.slot(), []
+    for _ in range(200):
+        small_fleet.publish("a*1")  # Raises if Redis is full.
+        slot.fetch()
+        small_fleet.store.dead_letter(slot.pop_tag(), "x" * 60_000, started=started)
+        dropped.append(small_fleet.client.hget("strategies:{jobs}:state", "evicted"))
+    assert not any(dropped[:50])
+    assert int(dropped[-1]) > 90
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_the_broadcast_copies_of_a_departed_worker_stay_within_the_retention(
+    fleet: Fleet, set_clock, is_reported
+):
+    queue = "broadcast@worker"
+    fleet.publish("a*1", queue)
+    fleet.fetch(queues=queue)
+    cause = FailureCause.REPORTED if is_reported else FailureCause.WORKER_LOST
+    fleet.store.dead_letter(fleet.slots["a1"].pop_tag(), "a reason", cause, started=True)
+    fleet.store.unregister("worker")
+    assert get_kept(fleet, queue) == ("a1", 0)
+    set_clock(31 * 24 * 60)
+    fleet.store.maintain_queues([])
+    assert fleet.all_keys() == {"test clock"}
+
+
+@pytest.mark.parametrize("lost", ["evictable_bytes", "{jobs}:evictable", "{jobs}:dead"])
+def test_the_budget_recovers_from_a_key_that_was_deleted(fleet: Fleet, lost):
+    fleet.store.set_retention(Retention(max_bytes=50_000), [])
+    fail(fleet, "a*3", "x" * 10_000)
+    fleet.client.delete(f"strategies:{lost}")
+    fleet.store.maintain_queues([QueueSpec("jobs")])
+    fail(fleet, "b*9", "x" * 5000, "other")
+    assert get_kept(fleet, "other")[0].endswith("b8 b9")
+    assert fleet.client.zscore("strategies:evictable_bytes", "") >= -50_000

@@ -86,10 +86,17 @@ def test_an_unset_variable_does_not_select_all_jobs(command, failed):
     assert "failed" in command("jobs list")
 
 
+def test_the_memory_of_failed_jobs_can_follow_maxmemory_again(command):
+    assert command("retention --megabytes 200").endswith("share 200 MB\n")
+    assert "exceed the lower limits?" in command("retention --auto-size", exit_code=1)
+    assert "exclude each other" in command("retention --auto-size --megabytes 1", exit_code=2)
+    assert command("retention --auto-size -f").endswith("share 50 MB\n")
+
+
 def test_a_lower_retention_needs_confirmation(command, failed):
     assert "exceed the lower limits?" in command("retention --jobs 1", exit_code=1)
     assert command("retention --jobs 1 --age 7d -f").splitlines() == [
-        "Each queue keeps up to 1 failed job and 50 MB, for 7 days",
+        "Each queue keeps up to 1 failed job for 7 days, and all queues share 50 MB",
         "jobs: 1 job dropped so far",
     ]
     assert "1 failed job dropped" in command("status")

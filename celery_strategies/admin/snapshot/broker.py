@@ -77,6 +77,8 @@ class Snapshot:
     #: Sorted by name.
     tasks: dict[str, Task]
     retention: Retention
+    #: The bytes that the failed jobs of all queues may take. On a cluster, that is for the default partition.
+    failed_budget: int
     #: Empty on a single server. The default partition is first.
     partitions: dict[str, Partition] = field(default_factory=dict)
     #: The pauses of tenants in all queues, by tenant.

@@ -22,6 +22,9 @@ for i = 4, #ARGV do
       call('PEXPIRE', keys.report_attempts(queue, entry_id), clock.DAY_MS + delay_ms)
       if attempt < MAX_ATTEMPTS then
         call('ZADD', keys.unreported(queue), now + delay_ms, entry_id)
+      else
+        call('DEL', keys.report_attempts(queue, entry_id))
+        dead_letters.make_evictable(queue, entry_id, letter)
       end
       return { queue, entry_id, letter.message, letter.reason, letter.cause, attempt, letter.started or '0' }
     end

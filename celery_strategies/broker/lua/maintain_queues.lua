@@ -13,10 +13,14 @@ local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
+local retention = require('retention')
 local stats = require('stats')
 local subqueues = require('subqueues')
 
 local call = commands.call
+
+-- How many queues of any worker a call checks for failed jobs that are too old, since a queue may have no worker left.
+local SAMPLED_QUEUES = 5
 
 -- Return the next message of the tenant whose turn it is in a priority, or nil.
 local function peek_subqueues(queue, priority)
@@ -74,6 +78,7 @@ end
 local stalled_ms = {}
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]
+  retention.record(queue, 0, 0)
   if not budget.has_remaining() or not dead_letters.trim(queue) then
     break
   end
@@ -90,5 +95,8 @@ for i = 2, #ARGV, 2 do
   end
   call('ZREMRANGEBYSCORE', keys.unique_keys(queue), '-inf', clock.now_ms)
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
+end
+for _, queue in ipairs(retention.sample_queues(SAMPLED_QUEUES)) do
+  dead_letters.trim(queue)
 end
 return stalled_ms

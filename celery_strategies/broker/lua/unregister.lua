@@ -72,18 +72,21 @@ local function get_failure_reason(reservation, message)
 end
 
 -- Delete a batch of the worker's broadcast queue. Only a call that finds no jobs deletes the queue's other keys and
--- returns true. Its dead letters stay.
+-- returns true. Its dead letters stay, within the retention.
 local function delete_broadcast_queue()
   local queue = ids.broadcast_queue(worker_id)
   if backlog.delete_batch(queue, '0', constants.UNREGISTER_BATCH_SIZE) > 0 then
     return false
   end
-  call('DEL', keys.state(queue), keys.wakeup(queue), keys.timers(queue), keys.unreported(queue))
-  call('DEL', keys.evictable(queue))
+  if dead_letters.abandon_reports(queue, constants.UNREGISTER_BATCH_SIZE) then
+    return false
+  end
+  call('DEL', keys.wakeup(queue), keys.timers(queue))
   stats.delete(queue)
-  if call('EXISTS', keys.dead(queue)) == 1 then
+  if call('XLEN', keys.dead(queue)) > 0 then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.
   else
+    call('DEL', keys.state(queue), keys.dead(queue))
     call('HDEL', keys.queues, queue)
   end
   return true

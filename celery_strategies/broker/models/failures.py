@@ -5,11 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
-from celery_strategies.broker.constants import (
-    RETENTION_MAX_AGE,
-    RETENTION_MAX_BYTES,
-    RETENTION_MAX_JOBS,
-)
+from celery_strategies.broker.constants import RETENTION_MAX_AGE, RETENTION_MAX_JOBS
 
 
 class FailureCause(Enum):
@@ -49,14 +45,15 @@ class RaisedError(NamedTuple):
 
 
 class Retention(NamedTuple):
-    """How many failed jobs each queue keeps. Only jobs that have run count, and the oldest are dropped first.
+    """How many failed jobs are kept. Only jobs that have run count, and the oldest are dropped first.
 
     Attributes:
-        max_jobs: The number of jobs. 0 keeps none.
-        max_bytes: The total size of their messages, reasons and tracebacks.
+        max_jobs: The number of jobs in each queue. 0 keeps none.
+        max_bytes: The memory that the jobs of all queues may take in Redis. None stands for a tenth of
+            ``maxmemory``, up to 50 MB.
         max_age: Seconds since a job has failed.
     """
 
     max_jobs: int = RETENTION_MAX_JOBS
-    max_bytes: int = RETENTION_MAX_BYTES
+    max_bytes: int | None = None
     max_age: int = RETENTION_MAX_AGE

@@ -9,11 +9,11 @@ import json
 import math
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
+from celery_strategies.broker import constants
 from celery_strategies.broker.batching import execute_batched, scan_keys
 from celery_strategies.broker.connection import Argument
-from celery_strategies.broker.constants import LOCK_TTL_MS
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     LimitId,
@@ -185,10 +185,22 @@ def _parse_task_names(encoded: bytes) -> frozenset[str]:
 
 
 def get_retention(store: Store) -> Retention:
-    """Return how many failed jobs each queue keeps."""
+    """Return how many failed jobs are kept."""
     values = store.connection.execute("HMGET", store.keys.retention, *Retention._fields)
     pairs = zip(values, Retention(), strict=True)
-    return Retention(*(default if value is None else int(value) for value, default in pairs))
+    limits: list[Any] = [int(value) if value else default for value, default in pairs]
+    return Retention(*limits)
+
+
+def get_failed_budget(store: Store, retention: Retention) -> int:
+    """Return the bytes that failed jobs may take, as ``get_limits`` in ``lua/lib/retention.lua`` computes them."""
+    if retention.max_bytes is not None:
+        return retention.max_bytes
+    maxmemory = store.get_maxmemory()
+    if maxmemory is None:
+        return constants.FALLBACK_FAILED_BYTES
+    share = int(constants.FAILED_SHARE * maxmemory) if maxmemory else constants.MAX_FAILED_BYTES
+    return max(constants.MIN_FAILED_BYTES, min(constants.MAX_FAILED_BYTES, share))
 
 
 def count_scheduled(store: Store, queue: str) -> int:
@@ -290,7 +302,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
             weights.setdefault(SubqueueId.parse(tenant).tenant, float(state[field]))
         elif kind == "weight_override":
             overrides[SubqueueId.parse(suffix).tenant] = float(state[field])
-    is_locked = abs(now_ms - float(state.get("lock_renewed_at", 0))) < LOCK_TTL_MS
+    is_locked = abs(now_ms - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
     return QueueRecord(
         kombu_lists=get_kombu_lists(store, queue, priorities),
         scheduled=scheduled,

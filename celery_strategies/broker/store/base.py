@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Literal
@@ -48,6 +49,12 @@ class BaseStore:
     def close(self) -> None:
         """Disconnect. The next call reconnects."""
         self.connection.close()
+
+    def get_maxmemory(self) -> int | None:
+        """Return the server's ``maxmemory`` in bytes: 0 if it has no limit, and None if it does not tell."""
+        [info] = self.connection.pipeline(("INFO", "memory"))
+        match = isinstance(info, bytes) and re.search(rb"\nmaxmemory:(\d+)", info)
+        return int(match[1]) if match else None
 
     def describe_error(self, error: Exception, queues: Iterable[QueueSpec]) -> str:
         """Return a readable cause of a failed call. For WRONGTYPE, find the offending key among those of *queues*."""

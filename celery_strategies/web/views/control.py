@@ -148,10 +148,11 @@ def _set_limit(control: Control, target: Target) -> str:
 
 
 def _set_retention(control: Control, _: Target) -> str:
+    max_bytes = _get_field("max_bytes")
     control.set_retention(
         Retention(
             max_jobs=parse_integer("jobs", _get_field("max_jobs")),
-            max_bytes=parse_integer("bytes", _get_field("max_bytes")),
+            max_bytes=parse_integer("bytes", max_bytes) if max_bytes else None,
             max_age=int(parse_duration(_get_field("max_age"))),
         )
     )

@@ -1,13 +1,13 @@
 -- Dead letters: failed jobs, kept with the reason in one stream for each queue.
 --
--- A letter is evictable if its job has run and Celery has recorded the failure. Only those count toward the retention
--- limits and are ever dropped, oldest first, because dropping any other would lose a job.
+-- retention.lua says how many are kept.
 local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
 local messages = require('messages')
 local reservations = require('reservations')
+local retention = require('retention')
 local stats = require('stats')
 local unique = require('unique')
 local workers = require('workers')
@@ -36,11 +36,17 @@ local function get_size(letter)
   return #letter.message + #letter.reason + #(letter.traceback or '')
 end
 
--- Return a queue's retention limits: jobs, bytes and milliseconds.
-local function get_retention()
-  local jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
-  local age_ms = 1000 * (tonumber(age) or constants.RETENTION_MAX_AGE)
-  return tonumber(jobs) or constants.RETENTION_MAX_JOBS, tonumber(bytes) or constants.RETENTION_MAX_BYTES, age_ms
+-- Delete the keys that a departed worker's broadcast queue has kept for the sake of its letters, once none is left.
+local function delete_if_abandoned(queue)
+  local prefix = constants.BROADCAST_PREFIX
+  if queue:sub(1, #prefix) ~= prefix or call('XLEN', keys.dead(queue)) > 0 then
+    return
+  end
+  -- The list has the copies that an operator has retried.
+  if call('EXISTS', keys.worker(queue:sub(#prefix + 1)), keys.kombu_list(queue, 0)) == 0 then
+    call('DEL', keys.dead(queue), keys.state(queue), keys.wakeup(queue))
+    call('HDEL', keys.queues, queue)
+  end
 end
 
 -- Delete a letter and all references to it. Returns its fields, or nil if the stream has no such entry.
@@ -51,59 +57,76 @@ function dead_letters.remove(queue, entry_id)
     call('XDEL', keys.dead(queue), entry_id)
   end
   call('ZREM', keys.unreported(queue), entry_id)
+  call('DEL', keys.report_attempts(queue, entry_id))
+  local delta = letter and -get_size(letter) or 0
   if call('ZREM', keys.evictable(queue), entry_id) == 1 then
-    if call('EXISTS', keys.evictable(queue)) == 0 then
-      call('HDEL', keys.state(queue), 'evictable_bytes')
-    elseif letter then
-      call('HINCRBY', keys.state(queue), 'evictable_bytes', -get_size(letter))
-    end
+    retention.record(queue, delta, 0)
+  else
+    retention.record(queue, 0, delta)
   end
+  delete_if_abandoned(queue)
   return letter
 end
 
 -- Remove a letter, and count it as dropped.
 local function evict(queue, entry_id)
-  if dead_letters.remove(queue, entry_id) then
+  if dead_letters.remove(queue, entry_id) and call('EXISTS', keys.dead(queue)) == 1 then
     call('HINCRBY', keys.state(queue), 'evicted', 1)
   end
 end
 
--- Drop a queue's oldest evictable letters while they exceed a retention limit. Returns false if the call has no budget
--- left to finish.
+-- Drop letters while a queue exceeds its retention, or all queues together take too much memory. Returns false if the
+-- call has no budget left to finish.
 function dead_letters.trim(queue)
-  local key = keys.evictable(queue)
   while true do
-    local oldest, failed_at = unpack(call('ZRANGE', key, 0, 0, 'WITHSCORES'))
-    if not oldest then
-      return true
+    local victim_queue, entry_id = queue, retention.find_outdated(queue)
+    if not entry_id then
+      victim_queue, entry_id = retention.find_surplus()
     end
-    local max_jobs, max_bytes, max_age_ms = get_retention()
-    local bytes = tonumber(call('HGET', keys.state(queue), 'evictable_bytes')) or 0
-    if call('ZCARD', key) <= max_jobs and bytes <= max_bytes and clock.now_ms - failed_at <= max_age_ms then
+    if not entry_id then
       return true
     elseif evictions_left <= 0 or not budget.has_remaining() then
       return false
     end
     evictions_left = evictions_left - 1
-    evict(queue, oldest)
+    evict(victim_queue, entry_id)
   end
 end
 
--- Subject a letter to the retention limits if its job has run. The caller must check that the failure is recorded.
+-- Subject a letter to the retention limits if its job has run. The caller must check that the failure is recorded, or
+-- never will be.
 function dead_letters.make_evictable(queue, entry_id, letter)
   if letter.started ~= '1' then
     return
   end
-  local _, max_bytes = get_retention()
   -- The fraction orders the letters of one millisecond.
   local failed_at, number = entry_id:match('^(%d+)%-(%d+)$')
   local score = failed_at .. string.format('.%03d', math.min(tonumber(number), 999))
-  if get_size(letter) > max_bytes then
-    evict(queue, entry_id) -- It would push out all others first.
+  local size = get_size(letter)
+  if retention.is_too_large(size) then
+    evict(queue, entry_id)
   elseif call('ZADD', keys.evictable(queue), score, entry_id) == 1 then
-    call('HINCRBY', keys.state(queue), 'evictable_bytes', get_size(letter))
+    retention.record(queue, size, -size)
     dead_letters.trim(queue)
   end
+end
+
+-- Give up on the failure path for a batch of a queue's letters. Returns whether there were any.
+function dead_letters.abandon_reports(queue, batch_size)
+  local entry_ids = call('ZRANGE', keys.unreported(queue), 0, batch_size - 1)
+  for _, entry_id in ipairs(entry_ids) do
+    call('ZREM', keys.unreported(queue), entry_id)
+    call('DEL', keys.report_attempts(queue, entry_id))
+    local letter = dead_letters.get(queue, entry_id)
+    if letter then
+      budget.spend(letter.message)
+      dead_letters.make_evictable(queue, entry_id, letter)
+    end
+    if not budget.has_remaining() then
+      break
+    end
+  end
+  return #entry_ids > 0
 end
 
 -- Append a reserved message to its queue's stream, free its unique key, and count the failure. `failure` has `reason`,
@@ -129,10 +152,12 @@ function dead_letters.add(reservation, message, failure)
   end
   unique.finish(reservation)
   local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
+  retention.record(queue, 0, get_size(letter))
   if failure.cause == models.FailureCause.REPORTED then
     dead_letters.make_evictable(queue, entry_id, letter)
   else
     call('ZADD', keys.unreported(queue), 0, entry_id)
+    dead_letters.trim(queue)
   end
   if (failure.stats_entry or '') ~= '' then
     stats.record(queue, failure.stats_entry, reservation.subqueue)

@@ -1,5 +1,5 @@
--- Change how many failed jobs each queue keeps. Call trim_failed.lua next for each queue.
--- ARGV: prefix, jobs, bytes, age (seconds)
+-- Change how many failed jobs are kept. Call trim_failed.lua next for each queue.
+-- ARGV: prefix, jobs, bytes (optional), age (seconds)
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
 local call = require('commands').call
