@@ -280,3 +280,8 @@ class TrackingConnection(RedisConnection):
     def _on_invalidation(self, push: object) -> None:
         """Note for :meth:`wait_for_invalidation` that a tracked key has changed."""
         self._invalidated = True
+
+
+def is_out_of_memory(error: ResponseError) -> bool:
+    """Return whether Redis has refused a command because it is full. Redis 6.2 wraps that error in a script's own."""
+    return isinstance(error, OutOfMemoryError) or "OOM command not allowed" in str(error)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from typing import Any
 
 from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
 
 from celery_strategies.broker.scripts import read_source
+
+#: A larger state does not pass through a script, because Lua copies and hashes it while Redis serves nobody else.
+MAX_SCRIPT_BYTES = 50_000
 
 _SOURCE = read_source("backend/store_first_state")
 _SHA1 = hashlib.sha1(_SOURCE.encode(), usedforsecurity=False).hexdigest()
@@ -16,14 +20,25 @@ _SHA1 = hashlib.sha1(_SOURCE.encode(), usedforsecurity=False).hexdigest()
 def store_first_state(backend: Any, key: bytes, state: bytes | str, ttl: int) -> bytes | str | None:
     """Store and publish an encoded state over the client of a Redis backend, or else return the existing state.
 
+    An existing state of more than ``MAX_SCRIPT_BYTES`` is returned as an empty string.
+
     Raises:
         redis.RedisError: As the client does.
     """
     client = backend.client
     try:
-        return client.execute_command("EVALSHA", _SHA1, 1, key, state, ttl)
+        return client.execute_command("EVALSHA", _SHA1, 1, key, state, ttl, MAX_SCRIPT_BYTES)
     except NoScriptError:
-        return client.execute_command("EVAL", _SOURCE, 1, key, state, ttl)
+        return client.execute_command("EVAL", _SOURCE, 1, key, state, ttl, MAX_SCRIPT_BYTES)
+
+
+def store_when_full(backend: Any, key: bytes, state: bytes | str, ttl: int) -> bool:
+    """Store and publish a small state that a full Redis has refused. Return whether that was possible."""
+    if len(state) <= MAX_SCRIPT_BYTES:
+        with suppress(ResponseError):  # An ACL may forbid scripts, or INFO.
+            source = read_source("backend/store_when_full")
+            return bool(backend.client.execute_command("EVAL", source, 1, key, state, ttl))
+    return False
 
 
 def forbids_scripts(error: ResponseError) -> bool:

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from kombu import Producer
 
+from celery_strategies.broker.declarations import write_even_if_full
 from celery_strategies.broker.keys import Keys, KombuNames
-from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.errors import unsupported_broker
 
 
@@ -65,6 +65,6 @@ class SubscriptionStore:
             """Run the command once, over the producer's current channel."""
             channel = producer.channel
             key = Keys(KombuNames(channel.global_keyprefix)).subscriptions
-            return get_plain_client(channel).execute_command(command, key, *arguments)
+            return write_even_if_full(channel, command, key, *arguments)
 
         return producer.connection.ensure(producer, attempt, **self._retry_policy)()

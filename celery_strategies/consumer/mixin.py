@@ -21,6 +21,7 @@ from kombu.mixins import ConsumerMixin
 
 from celery_strategies.broker.connect import validate_broker
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.declarations import allow_declarations_when_full
 from celery_strategies.broker.models import (
     Failure,
     FailureCause,
@@ -294,6 +295,13 @@ class StrategyConsumerMixin(ConsumerMixin):
         finally:
             del self._slot
             context.close()
+
+    @contextmanager
+    def establish_connection(self) -> Iterator[Any]:  # type: ignore[override]  # The stub omits the decorator.
+        """Connect as Kombu does, so that the queues can be declared even if Redis is full."""
+        connect: Any = super().establish_connection()
+        with connect as connection:
+            yield allow_declarations_when_full(connection)
 
     @contextmanager
     def consumer_context(self, **options: Any) -> Iterator[Any]:  # type: ignore[override]  # The stub omits the decorator.

@@ -1,4 +1,6 @@
-"""Store a job's result in one round trip. Celery's Redis backend first reads the old state, and then writes.
+"""Store a small result in one round trip, and also if Redis is full.
+
+Celery's Redis backend first reads the old state, and then writes.
 
 Celery's private names here are pinned by ``tests/pools/test_results.py``.
 """
@@ -6,6 +8,7 @@ Celery's private names here are pinned by ``tests/pools/test_results.py``.
 from __future__ import annotations
 
 import sys
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -13,8 +16,13 @@ from celery import states
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
-from celery_strategies.broker.connection import ResponseError
-from celery_strategies.broker.results import forbids_scripts, store_first_state
+from celery_strategies.broker.connection import ResponseError, is_out_of_memory
+from celery_strategies.broker.results import (
+    MAX_SCRIPT_BYTES,
+    forbids_scripts,
+    store_first_state,
+    store_when_full,
+)
 
 logger = get_logger(__name__)
 
@@ -27,21 +35,38 @@ def patch_store_result(backend: Any) -> Any:
     module = sys.modules.get("celery.backends.redis")
     if module and isinstance(backend, module.RedisBackend) and _is_stock(backend._store_result):
         vars(backend)["_store_result"] = partial(_store_result, backend)
+        if _is_stock(backend._set):
+            vars(backend)["_set"] = partial(_set, backend)
     return backend
 
 
 def unpatch_store_result(backend: Any) -> None:
     """Undo :func:`patch_store_result`."""
-    if getattr(vars(backend).get("_store_result"), "func", None) is _store_result:
-        vars(backend).pop("_store_result", None)
+    for name, function in (("_store_result", _store_result), ("_set", _set)):
+        if getattr(vars(backend).get(name), "func", None) is function:
+            vars(backend).pop(name, None)
 
 
 def _is_stock(method: object) -> bool:
-    """Return whether a method is Celery's own. A wrapper may copy ``__module__``, but not the globals."""
-    # The proxies of wrapt forward every attribute, and add this one.
+    """Return whether a method is Celery's own, or :func:`_set`."""
+    # A wrapper may copy __module__, but not the globals. The proxies of wrapt forward everything, and add this.
     if hasattr(method, "__wrapped__"):
         return False
+    if isinstance(method, partial):
+        return method.func is _set and _is_stock(type(method.args[0])._set)
     return getattr(method, "__globals__", {}).get("__name__", "").startswith("celery.backends.")
+
+
+def _set(backend: Any, key: bytes, value: bytes | str, expires: object = None) -> None:
+    """Write a value as the backend's own method does. A job that drains a full Redis must not fail for that."""
+    try:
+        # Older versions of Celery have no such argument.
+        type(backend)._set(backend, key, value, *(() if expires is None else (expires,)))
+    except ResponseError as error:
+        ttl: Any = backend.expires if expires is None else expires
+        seconds = int(ttl.total_seconds() if isinstance(ttl, timedelta) else ttl or 0)
+        if not (is_out_of_memory(error) and store_when_full(backend, key, value, seconds)):
+            raise
 
 
 def _store_result(
@@ -68,16 +93,20 @@ def _store_result(
     key, value = backend.get_key_for_task(task_id), backend.encode(meta)
     if len(value) > backend._MAX_STR_VALUE_SIZE:
         return store_as_usual()
-    try:
-        existing = backend.ensure(store_first_state, (backend, key, value, backend.expires or 0))
-    except ResponseError as error:
-        if forbids_scripts(error):
-            logger.info(
-                "Storing results takes two round trips, because scripts are refused: %s", error
-            )
-            unpatch_store_result(backend)
-        return store_as_usual()  # Raises Celery's own error if the cause remains.
-    has_succeeded = existing and backend.decode_result(existing)["status"] == states.SUCCESS
-    if existing is not None and not has_succeeded:
+    existing = None
+    if len(value) <= MAX_SCRIPT_BYTES:
+        try:
+            arguments = (backend, key, value, backend.expires or 0)
+            if (existing := backend.ensure(store_first_state, arguments)) is None:
+                return result
+        except ResponseError as error:
+            if forbids_scripts(error):
+                logger.info(
+                    "Storing results takes two round trips, because scripts are refused: %s", error
+                )
+                unpatch_store_result(backend)
+            return store_as_usual()  # Raises Celery's own error if the cause remains.
+    previous = backend.decode_result(existing) if existing else backend._get_task_meta_for(task_id)
+    if previous["status"] != states.SUCCESS:
         backend._set_with_state(key, value, state)
     return result

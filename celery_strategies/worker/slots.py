@@ -15,6 +15,7 @@ from kombu.asynchronous.timer import Entry
 
 from celery_strategies.broker.connect import close_idle_connections
 from celery_strategies.broker.connection import OutOfMemoryError, ReadOnlyError, ResponseError
+from celery_strategies.broker.declarations import allow_declarations_when_full
 from celery_strategies.broker.operations.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
@@ -49,7 +50,7 @@ class SlotsStep(bootsteps.StartStopStep):
 
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
-        # A full or demoted server refuses the declarations after a reconnect, on which Celery would end the worker.
+        # Celery would end the worker if a full or demoted server refuses a bootstep's write after a reconnect.
         consumer.connection_errors += (OutOfMemoryError, ReadOnlyError)
         ensure_connected = consumer.ensure_connected
         self.restorer = StateRestorer(consumer, self._restore_revokes)
@@ -66,7 +67,7 @@ class SlotsStep(bootsteps.StartStopStep):
             broker.select_server(connection)
             if consumer.connection is None:
                 self.restorer.on_consumer_connect()
-            return connection
+            return allow_declarations_when_full(connection)
 
         consumer.ensure_connected = connect_and_select
         upstream.call_after(consumer, "on_ready", partial(self._release_slots, consumer))

@@ -149,15 +149,17 @@ def test_closed_connections_are_replaced_without_leaking(broker, start_worker, j
 # Error replies
 
 
-def test_a_full_redis_is_drained(broker, start_worker, jobs, log):
-    start_worker(slots=2)
+def test_a_worker_starts_on_a_full_redis_and_drains_it(broker, start_worker, jobs, log):
     jobs.send(200)
     used = broker.client.info("memory")["used_memory"]
     broker.client.config_set("maxmemory", used // 2)
     with pytest.raises(ResponseError, match="maxmemory"):
         broker.client.set("one more", 1)
+    worker = start_worker(slots=2, wait=False)  # A full Redis takes no reply to a ping.
     jobs.wait()
     wait_until_done(broker)
+    broker.client.config_set("maxmemory", 0)
+    worker.wait_for_ping()
 
 
 @pytest.mark.parametrize(
@@ -173,7 +175,10 @@ def test_a_worker_survives_reconnecting_to_a_server_that_refuses_writes(
     worker = start_worker()
     broker.client.execute_command(*refuse.split())
     broker.client.client_kill_filter(_type="pubsub")
-    wait_until(lambda: "Trying to reconnect" in worker.log(), "Redis has refused a declaration")
+    if "maxmemory" in refuse:
+        worker.wait_for_line("Connected to", 2)
+    else:
+        wait_until(lambda: "Trying to reconnect" in worker.log(), "Redis has refused a declaration")
     broker.client.execute_command(*accept.split())
     worker.wait_for_ping()
     send("a")

@@ -12,7 +12,9 @@ import pytest
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
 from celery.exceptions import BackendStoreError
+from redis.exceptions import ResponseError
 
+from celery_strategies.broker.results import store_first_state
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.results import patch_store_result
 
@@ -107,3 +109,35 @@ def test_a_method_that_a_library_has_wrapped_is_not_bypassed(app):
     backend.set = wrapper = Mock(wraps=backend.set, __wrapped__=backend.set)
     backend.store_result("id", 1, "SUCCESS")
     assert wrapper.call_count == 1
+
+
+def test_a_large_state_does_not_pass_through_a_script(app, start_redis):
+    server, large = start_redis(), "x" * 100_000
+    backend = patch_store_result(RedisBackend(app=app, url=server.url))
+    backend.store_result("id", large, "PROGRESS")
+    assert "cmdstat_evalsha" not in server.client.info("commandstats")
+    assert store_first_state(backend, backend.get_key_for_task("id"), "small", 0) in ("", b"")
+    backend.store_result("id", 1, "STARTED")
+    assert backend.get_state("id") == "STARTED"
+    for result in (large, 1, large + "y"):
+        backend.store_result("id", result, "SUCCESS")
+    assert backend.get_result("id") == large
+
+
+@pytest.mark.parametrize("expires", [1000, None])
+def test_a_full_redis_takes_small_results_within_a_margin(app, start_redis, expires):
+    app.conf.result_expires = expires
+    server = start_redis()
+    backend = patch_store_result(RedisBackend(app=app, url=server.url))
+    server.client.setrange("backlog", 5_000_000, "x")
+    used = server.client.info("memory")["used_memory"]
+    server.client.config_set("maxmemory", int(0.9 * used))
+    for state, result in STATES.items():
+        backend.store_result(state, result, state)
+        assert backend.get_state(state) == state
+        assert (server.client.ttl(f"celery-task-meta-{state}") > 0) == bool(expires)
+    with pytest.raises(ResponseError, match="maxmemory"):
+        backend.mark_as_done("large", "x" * 100_000)
+    server.client.config_set("maxmemory", used // 2)
+    with pytest.raises(ResponseError, match="maxmemory"):
+        backend.mark_as_done("small", 1)

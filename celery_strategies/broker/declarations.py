@@ -1,0 +1,110 @@
+"""Let a worker declare its queues on a full Redis, so that it can start and drain the server.
+
+Kombu's private names here are pinned by ``tests/broker/test_declarations.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from kombu import Connection
+
+from celery_strategies.broker.connection import ResponseError, is_out_of_memory
+from celery_strategies.broker.keys import Keys, KombuNames
+from celery_strategies.broker.publish import get_plain_client
+from celery_strategies.broker.scripts import read_source
+
+
+def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) -> Any:
+    """Run a command over a Kombu channel, past ``maxmemory``. Only for data that does not grow with the jobs.
+
+    *key* includes the key prefix.
+    """
+    client = get_plain_client(channel)
+    try:
+        return client.execute_command(command, key, *arguments)
+    except ResponseError as error:
+        if not is_out_of_memory(error):
+            raise
+    source = read_source("backend/write_when_full")
+    nothing = Keys(KombuNames(channel.global_keyprefix)).nothing
+    return client.execute_command("EVAL", source, 2, key, nothing, command, *arguments)
+
+
+def allow_declarations_when_full(connection: Connection) -> Connection:
+    """Make the channels of an open connection declare and delete queues on a full Redis. Return the connection.
+
+    Kombu uses transactions for that, which a full Redis refuses even if they only read or delete. It also takes a lock
+    as soon as a worker has connected.
+    """
+    transport: Any = connection.transport
+    if "create_channel" not in vars(transport):
+        create_channel = transport.create_channel
+        transport.create_channel = lambda owner: _patch_channel(create_channel(owner))
+    for channel in transport.channels:
+        _patch_channel(channel)
+    return connection
+
+
+def _patch_channel(channel: Any) -> Any:
+    """Give each of a channel's methods that a full Redis refuses a fallback, once. Return the channel."""
+    fallbacks: list[tuple[object, str, Callable[..., object]]] = [
+        (channel, "_size", _count),
+        (channel, "_queue_bind", _bind),
+        (channel, "_delete", _delete),
+        (channel, "maybe_refresh_binding_expiry", _skip),
+        (channel.qos, "restore_visible", _skip),
+    ]
+    for owner, name, fallback in fallbacks:
+        if hasattr(owner, name) and name not in vars(owner):
+            setattr(owner, name, partial(_call, getattr(owner, name), partial(fallback, channel)))
+    return channel
+
+
+def _call(
+    method: Callable[..., object], fallback: Callable[..., object], /, *args: Any, **kwargs: Any
+) -> object:
+    """Call a method, or its fallback if Redis is full."""
+    try:
+        return method(*args, **kwargs)
+    except ResponseError as error:
+        if not is_out_of_memory(error):
+            raise
+    return fallback(*args)
+
+
+def _skip(*_: object) -> None:
+    """Leave out work that Kombu repeats periodically."""
+
+
+def _get_lists(channel: Any, queue: str) -> list[str]:
+    """Return the keys of a queue's lists."""
+    prefix = channel.global_keyprefix
+    return [prefix + channel._q_for_pri(queue, each) for each in channel.priority_steps]
+
+
+def _count(channel: Any, queue: str) -> int:
+    """Return the number of messages in a queue."""
+    return sum(map(get_plain_client(channel).llen, _get_lists(channel, queue)))
+
+
+def _bind(channel: Any, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
+    """Store a binding, unless it expires.
+
+    Those that expire are for events and remote control. Events and commands arrive without one, and a full Redis
+    takes no replies.
+    """
+    if queue in getattr(channel, "_expires", ()):
+        return
+    member = channel.sep.join([routing_key or "", pattern or "", queue or ""])
+    for name in ("keyprefix_queue", "keyprefix_binding_permanent"):
+        if template := getattr(channel, name, None):  # Older versions of Kombu lack the second.
+            key = channel.global_keyprefix + template % exchange
+            write_even_if_full(channel, "SADD", key, member)
+
+
+def _delete(channel: Any, queue: str, *_: object) -> None:
+    """Delete a queue's messages. Kombu has removed the binding before its transaction."""
+    get_plain_client(channel).delete(*_get_lists(channel, queue))

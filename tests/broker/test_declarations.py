@@ -1,0 +1,57 @@
+"""A worker's declarations succeed on a full Redis, and store what Kombu would."""
+
+from __future__ import annotations
+
+import pytest
+from kombu import Connection, Exchange, Producer, Queue
+from kombu.exceptions import OperationalError
+from redis.exceptions import ResponseError
+
+from celery_strategies.broker.declarations import allow_declarations_when_full
+from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
+
+QUEUE = Queue("jobs", Exchange("orders", "topic"), "orders.*")
+
+
+def read_sets(client):
+    return {key: client.smembers(key) for key in client.scan_iter(_type="set")}
+
+
+@pytest.mark.parametrize("prefix", ["", "app:"])
+def test_a_queue_is_declared_and_deleted_as_on_a_server_with_room(start_redis, prefix):
+    server, options = start_redis(), {"global_keyprefix": prefix}
+    with Connection(server.url, transport_options=options) as connection:
+        QUEUE(connection).declare()
+    expected = read_sets(server.client)
+    server.client.flushall()
+    server.client.lpush(f"{prefix}jobs", "a", "b")
+    server.client.config_set("maxmemory", 1)
+    with Connection(server.url, transport_options=options) as connection:
+        connection.connect()
+        for _ in range(2):
+            allow_declarations_when_full(connection)
+        with connection.channel(), connection.channel() as channel:
+            channel.qos.restore_visible(interval=1)
+            QUEUE(channel).declare()
+            assert read_sets(server.client) == expected
+            assert QUEUE(channel).queue_declare().message_count == 2
+            QUEUE(channel).delete()
+    assert server.client.keys() == []
+
+
+def test_subscriptions_are_saved(start_redis):
+    server, subscriptions = start_redis("--maxmemory", "1"), {"task": Subscription("jobs", ("a",))}
+    with Connection(server.url) as connection:
+        store = SubscriptionStore(Producer(connection), {})
+        store.save(subscriptions)
+        assert store.get_all() == subscriptions
+
+
+def test_other_errors_are_raised(redis):
+    redis.client.mset({"_kombu.binding.orders": "", "strategies:subscriptions": ""})
+    with Connection(redis.url) as connection:
+        connection.connect()
+        with pytest.raises(ResponseError, match="WRONGTYPE"):
+            QUEUE(allow_declarations_when_full(connection)).declare()
+        with pytest.raises(OperationalError, match="WRONGTYPE"):
+            SubscriptionStore(Producer(connection), {"max_retries": 0}).get_all()
