@@ -370,7 +370,9 @@ class Control:
         for worker in self.snapshot.workers:
             if not worker.is_alive:
                 store = self.store.partitions.get(self.snapshot.get_partition_name(worker))
-                store.unregister(worker.id, only_if_stale=True)
+                # No stock worker would report the worker's started jobs after their grace period.
+                has_jobs = any(job.queue == queue for job in worker.running_jobs)
+                store.unregister(worker.id, only_if_stale=not has_jobs)
         options = replace(
             state.options,
             tenant_header=None,

@@ -160,7 +160,8 @@ def _describe_reservation(
     if worker and not worker.is_alive:
         _, acked_early = store.get_reserved_message(tag)
         return f"was running on {worker.name}, which is dead. " + (
-            "The job was acknowledged when it started, so it is kept as failed"
+            "The job was acknowledged when it started, so it is kept as failed unless the worker returns within "
+            "strategies_lost_job_grace"
             if acked_early
             else "Any live worker with -P strategies requeues the job"
         )

@@ -89,6 +89,7 @@ class WorkerContext(SlotContext):
             strategy=get_strategy_name(settings.strategy),
             consumer_priority=settings.consumer_priority,
             stale_after=settings.stale_after,
+            lost_job_grace=settings.lost_job_grace,
             heartbeat_interval=settings.heartbeat_interval,
             polling_interval=settings.polling_interval,
         )

@@ -21,6 +21,7 @@ CONSUMER_ATTRIBUTES = (
     *("group_mode", "group_key_header", "single_active_consumer", "max_deliveries", "stale_after"),
     "fair_concurrency_header",
     "heartbeat_interval",
+    "lost_job_grace",
     "partition",
 )
 
@@ -125,6 +126,7 @@ class Settings:
         max_deliveries: Process crashes after which a job is dead-lettered; 0 means unlimited.
         stale_after: Length of a worker's lease, in seconds.
         heartbeat_interval: Seconds between two renewals of the lease.
+        lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
         fair_share: The tenant resolver, called with a ``Publication``, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
@@ -152,6 +154,7 @@ class Settings:
     max_deliveries: int = 5
     stale_after: float = 10.0
     heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
+    lost_job_grace: float = 300.0
     unknown_task_grace: float = 15.0
     fair_share: Callable[[Any], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"

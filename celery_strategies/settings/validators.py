@@ -301,6 +301,7 @@ VALIDATORS: dict[str, Validator] = {
     "max_deliveries": partial(_validate_integer, minimum=0),
     "stale_after": partial(_validate_seconds, minimum=2, maximum=3600),
     "heartbeat_interval": partial(_validate_seconds, minimum=MIN_HEARTBEAT_INTERVAL, maximum=10),
+    "lost_job_grace": partial(_validate_seconds, minimum=0, maximum=86400),
     "unknown_task_grace": partial(_validate_seconds, minimum=0, maximum=86400),
     "fair_share": lambda setting, value: value is True or _resolve_callable(setting, value),
     "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),

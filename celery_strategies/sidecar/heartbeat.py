@@ -49,7 +49,8 @@ def send_heartbeat(
     table.worker.lease_id = reply.lease_id
     if previous_lease not in (0, reply.lease_id):
         logger.warning(
-            "This worker lost its lease. These jobs may run twice, or be reported as lost: %s",
+            "This worker lost its lease. These jobs may run twice if they have acks_late, or else may have "
+            "been reported as lost if strategies_lost_job_grace has passed: %s",
             ", ".join(jobs) or "none",
         )
     return reply

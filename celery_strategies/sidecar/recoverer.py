@@ -96,7 +96,15 @@ class Recoverer:
         ):
             batches.append(batch)
             yield
-        if batches:
+        if batches and (detached := context.store.get_reservations(worker_id)):
+            logger.warning(
+                "Worker %s has lost its lease. Jobs requeued: %s; new dead letters: %s; started jobs that fail "
+                "unless it returns within its strategies_lost_job_grace: %s",
+                name,
+                *RecoveredJobs.add_up(batches),
+                len(detached),
+            )
+        elif batches:
             logger.warning(
                 "Worker %s has died. Jobs requeued: %s; new dead letters: %s",
                 name,

@@ -119,7 +119,7 @@ def _check_workers(snapshot: Snapshot) -> Iterator[Problem]:
                 "danger",
                 f"{worker.name} has sent no heartbeat for {age}",
                 build_url("worker", name=worker.name),
-                f"It holds {format_count(len(worker.running_jobs))} until a live worker recovers them",
+                f"It holds {format_count(len(worker.running_jobs))} until it returns, or a live worker recovers them",
             )
 
 

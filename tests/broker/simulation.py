@@ -36,6 +36,7 @@ from tests.broker.usage_model import UsageModel
 
 START_MS = 1_800_000_000_000
 LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
+LOST_JOB_GRACE_MS = 2000
 MAX_CRASHES_AT_FRONT = 5
 DEBOUNCE_MS, MAX_DEBOUNCE_MS = 300, 1200
 KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
@@ -426,6 +427,7 @@ class Simulation:
                 queues=tuple(options),
                 consumer_priority=-worker.is_standby,
                 slots=worker.slots,
+                lost_job_grace=LOST_JOB_GRACE_MS / 1000,
             )
             renew = self.random.random() < 0.3
             self.store.loses_next_reply = self.random.random() < 0.2
@@ -490,13 +492,17 @@ class Simulation:
             max_deliveries=self.max_deliveries if crashed else None,
             progress=None if lease_expires else started,
         )
-        assert self.store.unregister(worker.id) is None
+        detached = [
+            each for each in deliveries if lease_expires and each.job.state is State.ACKED_EARLY
+        ]
         for delivery in reversed(deliveries):
             job, has_started = delivery.job, delivery.reservation.tag in started
             self.model.release(job, started=has_started)
             job.crashes += crashed and has_started
             is_blamed = crashed and has_started and (len(started) == 1 or delivery.is_isolated)
-            if job.state is State.ACKED_EARLY or (
+            if delivery in detached:
+                self.model.free_key(job)
+            elif job.state is State.ACKED_EARLY or (
                 is_blamed and 0 < self.max_deliveries <= job.crashes
             ):
                 self._fail(job)
@@ -506,9 +512,27 @@ class Simulation:
         assert recovered == (states[State.QUEUED], states[State.DEAD]), "wrong recovery of jobs"
         for lock in self.model.locks.values():
             lock.owner = None if lock.owner == worker.id else lock.owner
+        if detached:
+            self._end_grace_period(worker, detached)
+        assert self.store.unregister(worker.id) is None
         # The replacement registers with the next heartbeats.
         replacement = Worker(f"w{next(self.numbers)}", worker.strategy, worker.is_standby)
         self.workers[self.workers.index(worker)] = replacement
+
+    def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:
+        """Let a missing worker record the outcomes of some started jobs in time. The others become dead letters."""
+        self.advance_clock(LOST_JOB_GRACE_MS - 1)
+        assert not self.store.unregister(worker.id, only_if_stale=True), "the grace was cut short"
+        late = [each for each in detached if self.random.random() < 0.5]
+        for delivery in late:
+            assert self.send(partial(self.store.ack, delivery.reservation.tag))
+            del self.model.jobs[delivery.job.name]
+        self.advance_clock(1)
+        recovered = self.store.unregister(worker.id, only_if_stale=True)
+        assert recovered == (0, len(detached) - len(late)), "wrong report of lost jobs"
+        for delivery in detached:
+            if delivery not in late:
+                self._fail(delivery.job)
 
     # Invariants
 

@@ -249,6 +249,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_consumer_priority": -1 if worker.standby else 0,
         "strategies_priority_levels": 3 if config.priorities else None,
         "strategies_max_deliveries": MAX_DELIVERIES,
+        "strategies_lost_job_grace": 0,
         "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
     }
     if config.cluster:

@@ -17,8 +17,6 @@ local worker_id, digest, renew_locks, encoded_info, task_names = ARGV[2], ARGV[3
 local FIRST_OPTIONS_ARGUMENT = 7
 local worker_key, now = keys.worker(worker_id), clock.now_ms
 
--- How long a new worker waits before it recovers others, in case it is the first to reach a server that was down.
-local STARTUP_GRACE_MS = 1000
 -- For how long a problem is passed to the workers after it last occurred.
 local PROBLEM_WINDOW_MS = 10000
 local MAX_STALE_WORKERS = 100
@@ -55,12 +53,13 @@ local function clamp_leases()
 end
 
 -- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat
--- may have delayed theirs, so they get a grace period as long as the delay, up to one lease.
+-- may have delayed theirs, so they get a grace period as long as the delay, up to one lease. A new worker waits for a
+-- whole lease, because it may be the first to reach a server that was down.
 local function renew_lease(interval_ms)
   local lease_ms = registration.stale_after_ms
   grace_until = (silence_ms or 0) >= 0 and tonumber(grace_until) or 0
   if missed_heartbeat and (silence_ms or 0) >= 0 then
-    grace_until = math.max(grace_until, now + math.min(silence_ms or STARTUP_GRACE_MS, lease_ms))
+    grace_until = math.max(grace_until, now + math.min(silence_ms or lease_ms, lease_ms))
   end
   local visibility_seconds = math.ceil((lease_ms + constants.HEARTBEATS_PER_REFRESH * interval_ms) / 1000)
   local times = { 'heartbeat_at', now, 'interval_ms', interval_ms, 'lease_ms', lease_ms, 'grace_until', grace_until }
@@ -111,6 +110,7 @@ if encoded_info then
   needs_refresh = needs_refresh or not registration or registration.revision ~= revision
   lease_id = registered and lease_id or clock.now_us
   call('HSET', worker_key, 'registered', 1, 'lease_id', lease_id)
+  call('HDEL', worker_key, 'missing')
   if task_names ~= '' then
     call('HSET', worker_key, 'tasks', task_names)
   end

@@ -1,4 +1,8 @@
 -- Settle a batch of a stopped or dead worker's jobs. With the last batch, remove the worker and its broadcast queue.
+--
+-- A stale worker may only be cut off from Redis. Its jobs that were acked early cannot run elsewhere, so nothing is
+-- gained by failing them at once. They are detached, and the worker stays listed as missing for its `lost_job_grace`.
+-- If it returns, its slots settle those jobs as usual. Otherwise it becomes stale again, and they become dead letters.
 -- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, progress
 --   (JSON), delivery tags (JSON array; by default, the call reads all reservations and takes the newest)
 -- Returns: {jobs requeued, dead letters, 1 if all given tags are settled}, or nil if the worker is unknown, or must be
@@ -32,6 +36,9 @@ local worker_key, info = keys.worker(worker_id), workers.get_info(worker_id)
 -- A worker that is killed during its shutdown counts against no job: a long job may outlast many deploys.
 local crashed = max_deliveries and not info.stopping
 
+local grace_ms = math.floor(1000 * (info.lost_job_grace or 0))
+local may_return = only_if_stale and grace_ms > 0 and call('HEXISTS', worker_key, 'missing') == 0
+
 -- Return how far a reserved job got, as a JobProgress. Without a report, it may have started.
 local function get_progress(reservation)
   if not known_progress then
@@ -44,12 +51,14 @@ local function get_progress(reservation)
 end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
-local held, fetched_at, started_count = given_tags and {} or reservations.list(worker_id), {}, 0
+local found, held, fetched_at, started_count = given_tags and {} or reservations.list(worker_id), {}, {}, 0
 for _, tag in ipairs(given_tags or {}) do
-  held[#held + 1] = reservations.find(tag)
+  found[#found + 1] = reservations.find(tag)
 end
-for _, reservation in ipairs(held) do
-  fetched_at[reservation] = select(3, reservations.parse_tag(reservation.tag))
+for _, reservation in ipairs(found) do
+  if not (may_return and reservation.detached) then
+    held[#held + 1], fetched_at[reservation] = reservation, select(3, reservations.parse_tag(reservation.tag))
+  end
   started_count = started_count + (get_progress(reservation) == models.JobProgress.STARTED and 1 or 0)
 end
 table.sort(held, function(a, b)
@@ -92,16 +101,13 @@ local function delete_broadcast_queue()
   return true
 end
 
-local settled, requeued, failed = 0, 0, 0
-while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_remaining() do
-  settled = settled + 1
-  local reservation = held[settled]
-  local progress = get_progress(reservation)
-  local message = progress ~= models.JobProgress.FINISHED and reservations.get_message(reservation)
+local settled, requeued, failed, detached = 0, 0, 0, #found - #held
+
+-- End a reservation, and requeue its job or make it a dead letter. `message` is false if there is nothing to keep.
+local function settle(reservation, message, progress)
   if not message then
     unique.finish(reservation)
   else
-    budget.spend(message)
     budget.spend(message) -- Marking and hashing the message take as long as moving it.
     message = progress == models.JobProgress.STARTED and messages.mark_redelivered(message) or message
     local reason = progress == models.JobProgress.STARTED and get_failure_reason(reservation, message)
@@ -118,15 +124,45 @@ while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_
   -- Otherwise the last batch would have to read such a field for every slot.
   call('HDEL', worker_key, select(2, reservations.parse_tag(reservation.tag)) .. ':call_number')
 end
--- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
-limits.finish()
-if settled == #held and not given_tags and delete_broadcast_queue() then
-  workers.set_queues(worker_id, {})
+
+-- Keep the worker listed, as one that consumes nothing, until the grace period ends.
+local function mark_missing()
+  local deadline = clock.now_ms + grace_ms
+  call('HSET', worker_key, 'missing', 1)
+  call('HINCRBY', worker_key, 'lease_ms', deadline - lease_expiry) -- Readers compute the last heartbeat from this.
+  call('ZADD', keys.workers, deadline, worker_id)
+end
+
+local function remove_worker()
   call('UNLINK', worker_key)
   call('SREM', keys.worker_ids(info.name or ''), worker_id)
   call('ZREM', keys.workers, worker_id)
   if call('EXISTS', keys.workers) == 0 then
     call('DEL', keys.clock, keys.revision)
+  end
+end
+
+while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_remaining() do
+  settled = settled + 1
+  local reservation = held[settled]
+  local progress = get_progress(reservation)
+  local message = progress ~= models.JobProgress.FINISHED and reservations.get_message(reservation)
+  budget.spend(message or '')
+  if may_return and message and reservations.is_acked(reservation.tag) then
+    settlement.detach(reservation)
+    detached = detached + 1
+  else
+    settle(reservation, message, progress)
+  end
+end
+-- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.
+limits.finish()
+if settled == #held and not given_tags and delete_broadcast_queue() then
+  workers.set_queues(worker_id, {})
+  if detached > 0 then
+    mark_missing()
+  else
+    remove_worker()
   end
   for _, queue in ipairs(info.queues or {}) do
     queues.request_timer_review(queue)

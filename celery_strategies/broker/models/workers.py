@@ -30,6 +30,8 @@ class WorkerInfo:
     consumer_priority: int = 0
     #: The duration of the worker's lease, in seconds.
     stale_after: float = 10
+    #: Seconds after the lease for which the worker's started jobs are not yet reported as lost.
+    lost_job_grace: float = 0
     #: In seconds.
     heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     #: In seconds. A standby worker polls once in three intervals.

@@ -168,7 +168,7 @@ def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[Work
                 id=worker_id,
                 info=info,
                 last_heartbeat_ms=int(lease_expiry_ms - lease_ms),
-                is_alive=now_ms < lease_expiry_ms,
+                is_alive=now_ms < lease_expiry_ms and b"missing" not in fields,
                 reservations=[
                     ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()
                 ],

@@ -80,7 +80,8 @@ class WorkerOperations(BaseStore):
 
         Args:
             worker_id: The worker to remove.
-            only_if_stale: Whether to do nothing unless the worker's lease has expired.
+            only_if_stale: Whether to do nothing unless the worker's lease has expired. Started and acked jobs then stay
+                reserved for the worker's ``lost_job_grace``, after which the worker is stale once more.
             max_deliveries: For a crashed worker, the number of crashes that makes a job a dead letter (0 for
                 unlimited). None for a shutdown, which counts against no job.
             progress: How far each job got; a missing job had not started, or had finished if it is acked. None if

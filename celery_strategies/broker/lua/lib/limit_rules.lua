@@ -65,7 +65,7 @@ end
 -- stores the rule of the current code before the job can start. An override stays.
 function limit_rules.drop_if_orphaned(limit_id)
   local author = call('HGET', keys.limit(limit_id), 'author')
-  if author and not call('ZSCORE', keys.workers, author) then
+  if author and call('HEXISTS', keys.worker(author), 'registered') == 0 then
     limit_rules.set(limit_id, {}, 'default')
   end
 end

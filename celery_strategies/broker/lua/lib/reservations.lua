@@ -13,6 +13,7 @@
 --   due            true if the message came from its subqueue's list of due jobs
 --   stride, weight the virtual time that the fetch charged the tenant, and the tenant's weight header
 --   ordered        true if the job is the first of an ordered sequence
+--   detached       true if the job had started when its worker lost the lease; see unregister.lua
 --   suspect, isolated   see admit_suspect.lua
 -- The message itself is in Kombu's `unacked` hash, in Kombu's format, so that stock workers can restore it.
 local clock = require('clock')

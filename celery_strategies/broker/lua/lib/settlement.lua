@@ -28,16 +28,8 @@ local function refund_turn(reservation)
   reservation.stride = nil
 end
 
--- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has
--- not `started` is refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started
--- job is charged for its run time if the queue shares by time. The caller must call limits.finish() to unblock waiters.
-function settlement.release(reservation, started)
-  local worker_id, slot = reservations.parse_tag(reservation.tag)
-  if reservation.unique then
-    require('unique').on_settled(reservation)
-  end
-  reservations.delete_message(reservation.tag)
-  call('HDEL', keys.worker(worker_id), slot)
+-- Release a reserved job's limits and its hold on a single-active queue, and settle its tenant's charge.
+local function release_holds(reservation, started)
   if reservation.stride and not started then
     if call('HINCRBY', keys.state(reservation.queue), 'unstarted', 1) % UNSTARTED_JOBS_PER_TURN ~= 0 then
       refund_turn(reservation)
@@ -54,6 +46,28 @@ function settlement.release(reservation, started)
   if reservation.has_header_limits then
     require('header_limits').forget_if_idle(reservation.queue, (ids.parse_subqueue(reservation.subqueue)))
   end
+end
+
+-- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has
+-- not `started` is refunded to its rate limits and to its tenant's share (but see UNSTARTED_JOBS_PER_TURN). A started
+-- job is charged for its run time if the queue shares by time. The caller must call limits.finish() to unblock waiters.
+function settlement.release(reservation, started)
+  local worker_id, slot = reservations.parse_tag(reservation.tag)
+  if reservation.unique then
+    require('unique').on_settled(reservation)
+  end
+  reservations.delete_message(reservation.tag)
+  call('HDEL', keys.worker(worker_id), slot)
+  release_holds(reservation, started)
+end
+
+-- Release everything that a started job holds, including its unique key, but keep the reservation and the message. The
+-- job then holds up no other, and its slot can still record the outcome. The caller must call limits.finish().
+function settlement.detach(reservation)
+  require('unique').finish(reservation)
+  release_holds(reservation, true)
+  local tag, queue, priority, subqueue = reservation.tag, reservation.queue, reservation.priority, reservation.subqueue
+  reservations.save({ tag = tag, queue = queue, priority = priority, subqueue = subqueue, detached = true })
 end
 
 -- Add a reserved message to its tenant's throttled subqueue for a limit: at the front if it came from there. The caller

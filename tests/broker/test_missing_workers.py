@@ -1,0 +1,141 @@
+"""An expired lease means that a worker is missing. Its started jobs fail only after a grace period."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.broker.models import DeliveryTag, QueueOptions, RaisedError, TaskLimit
+from celery_strategies.broker.operations.queries import get_workers
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR, KEYS, Fleet, Slot
+from tests.support.clock import Clock
+
+LEASE, GRACE = 10, 300
+
+
+def register(fleet: Fleet) -> None:
+    fleet.heartbeat("away", stale_after=LEASE, lost_job_grace=GRACE)
+
+
+def start(fleet: Fleet, *limits: TaskLimit) -> Slot:
+    """Start a job without ``acks_late`` on the worker that will be missing."""
+    slot = fleet.slot(worker="away")
+    assert slot.start(*limits)
+    assert slot.held
+    assert fleet.store.ack_early(slot.held.tag)
+    return slot
+
+
+def recover(fleet: Fleet) -> tuple[int, int] | None:
+    return fleet.store.unregister("away", only_if_stale=True)
+
+
+@pytest.fixture
+def tag(fleet: Fleet, clock: Clock) -> DeliveryTag:
+    """A started job whose worker has just been found to be stale."""
+    register(fleet)
+    fleet.publish("a*1")
+    slot = start(fleet)
+    clock.advance(LEASE)
+    assert recover(fleet) == (0, 0)
+    return slot.pop_tag()
+
+
+def test_a_started_job_is_reported_as_lost_when_the_grace_period_ends(fleet, clock, tag):
+    clock.advance(GRACE - 1)
+    assert recover(fleet) is None
+    assert fleet.store.claim_failure(["jobs"], 1000) is None
+    clock.advance(1)
+    assert recover(fleet) == (0, 1)
+    assert fleet.store.claim_failure(["jobs"], 1000)
+    assert not fleet.client.exists(KEYS.worker("away"), KEYS.unacked)
+
+
+def test_a_job_that_outlasts_the_grace_period_succeeds_if_its_worker_is_back(fleet, clock, tag):
+    for _ in range(2):
+        register(fleet)
+        assert recover(fleet) is None
+        clock.advance(GRACE)
+    register(fleet)
+    assert fleet.store.ack(tag)
+    assert not fleet.client.exists(KEYS.dead("jobs"), KEYS.unacked)
+
+
+def test_a_late_failure_is_kept_with_its_own_reason(fleet, tag):
+    assert fleet.store.keep_failed(tag, RaisedError("ValueError", "no", ""))
+    [(_, letter)] = fleet.client.xrange(KEYS.dead("jobs"))
+    assert letter["error"] == "ValueError"
+
+
+def test_a_worker_that_is_missing_again_gets_a_new_grace_period(fleet, clock, tag):
+    clock.advance(GRACE - 1)
+    register(fleet)
+    clock.advance(LEASE)
+    assert recover(fleet) == (0, 0)
+    clock.advance(GRACE - 1)
+    assert recover(fleet) is None
+    clock.advance(1)
+    assert recover(fleet) == (0, 1)
+
+
+def test_a_death_that_the_worker_itself_has_seen_is_reported_at_once(fleet, tag):
+    assert fleet.store.unregister("away") == (0, 1)
+
+
+def test_a_missing_worker_is_listed_as_dead_with_its_job_and_its_last_heartbeat(fleet, tag):
+    now_ms = tag.fetched_at_us // 1000 + 1000 * LEASE
+    [worker] = get_workers(fleet.store, now_ms, "away")
+    assert not worker.is_alive
+    assert now_ms - worker.last_heartbeat_ms == 1000 * LEASE
+    assert [each.tag for each in worker.reservations] == [tag]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        QueueOptions(single_active=True),
+        QueueOptions(queue_limit=LimitRule(1)),
+        replace(FAIR, tenant_default_limit=LimitRule(1)),
+        FAIR,
+    ],
+    ids=["single active consumer", "queue limit", "tenant limit", "task limit"],
+)
+def test_limits_and_locks_are_freed_with_the_lease_and_only_once(fleet, clock, options):
+    limit = TaskLimit("crm", LimitRule(1 if options is FAIR else 9))
+    fleet.store.set_queue_options("jobs", options)
+    register(fleet)
+    fleet.publish("a*3")
+    away, first, second = start(fleet, limit), fleet.slot(), fleet.slot()
+    assert first.start(limit) is None
+    clock.advance(LEASE)
+    fleet.heartbeat("worker")
+    recover(fleet)
+    assert first.start(limit) == "a2"
+    away.ack()
+    assert second.start(limit) is None
+
+
+def test_many_jobs_are_detached_and_requeued_in_batches(fleet: Fleet, clock: Clock):
+    register(fleet)
+    fleet.publish("a*300")
+    waiting = []
+    for _ in range(150):
+        start(fleet)
+        waiting.append(fleet.slot(worker="away").fetch())
+    clock.advance(LEASE)
+    assert recover(fleet) == (150, 0)
+    assert fleet.drain().split() == waiting
+    clock.advance(GRACE)
+    assert recover(fleet) == (0, 150)
+
+
+def test_a_new_worker_declares_nobody_dead_for_a_whole_lease(fleet: Fleet, clock: Clock):
+    """It may be the first to reach a server that was down."""
+    register(fleet)
+    clock.advance(LEASE)
+    for _ in range(LEASE):
+        assert not fleet.heartbeat("new", stale_after=LEASE).stale_workers
+        clock.advance(1)
+    assert "away" in fleet.heartbeat("new", stale_after=LEASE).stale_workers
