@@ -37,6 +37,8 @@ DUE_AT_PROPERTY = "due_at"
 REDELIVERED_AT_FIELD = "redelivered_at_ms"
 #: The header of a job whose tenant headers were copied from an earlier job, and so may be out of date.
 INHERITED_HEADER = "fair_inherited"
+#: The header of a job whose tenant or group could not be determined, and of the jobs that would inherit it.
+UNRESOLVED_HEADER = "fair_unresolved"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
 #: The last field of a unique or debounced job's envelope. See ``UniqueMarker``.

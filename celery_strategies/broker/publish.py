@@ -48,8 +48,8 @@ class UniqueCall(NamedTuple):
     max_wait_ms: float | None = None
     #: The string that stands for the task id in the message of a debounced job.
     id_placeholder: str | None = None
-    #: A job whose result is stored, and which therefore no longer holds the key, although it is not acked yet.
-    finished_id: str | None = None
+    #: The token of a job whose result is stored, and which therefore no longer holds the key, although it is not acked.
+    finished_token: str | None = None
 
     def get_arguments(self) -> tuple[str, str]:
         """Return the arguments of the script."""
@@ -61,8 +61,8 @@ class PublishResult(NamedTuple):
     """The new job, or the existing job if the call is a duplicate."""
 
     id: str
-    #: Whether it is an earlier job that a slot holds.
-    is_reserved: bool
+    #: The token of an earlier job that is running, if a result for its id would show that it has ended. Else empty.
+    running_token: str
 
 
 #: Serialized messages and unique calls, oldest first, by queue and by the list's name without the key prefix.
@@ -162,7 +162,7 @@ def _choose_prefix(channel: Any, queue: str, unique_key: str | None) -> str:
 
 def _parse_result(reply: Sequence[Any]) -> PublishResult:
     """Parse the reply of ``publish_unique.lua``."""
-    return PublishResult(reply[0].decode(), bool(reply[1]))
+    return PublishResult(reply[0].decode(), reply[1].decode())
 
 
 def _run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from celery import Task
 from celery.exceptions import InvalidTaskError
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
@@ -33,6 +34,7 @@ from celery_strategies.consumer.outcomes import (
 )
 from celery_strategies.errors import LimitError
 from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.publishing.unique import has_readable_results, has_result
 from celery_strategies.settings import LimitRule
 
 logger = get_logger(__name__)
@@ -52,6 +54,8 @@ class Call(NamedTuple):
     fields: Mapping[str, Any]
     #: None if the task has no limits.
     get_limits: LimitFunction | None = None
+    #: None if this process does not know the task.
+    task: Task | None = None
 
 
 Gate: TypeAlias = Callable[[TaskDelivery, Call], Outcome | None]
@@ -73,7 +77,13 @@ def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome
     """Stop a job that Celery will discard, so that it waits for nothing. Celery itself checks revoked stamps."""
     expires_at = _parse_time(call.fields, "expires")
     has_expired = expires_at is not None and expires_at < time.time()
-    return Discarded() if has_expired or call.fields.get("id") in state.revoked else None
+    task_id = call.fields.get("id")
+    # This process may have missed the command, or have forgotten it while the job was waiting.
+    if delivery.reservation.has_revokes and delivery.slot.call_with_retry(
+        lambda store: store.is_revoked(str(task_id))
+    ):
+        state.revoked.add(task_id)
+    return Discarded() if has_expired or task_id in state.revoked else None
 
 
 def wait_for_eta(delivery: TaskDelivery, call: Call) -> Outcome | None:
@@ -123,6 +133,20 @@ def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
         delivery_info = delivery.envelope["properties"]["delivery_info"]
         delivery_info.update(exchange="", routing_key=delivery.reservation.queue)
     return None
+
+
+def await_own_result(delivery: TaskDelivery, call: Call) -> None:
+    """Let the result of a job that is unique until its end free its key, unless the id has an older result."""
+    marker, task = UniqueMarker.from_envelope(delivery.envelope), call.task
+    if not (marker and marker.mode == "end" and task and has_readable_results(task)):
+        return
+    try:
+        is_reused = has_result(task, str(call.fields.get("id")))
+    except Exception as error:  # The job can run without this.
+        logger.warning("Cannot look up the state of a job of task %s: %r", task.name, error)
+        return
+    if not is_reused:
+        delivery.slot.call_with_retry(lambda store: store.await_result(delivery.reservation.tag))
 
 
 def wait_for_pause(delivery: TaskDelivery, call: Call) -> Outcome | None:
@@ -195,6 +219,12 @@ def _parse_time(fields: Mapping[str, Any], name: Literal["eta", "expires"]) -> f
 
 
 #: The gates of a job, in order. Those that use something up come last, so that a job which is stopped has used nothing.
-GATES = (discard_if_expired_or_revoked, wait_for_eta, wait_for_pause_and_limits, free_unique_key)
+GATES = (
+    discard_if_expired_or_revoked,
+    wait_for_eta,
+    wait_for_pause_and_limits,
+    free_unique_key,
+    await_own_result,
+)
 #: The gates of a job whose task this worker does not know. Celery rejects a job that passes them.
 UNKNOWN_TASK_GATES = (wait_for_eta, wait_for_pause, wait_for_other_worker)

@@ -186,8 +186,10 @@ class TaskDelivery(Delivery):
         request.on_success(result)
         # Task.retry() raises such a Reject if it cannot publish, on which Celery drops the message.
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
-        should_keep = REJECT_CAUSE is not FailureCause.REPORTED or should_keep_failed(request.task)
-        if isinstance(reason, Exception) and should_keep:
+        if isinstance(reason, Exception) and (
+            REJECT_CAUSE is not FailureCause.REPORTED
+            or should_keep_failed(request.task, self.message.payload)
+        ):
             text, traceback = truncate_line(repr(reason)), describe_failure(value).traceback
             self.settle(DeadLettered(f"rejected: {text}", REJECT_CAUSE, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
@@ -218,7 +220,7 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
-            if should_keep_failed(self.request.task):
+            if should_keep_failed(self.request.task, self.message.payload):
                 self.settle(Failed(describe_failure(info, self.raised)))
 
     def get_error_outcome(self, error: Exception) -> Outcome:

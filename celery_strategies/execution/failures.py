@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 from uuid import UUID
@@ -30,6 +31,8 @@ from celery_strategies.upstream import stores_results
 
 #: In characters.
 MAX_REASON_LENGTH, MAX_TRACEBACK_LENGTH = 1000, 16_000
+#: The fields of a request that name other tasks.
+EMBEDDED_FIELDS = ("callbacks", "errbacks", "chain", "chord")
 
 
 def capture_exception(error: Exception) -> ExceptionInfo:
@@ -86,9 +89,32 @@ def record_events(request: Request) -> list[str]:
     return types
 
 
-def should_keep_failed(task: Task) -> bool:
-    """Return whether a task's jobs are kept after they have run and failed."""
-    return bool(getattr(task, "keep_failed", True))
+def should_keep_failed(task: Task, payload: object) -> bool:
+    """Return whether a job is kept after it has run and failed.
+
+    It is not if its task has ``keep_failed=False``, or if its decoded body, *payload*, has a signature of such a task.
+    A later step of a chain is one example: its arguments are in the message of each step before it.
+    """
+    opted_out = {
+        name
+        for name, each in task.app.tasks.copy().items()
+        if not getattr(each, "keep_failed", True)
+    }
+    return task.name not in opted_out and (
+        not opted_out or opted_out.isdisjoint(_find_task_names(payload))
+    )
+
+
+def _find_task_names(payload: object) -> Iterator[str]:
+    """Yield the task of each signature in a message's body, however deeply it is nested."""
+    pending, seen = [payload], set()
+    while pending:
+        value = pending.pop()
+        if isinstance(value, (dict, list, tuple)) and id(value) not in seen:
+            seen.add(id(value))  # A pickled body may contain itself.
+            pending.extend(value.values() if isinstance(value, dict) else value)
+            if isinstance(value, dict) and isinstance(name := value.get("task"), str):
+                yield name
 
 
 def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatcher | None) -> bool:
@@ -105,7 +131,8 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
     if request is None:
         return False
     task = app.tasks.get(request.task)
-    should_delete = task is not None and failure.started and not should_keep_failed(task)
+    payload = [getattr(request, name) for name in ("args", "kwargs", *EMBEDDED_FIELDS)]
+    should_delete = task is not None and failure.started and not should_keep_failed(task, payload)
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
@@ -172,10 +199,7 @@ def _build_request(app: Celery, raw_message: bytes) -> Context | None:
         fields = {
             **headers,
             # A signature covers only the body, so no header may name other tasks.
-            **{
-                name: (embed or {}).get(name)
-                for name in ("callbacks", "errbacks", "chain", "chord")
-            },
+            **{name: (embed or {}).get(name) for name in EMBEDDED_FIELDS},
             "args": list(args),
             "kwargs": dict(kwargs),
             "reply_to": message.properties.get("reply_to"),

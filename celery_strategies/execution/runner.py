@@ -233,11 +233,11 @@ class TaskRunner(Consumer):
         coroutines.wrap_async_task(task)
         upstream.install_tracer(task, self.app, self.hostname)
         celery_strategy = task.start_strategy(self.app, self)
-        return partial(self._admit, task.name, self._build_limit_function(task), celery_strategy)
+        return partial(self._admit, task, self._build_limit_function(task), celery_strategy)
 
     def _admit(
         self,
-        task_name: str,
+        task: Task,
         get_limits: LimitFunction | None,
         celery_strategy: MessageHandler,
         message: Message,
@@ -248,7 +248,7 @@ class TaskRunner(Consumer):
         delivery, fields = get_task_delivery(message), get_task_fields(message)
         if self._required_header:
             self._check_producer(message.headers, fields)
-        outcome = admit(delivery, Call(task_name, fields, get_limits), GATES)
+        outcome = admit(delivery, Call(task.name, fields, get_limits, task), GATES)
         # Celery's strategy discards an expired or revoked job itself, and records why.
         if outcome and not isinstance(outcome, Discarded):
             delivery.settle(outcome)

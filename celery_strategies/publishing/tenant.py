@@ -20,7 +20,12 @@ from uuid import UUID
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_strategies.broker.constants import INHERITED_HEADER, MAX_WEIGHT, MIN_WEIGHT
+from celery_strategies.broker.constants import (
+    INHERITED_HEADER,
+    MAX_WEIGHT,
+    MIN_WEIGHT,
+    UNRESOLVED_HEADER,
+)
 from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.validation import suppress_unless_strict
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
@@ -155,7 +160,8 @@ class HeaderSpec(NamedTuple):
 
     def mark_inherited(self, headers: Headers) -> Headers:
         """Return a tenant's headers for a later job, whose copy of the concurrency must not replace a newer one."""
-        return {**headers, INHERITED_HEADER: True} if headers and self.kind == "tenant" else headers
+        has_tenant = self.kind == "tenant" and self.name_header in headers
+        return {**headers, INHERITED_HEADER: True} if has_tenant else headers
 
 
 def get_header_specs(settings: Settings) -> list[HeaderSpec]:
@@ -187,21 +193,24 @@ def resolve_headers(
         is_retry: Whether the job is a retry, for which the resolver is not called again.
 
     Returns:
-        The headers, or an empty dict if the job has no tenant or group.
+        The headers, or an empty dict if the job has no tenant or group. They include ``UNRESOLVED_HEADER`` if the name
+        could not be determined, for this job or for the one from which it inherits.
 
     Raises:
         FairShareError: A value is invalid and ``strategies_strict`` is enabled.
     """
-    headers = None
+    headers: Headers | None = None
+    mark: Headers = {}
     if not is_retry:
         omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
+        mark = {UNRESOLVED_HEADER: True}
         with suppress_unless_strict(settings, omitted):
-            headers = _get_own_headers(spec, publication, settings)
+            headers, mark = _get_own_headers(spec, publication, settings), {}
     elif spec.name_header in publication.headers:
         headers = spec.select_headers(publication.headers)
     if headers is not None:
         return headers
-    inherited = _get_parent_headers(spec)
+    inherited = {**_get_parent_headers(spec), **mark}
     if spec.concurrency_header in publication.headers:
         return inherited  # The job has a limit of its own, so that limit is not out of date.
     return spec.mark_inherited(inherited)
@@ -318,7 +327,11 @@ def _get_parent_headers(spec: HeaderSpec) -> Headers:
     for task in reversed(task_stack.stack):
         for request in reversed(task.request_stack.stack):
             # Custom headers are request attributes in protocol 2, and a nested dict in protocol 1.
-            headers = spec.select_headers({**(request.headers or {}), **vars(request)})
-            if headers.get(spec.name_header) is not None:
+            fields = {**(request.headers or {}), **vars(request)}
+            mark: Headers = {UNRESOLVED_HEADER: True} if fields.get(UNRESOLVED_HEADER) else {}
+            if fields.get(spec.name_header) is not None:
+                headers = {**spec.select_headers(fields), **mark}
                 return {name: value for name, value in headers.items() if value is not None}
+            if mark:
+                return mark
     return {}

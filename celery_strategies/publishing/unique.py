@@ -21,7 +21,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
 from celery_strategies import upstream
-from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_PROPERTY
+from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_PROPERTY, UNRESOLVED_HEADER
 from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
 from celery_strategies.broker.publish import (
     Batch,
@@ -53,7 +53,7 @@ ID_FIELDS = (("headers", "id"), ("headers", "root_id"), ("properties", "correlat
 
 #: While a batch is being collected, its messages. A unique call then joins it.
 current_batch: ContextVar[Batch | None] = ContextVar("current_batch", default=None)
-_tenant_headers: WeakKeyDictionary[Celery, tuple[str, str]] = WeakKeyDictionary()
+_tenant_headers: WeakKeyDictionary[Celery, tuple[str, str] | None] = WeakKeyDictionary()
 
 
 class UniqueDeclaration(NamedTuple):
@@ -275,15 +275,21 @@ class _Publisher:
         ) != call.id:
             self._existing_id = job_id
 
+    def _identify_tenant(self, headers: Mapping[str, object]) -> list[str | None]:
+        """Return the part of the key that depends on the tenant and the group.
+
+        If either is unknown, no other call has the same. One tenant could otherwise get another's result.
+        """
+        names = _get_tenant_headers(self._app)
+        if names is None or headers.get(UNRESOLVED_HEADER):
+            return [self._token]
+        return [None if headers.get(name) is None else str(headers[name]) for name in names]
+
     def _build_call(self, queue: str, priority: int, envelope: dict[str, Any]) -> UniqueCall:
         """Describe the call for the script."""
         headers, properties, now = envelope["headers"], envelope["properties"], time.time()
         task_id = str(headers.get("id") or properties["correlation_id"])
-        tenants = [
-            str(headers[name])
-            for name in _get_tenant_headers(self._app)
-            if headers.get(name) is not None
-        ]
+        tenants = self._identify_tenant(headers)
         # An exchange may route the message to several queues, each of which needs its copy.
         scope = queue if properties["delivery_info"]["exchange"] else None
         identity = dumps([self._task.name, tenants, scope, self._arguments])
@@ -321,16 +327,20 @@ def resolve_job_id(task: Task, channel: Any, call: UniqueCall, published: Publis
 
     Celery stores a result just before the ack frees the key. A caller who has seen the result expects a new job.
     """
-    if call.mode == "end" and published.is_reserved and _has_result(task, published.id):
-        return push_unique(channel, call._replace(finished_id=published.id)).id
+    if published.running_token and has_readable_results(task) and has_result(task, published.id):
+        return push_unique(channel, call._replace(finished_token=published.running_token)).id
     return published.id
 
 
-def _has_result(task: Task, task_id: str) -> bool:
-    """Return whether the result backend has a job's final state."""
+def has_readable_results(task: Task) -> bool:
+    """Return whether any process can look up the states of a task's jobs."""
+    return not task.ignore_result and stores_results(task.backend)
+
+
+def has_result(task: Task, task_id: str) -> bool:
+    """Return whether the result backend has a final state for a task id."""
     backend: Any = task.backend
-    is_readable = not task.ignore_result and stores_results(backend)
-    return is_readable and backend.get_state(task_id) in states.READY_STATES
+    return backend.get_state(task_id) in states.READY_STATES
 
 
 def copy_result(result: AsyncResult[Any], task_id: str) -> AsyncResult[Any]:
@@ -361,11 +371,12 @@ def _get_signature(task: Task) -> inspect.Signature:
     return vars(task)["strategies_signature"]
 
 
-def _get_tenant_headers(app: Celery) -> tuple[str, str]:
-    """Return the names of the headers with an app's tenants and groups."""
+def _get_tenant_headers(app: Celery) -> tuple[str, str] | None:
+    """Return the names of the headers with an app's tenants and groups, or None if a setting is invalid."""
     if app not in _tenant_headers:
-        settings, _ = read_settings(app.conf)
-        _tenant_headers[app] = settings.fair_key_header, settings.group_key_header
+        settings, errors = read_settings(app.conf)
+        names = settings.fair_key_header, settings.group_key_header
+        _tenant_headers[app] = None if errors else names
     return _tenant_headers[app]
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery, Task, bootsteps
 from celery.result import AsyncResult
 
+from celery_strategies.broker.constants import UNRESOLVED_HEADER
 from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
 from celery_strategies.errors import invalid_setting
 from celery_strategies.publishing.tenant import call_resolver
@@ -174,12 +175,13 @@ class EventBus:
 
     def _build_tenant_header(self, topic: str, payload: object) -> dict[str, Any]:
         """Return the result of ``strategies_event_fair_share`` as a header, not yet validated."""
-        settings, tenant = self._settings, None
-        if resolver := settings.event_fair_share:
-            setting = "strategies_event_fair_share"
-            with suppress_unless_strict(settings, "tenant"):
-                tenant = call_resolver(setting, resolver, topic, payload, subject=f"topic {topic}")
-        return {} if tenant is None else {settings.fair_key_header: tenant}
+        settings, setting = self._settings, "strategies_event_fair_share"
+        if not (resolver := settings.event_fair_share):
+            return {}
+        with suppress_unless_strict(settings, "tenant"):
+            tenant = call_resolver(setting, resolver, topic, payload, subject=f"topic {topic}")
+            return {} if tenant is None else {settings.fair_key_header: tenant}
+        return {UNRESOLVED_HEADER: True}
 
 
 class DeclareSubscriptions(bootsteps.StartStopStep):

@@ -76,6 +76,30 @@ def test_the_key_includes_the_tenant_but_not_the_queue(app, declare):
     assert first == same != other
 
 
+def test_a_tenant_is_not_mixed_with_a_group_of_the_same_name(app, declare):
+    app.conf.update(strategies_fair_share=True, strategies_group_mode="fifo")
+    sync = declare(unique())
+    ids = {sync.apply_async([1], headers={name: "acme"}).id for name in ("fair_key", "group_key")}
+    assert len(ids) == 2
+
+
+@pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"strategies_fair_share": lambda _: 1 / 0},
+        {"strategies_fair_share": lambda _: object()},
+        {"strategies_fair_share": "no.such:function"},
+        {"strategies_group_key": lambda _: 1 / 0},
+    ],
+    ids=["error", "invalid name", "invalid setting", "group"],
+)
+def test_calls_whose_tenant_is_unknown_are_never_merged(app, declare, decorator, settings):
+    app.conf.update(settings)
+    sync = declare(decorator)
+    assert sync.delay(1).id != sync.delay(1).id
+
+
 def test_a_key_function_selects_and_exempts(declare):
     sync = declare(unique(key=lambda account, *_: account or None))
     assert sync.delay("acme", "eu").id == sync.delay("acme", "us").id
@@ -239,11 +263,22 @@ def test_a_running_job_keeps_its_key_through_a_purge_and_a_requeue(app, declare,
 def test_a_stored_result_ends_a_job_that_is_not_acked_yet(app, declare, web1):
     sync = declare(unique(until="end"), ignore_result=False)
     first, reservation = sync.delay(1).id, web1.fetch()
+    web1.store.await_result(reservation.tag)
     assert sync.delay(1).id == first
     app.backend.mark_as_done(first, None)
     second = sync.delay(1).id
     web1.store.ack(reservation.tag)
     assert first != second == sync.delay(1).id
+
+
+def test_the_result_of_an_earlier_attempt_does_not_end_a_redelivered_job(app, declare, web1):
+    sync = declare(unique(until="end"), ignore_result=False)
+    first, reservation = sync.delay(1).id, web1.fetch()
+    web1.store.await_result(reservation.tag)
+    app.backend.mark_as_done(first, None)
+    web1.store.requeue(reservation.tag, RequeueReason.CRASHED)
+    assert web1.fetch()
+    assert sync.delay(1).id == first
 
 
 @pytest.mark.parametrize("has_backlog", [False, True])

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
 import pytest
-from celery import chord
+from celery import chord, group
 
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect, iter_audit_log
 from celery_strategies.admin.snapshot import INDEFINITELY
@@ -104,12 +104,42 @@ def test_a_task_that_opts_out_is_not_kept_after_its_worker_has_died(app, redis, 
         sleep(60)
 
     result = secret.delay("hunter2")
-    first, second = make_worker(), make_worker()
+    first, second = make_worker(strategies_lost_job_grace=1), make_worker()
     first.drain()
     first.die()
-    second.run_for(clock, 11)
+    second.run_for(clock, 12)
     assert result.state == "FAILURE"
     assert not redis.client.xlen("strategies:{jobs}:dead")
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda first, secret: first | secret,
+        lambda first, secret: first | group(secret, secret.clone()),
+        lambda first, secret: first.set(link=secret),
+        lambda first, secret: first.set(link_error=secret),
+        lambda first, secret: chord([first], secret),
+        lambda first, secret: first.clone([secret]),
+        lambda first, secret: secret.type.starmap([secret.args]),
+    ],
+    ids=["chain", "group", "callback", "errback", "chord", "argument", "starmap"],
+)
+def test_no_job_is_kept_that_carries_the_arguments_of_a_task_that_opts_out(
+    app, redis, make_worker, build
+):
+    @app.task(shared=False, ignore_result=False)
+    def check(*_):
+        raise ValueError
+
+    @app.task(shared=False, keep_failed=False)
+    def secret(password):
+        raise ValueError
+
+    build(check.s(), secret.si("hunter2")).delay()
+    check.delay()
+    make_worker().drain()
+    assert redis.client.xlen("strategies:{jobs}:dead") == 1
 
 
 def test_a_retry_replaces_the_result_and_continues_a_chain_but_not_a_chord(

@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from celery import chord
 
+from celery_strategies import unique
 from celery_strategies.admin import Jobs, JobSelector, connect
 from tests.support.waiting import wait_until
 from tests.worker.keyed_project import register_tasks
@@ -72,6 +73,43 @@ def test_a_key_is_held_until_any_end_including_retries(
     states = wait_until_ready(app, *map(results.get, endings))
     assert states == ["SUCCESS", "FAILURE", "SUCCESS", "FAILURE", "FAILURE", "REVOKED"]
     wait_until(lambda: not redis.client.keys("*:unique*"), "all keys are free")
+
+
+def test_only_a_jobs_own_result_ends_its_key(app, redis, make_worker):
+    """Each run calls the task once while it runs, and once between its result and its ack."""
+    backlogs = []
+
+    def call(*_):
+        if len(backlogs) < 6:  # Otherwise a failure of this test would never end.
+            rebuild.apply_async(task_id="reused")
+            backlogs.append(redis.client.llen("jobs"))
+
+    @app.task(shared=False, ignore_result=False, on_success=staticmethod(call))
+    @unique(until="end")
+    def rebuild():
+        call()
+
+    rebuild.apply_async(task_id="reused")
+    make_worker().drain()
+    assert backlogs == [0, 1, 0, 0]
+
+
+def test_the_children_of_jobs_whose_tenant_is_unknown_are_not_merged(app, make_worker):
+    children = set()
+
+    @app.task(shared=False)
+    @unique()
+    def child(): ...
+
+    @app.task(shared=False)
+    def parent():
+        children.add(child.apply_async(queue="other").id)
+
+    worker = make_worker(strategies_fair_share=lambda job: 1 / 0 if "parent" in job.task else None)
+    parent.delay()
+    parent.delay()
+    worker.drain()
+    assert len(children) == 2
 
 
 def test_a_chain_and_a_chord_of_equal_steps_complete(app, tasks, make_worker, log):

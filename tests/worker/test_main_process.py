@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from celery_strategies.admin import connect
 from tests.support.waiting import wait_until
 
 #: A project with a custom bootstep that logs on a timer, like a liveness check.
@@ -37,6 +38,20 @@ def test_a_worker_that_starts_after_a_revoke_runs_no_revoked_job(
     send("last", countdown=4)
     make_worker().run_for(clock, 5)
     assert log.read() == ["last"]
+
+
+def test_a_revoke_that_only_redis_knows_stops_a_job_until_it_expires(
+    app, redis, clock, make_worker, log
+):
+    """The worker has missed the command, or Celery's memory has forgotten it."""
+    worker = make_worker()
+    revoked, expired = (app.send_task("work", [name]) for name in ("revoked", "expired"))
+    with connect(app) as store:
+        store.add_revoked([revoked.id], 100, 10)
+        store.add_revoked([expired.id], 10, 10)
+    clock.advance(10)
+    worker.drain()
+    assert log.read() == ["expired"]
 
 
 def test_a_revoke_is_stored_until_its_job_is_due(redis, send, make_worker):

@@ -2,7 +2,8 @@
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
 --   job (optional; see stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
--- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks}, or nil if no job may run
+-- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks, 1 if any task id is
+--   revoked}, or nil if no job may run
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
 --   INVALID if lib/strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
@@ -43,8 +44,12 @@ local function build_reply(reservation, message)
     local ids = require('ids')
     sequence_id = ids.sequence(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
   end
-  local paused_tasks = call('ZRANGE', keys.paused_tasks, '0', '-1')
-  return { reservation.tag, reservation.queue, message, fencing_token, subqueue, sequence_id, paused_tasks }
+  local paused_tasks, has_revokes = {}, 0
+  if redis.call('EXISTS', keys.paused_tasks, keys.revoked) > 0 then
+    paused_tasks, has_revokes = call('ZRANGE', keys.paused_tasks, '0', '-1'), math.min(1, call('ZCARD', keys.revoked))
+  end
+  local queue = reservation.queue
+  return { reservation.tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes }
 end
 
 -- Return whether ending a job takes more than deleting its message and lowering its tenant's load.

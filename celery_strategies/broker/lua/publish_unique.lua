@@ -1,6 +1,6 @@
 -- Publish a unique or debounced job, unless another job holds its key. See lib/unique.lua.
 -- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message without its marker
--- Returns: {the id of the job that stands for this call, 1 if that is an earlier job which a slot holds, else 0}
+-- Returns: {the id of the job that stands for this call, that job's token if it runs and awaits its result, else ''}
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
 --   after its job has freed the key publishes the job again.
 local clock = require('clock')
@@ -21,8 +21,8 @@ local CLOCK_TOLERANCE_MS = 60000
 -- For how long a job in Kombu's list holds its key if nothing shows whether a stock consumer has taken the job.
 local MAX_LISTED_MS = 3600000
 
-local token, id, holder_queue, list, listed_at, expires_at, deadline =
-  unpack(call('HMGET', hash, 'token', 'id', 'queue', 'list', 'listed_at', 'expires_at', 'deadline'))
+local token, id, holder_queue, list, listed_at, expires_at, deadline, awaits_result =
+  unpack(call('HMGET', hash, 'token', 'id', 'queue', 'list', 'listed_at', 'expires_at', 'deadline', 'awaits_result'))
 local is_reserved = token and unique.is_reserved(key, holder_queue)
 
 -- Return whether the holder has left Kombu's list: the list is empty, or its next message is much younger. If that
@@ -48,7 +48,7 @@ end
 -- Return whether a job holds the key that is running, or that a worker is still going to run.
 local function is_held()
   if not token or is_reserved then
-    return token and id ~= request.finished_id
+    return token and token ~= request.finished_token
   end
   -- A call is not dropped for a job with less than half as much time left. Equal `expires` options still match.
   local needed_ms = request.mode == 'start' and ((request.expires_at or math.huge) - request.now_ms) / 2 or 0
@@ -87,7 +87,7 @@ local function should_take_key(is_taken)
 end
 
 if token == request.token then
-  return { id, 0 }
+  return { id, '' }
 end
 local is_taken = is_held()
 if is_taken and request.kind == 'call' then
@@ -98,7 +98,7 @@ if is_taken and request.kind == 'call' then
     call('PEXPIRE', hash, math.max(call('PTTL', hash), clock.DAY_MS + math.ceil(request.delay_ms)))
   end
   stats.record(queue, '0 merged::' .. request.task:sub(1, constants.MAX_TASK_NAME_BYTES))
-  return { id, is_reserved and 1 or 0 }
+  return { id, is_reserved and awaits_result and token or '' }
 end
 
 if request.mode == 'debounce' and request.kind == 'call' then
@@ -116,7 +116,7 @@ if request.mode == 'debounce' and request.kind == 'call' then
     due_at
   )
   queues.wake_workers(queue) -- An idle worker then plans the promotion.
-  return { request.id, 0 }
+  return { request.id, '' }
 end
 local destination = keys.kombu_list(queue, request.priority)
 redis.call('LPUSH', destination, build_message(request.token, request.id))
@@ -124,4 +124,4 @@ if should_take_key(is_taken) then
   take_key()
   call('HSET', hash, 'list', destination, 'listed_at', clock.now_ms)
 end
-return { request.id, 0 }
+return { request.id, '' }

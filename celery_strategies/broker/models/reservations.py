@@ -31,6 +31,8 @@ class Reservation(NamedTuple):
     paused_tasks: Sequence[bytes] = ()
     #: The tenant or group, if the queue classifies its jobs and the job has one.
     tenant: str | None = None
+    #: Whether Redis has any revoked task id.
+    has_revokes: bool = False
 
 
 class ReservationRecord(NamedTuple):

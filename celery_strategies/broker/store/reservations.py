@@ -64,7 +64,7 @@ class ReservationOperations(BaseStore):
         reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
         if not reply:
             return None
-        tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks = reply
+        tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes = reply
         source = SubqueueId.parse(subqueue.decode(errors="replace")) if subqueue else SubqueueId()
         return Reservation(
             DeliveryTag.parse(tag.decode()),
@@ -75,6 +75,7 @@ class ReservationOperations(BaseStore):
             sequence_id.decode(errors="replace") if sequence_id else None,
             paused_tasks,
             source.tenant,
+            bool(has_revokes),
         )
 
     def acquire_limits(
@@ -104,6 +105,10 @@ class ReservationOperations(BaseStore):
     def start_unique(self, tag: DeliveryTag) -> bool:
         """Free the unique key of a job that is about to start. Return False if the reservation has ended instead."""
         return bool(self.run_script("start_unique", tag.encode(), time.time() * 1000))
+
+    def await_result(self, tag: DeliveryTag) -> None:
+        """Let a result that is stored from now on end the unique key of a reserved job, even before the job's ack."""
+        self.run_script("await_result", tag.encode())
 
     def start_generation(self, key: str, generation: int, task_id: str) -> str | None:
         """Record that a debounced job starts. If a later job of its key has started, return that job's id instead."""

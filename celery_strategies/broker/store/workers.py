@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
@@ -162,6 +163,13 @@ class WorkerOperations(BaseStore):
         for start in range(0, len(task_ids), PAGE_SIZE):
             page = map(str, task_ids[start : start + PAGE_SIZE])
             self.run_script("add_revoked", ttl, max_records, json.dumps(queues), *page)
+
+    def is_revoked(self, task_id: str) -> bool:
+        """Return whether a task id has a revoke that has not expired."""
+        member = task_id.encode(errors="replace")
+        return (
+            float(self.connection.execute("ZSCORE", self.keys.revoked, member) or 0) > time.time()
+        )
 
     def prune_and_get_revoked(self, ttl: int, max_records: int) -> list[str]:
         """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""

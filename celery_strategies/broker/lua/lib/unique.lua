@@ -5,6 +5,7 @@
 --   token, id, queue   the message, its task id and its queue
 --   list, listed_at    set while the message is in this list of Kombu's, from which a stock worker may take it unseen
 --   expires_at         when a worker would discard the job (ms)
+--   awaits_result      set if the running job's id had no result when it started; see await_result.lua
 --   calls              how many later calls the job stands for
 --   due_at, deadline   when a debounced job may start, and the latest such time (ms on the producers' clocks)
 --   generation         of a debounced job; see start_generation.lua
@@ -116,7 +117,7 @@ function unique.on_reserved(reservation, message)
     return message
   end
   reservation.unique = marker
-  call('HDEL', hash, 'list')
+  call('HDEL', hash, 'list', 'awaits_result')
   unique.set_queued(key, reservation.queue)
   call('ZADD', keys.unique_keys(reservation.queue), RESERVED, key)
   return unique.take_pending(hash) or message
