@@ -283,7 +283,12 @@ class _Publisher:
         names = _get_tenant_headers(self._app)
         if names is None or headers.get(UNRESOLVED_HEADER):
             return [self._token]
-        return [None if headers.get(name) is None else str(headers[name]) for name in names]
+        tenant, group = (
+            None if headers.get(name) is None else str(headers[name]) for name in names
+        )
+        if group is not None:
+            return [tenant, group]
+        return [] if tenant is None else [tenant]
 
     def _build_call(self, queue: str, priority: int, envelope: dict[str, Any]) -> UniqueCall:
         """Describe the call for the script."""

@@ -110,7 +110,7 @@ def test_repair_recovers_the_jobs_of_an_unregistered_worker(
     redis.client.delete("strategies:workers")
     worker = make_worker()
     assert command("repair") == "repaired: 1 worker missing from the registry\n"
-    worker.run_for(clock, 2)
+    worker.run_for(clock, 11)  # A new worker recovers no other during its first lease.
     assert log.read() == ["a"]
 
 

@@ -186,7 +186,7 @@ def test_a_worker_with_rare_heartbeats_gets_time_for_one_after_a_step_of_the_clo
 
     fleet.heartbeat("rare", stale_after=40, heartbeat_interval=10)
     clock.advance(600)
-    assert "rare" not in find_stale(10)
+    assert "rare" not in find_stale(14), "the observer's lease, and one interval"
     assert "rare" in find_stale(2)
 
 

@@ -29,7 +29,10 @@ def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, 
     for _ in range(2):
         before = redis.client.llen("jobs")
         worker = start(
-            slots=4, strategies_stale_after=2, task_annotations={"*": {"acks_late": False}}
+            slots=4,
+            strategies_stale_after=2,
+            strategies_lost_job_grace=0,
+            task_annotations={"*": {"acks_late": False}},
         )
         wait_until(lambda before=before: redis.client.llen("jobs") < before - 300)
         worker.crash()

@@ -166,7 +166,7 @@ def test_a_retried_job_whose_worker_dies_runs_its_errback_again(
     app, clock, jobs, make_worker, log, fixed
 ):
     app.send_task("fail_then_hang", link_error=app.signature("note", ("errback",), immutable=True))
-    first, second = make_worker(), make_worker()
+    first, second = make_worker(strategies_lost_job_grace=0), make_worker()
     first.drain()
     fixed.set()
     jobs.retry(FAILED)
