@@ -71,6 +71,12 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has more failed jobs than the retention keeps."
 
+      - alert: CelerySequenceStopped
+        expr: celery_strategies_stopped_sequences > 0
+        for: 1m
+        annotations:
+          summary: "{{ $value }} ordered sequences of {{ $labels.queue }} wait until a failed job is retried or deleted."
+
       - alert: CeleryDeadLetters
         expr: celery_strategies_failed_not_run > 0
         for: 1m

@@ -14,6 +14,7 @@ from celery_strategies.admin.latency import add_latencies
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.snapshot import (
+    INDEFINITELY,
     Activity,
     JobCounts,
     JobState,
@@ -22,6 +23,7 @@ from celery_strategies.admin.snapshot import (
     Queue,
     RunningJob,
     Snapshot,
+    StoppedSequence,
     Task,
     TenantState,
     get_queued_state,
@@ -209,9 +211,12 @@ def _build_activity(totals: Stats, recent: Stats, window_seconds: float | None) 
 
 
 def mark_blocked(
-    job_lists: list[JobList], subqueues: list[JobList], options: QueueOptions
+    job_lists: list[JobList],
+    subqueues: list[JobList],
+    options: QueueOptions,
+    stopped: Iterable[StoppedSequence] = (),
 ) -> list[JobList]:
-    """Set ``blocked_by`` in the lists that wait behind the throttled first job of their ordered sequence."""
+    """Set ``blocked_by`` in the lists that wait behind the throttled or failed first job of their ordered sequence."""
 
     def get_sequence(job_list: JobList) -> tuple[str | None, int | None] | None:
         """Return the tenant and priority of a list's ordered sequence, if any. A group spans all priorities."""
@@ -227,6 +232,10 @@ def mark_blocked(
     if not (options.ordered or options.single_active):
         return job_lists
     heads = {get_sequence(each): each.throttled_by for each in subqueues if each.waits_for}
+    for each in stopped:
+        heads[each.tenant, None if options.ordered and each.tenant else each.priority] = (
+            each.limit_id
+        )
     heads.pop(None, None)
     return [
         each if each.throttled_by else each._replace(blocked_by=heads.get(get_sequence(each)))
@@ -254,6 +263,7 @@ class _Collector:
         self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
         self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
         self.backlog_by_limit = Counter[LimitId]()
+        self.stopped: set[LimitId] = set()
         for worker in self.workers:
             for job in worker.running_jobs:
                 self.jobs_by_queue[job.queue].append(job)
@@ -269,8 +279,11 @@ class _Collector:
         )
         subqueues = queries.get_subqueues(self.store, name) if stored_options else []
         options = stored_options or QueueOptions()
-        record = record._replace(kombu_lists=mark_blocked(record.kombu_lists, subqueues, options))
-        subqueues = mark_blocked(subqueues, subqueues, options)
+        stopped = self._collect_stopped(name, record) if options.stop_at_failure else []
+        record = record._replace(
+            kombu_lists=mark_blocked(record.kombu_lists, subqueues, options, stopped)
+        )
+        subqueues = mark_blocked(subqueues, subqueues, options, stopped)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
         counters, intervals = get_usage(self.store, name, self.now_ms, usage_period)
@@ -312,13 +325,25 @@ class _Collector:
                 task: _build_activity(stats, recent.get(task, Stats()), window_seconds)
                 for task, stats in totals.items()
             },
-            failed_not_run=max(0, record.dead_letters - record.evictable),
+            failed_not_run=max(
+                0, record.dead_letters - record.evictable - sum(each.has_failed for each in stopped)
+            ),
+            stopped_sequences=stopped,
             unique_keys=record.unique_keys,
             failed_dropped=record.evicted,
             usage=usage,
             usage_counters=counters,
         )
         return add_latencies(self.reader, queue, record, self.now_ms)
+
+    def _collect_stopped(self, queue: str, record: QueueRecord) -> list[StoppedSequence]:
+        """Return the ordered sequences of a queue that have stopped at a failure."""
+        stopped = [
+            StoppedSequence(queue, *sequence, has_failed)
+            for sequence, has_failed in record.stopped.items()
+        ]
+        self.stopped.update(each.limit_id for each in stopped)
+        return stopped
 
     def collect_task_limits(self) -> dict[LimitId, Limit]:
         """Read the task limits that are overridden or paused, or have jobs in the queues collected so far."""
@@ -420,7 +445,9 @@ class _Collector:
         """Return the snapshot's description of a limit."""
         # Redis stores the delay as a pause, but no operator can resume it.
         if limit_id.scope == "retry":
-            record = LimitRecord(available_at_ms=record.paused_until_ms)
+            record = LimitRecord(
+                available_at_ms=INDEFINITELY if limit_id in self.stopped else record.paused_until_ms
+            )
         everywhere_ms = None
         if limit_id.scope == "tenant" and limit_id.name is not None:
             pause = self.overrides.get(LimitId.for_tenant_pause(limit_id.name))

@@ -14,7 +14,7 @@ from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.crowding import check_crowding
 from celery_strategies.admin.findings import Finding
-from celery_strategies.admin.formatting import format_count, format_duration
+from celery_strategies.admin.formatting import format_count, format_duration, format_tenant
 from celery_strategies.admin.partitions import check_partition_health, check_partition_placement
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
@@ -240,7 +240,7 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
 
 
 def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the tenants that crowd out others, the queues that starve, and those that have failed jobs.
+    """Report the tenants that crowd out others, the queues that starve or have stopped, and those with failed jobs.
 
     Args:
         snapshot: A recent snapshot.
@@ -256,6 +256,7 @@ def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
                 f"because the priority strategy serves {', '.join(preferred)} first"
             )
             yield Finding("starvation", message, STARVATION_REMEDY.format(queue=queue.name))
+        yield from _check_stopped(queue)
         if queue.counts.failed:
             message = f"{queue.name} has {format_count(queue.counts.failed, 'failed job')}"
             if queue.failed_not_run:
@@ -264,6 +265,17 @@ def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
                 message += f", and the retention has dropped {queue.failed_dropped:,} more"
             hint = f"celery strategies jobs errors --queue {queue.name}"
             yield Finding("failed jobs", message, hint, is_error=False)
+
+
+def _check_stopped(queue: Queue) -> Iterator[Finding]:
+    """Report the ordered sequences of a queue that wait for an operator."""
+    if tenants := [each.tenant for each in queue.stopped_sequences if each.has_failed]:
+        message = f"{queue.name} has stopped at a failed job"
+        if queue.has_tenants:
+            more = f" and {len(tenants) - 1:,} more" if len(tenants) > 1 else ""
+            message += f" for {format_tenant(tenants[0])}{more}"
+        hint = f"Retry or delete the job: celery strategies jobs list --queue {queue.name} --state failed"
+        yield Finding("order", message, hint)
 
 
 def _normalize_limits(options: QueueOptions) -> object:

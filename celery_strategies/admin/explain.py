@@ -272,6 +272,13 @@ class _Explainer:
 
     def check_limits(self) -> Iterator[str]:
         """Report exhausted limits, and the running jobs that fill them."""
+        for stopped in self.queue.stopped_sequences:
+            if stopped.limit_id == self.job_list.blocked_by:
+                cause = "has failed: retry or delete it"
+                if not stopped.has_failed:
+                    cause = "was running on a worker that is missing"
+                yield f"the jobs run in order, and an earlier one {cause}"
+                return
         for limit in self.limits:
             if limit.is_full:
                 jobs = self._describe_jobs(limit.running_jobs)

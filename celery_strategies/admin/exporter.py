@@ -65,6 +65,7 @@ METRICS = {
         ("queue", "task", "outcome"),
         CounterMetricFamily,
     ),
+    "stopped_sequences": Metric("Ordered sequences that have stopped at a failure.", ("queue",)),
     "failed_not_run": Metric("Failed jobs that no worker could run.", ("queue",)),
     "failed_dropped_total": Metric(
         "Failed jobs that the retention has dropped.", ("queue",), CounterMetricFamily
@@ -221,6 +222,11 @@ class MetricsCollector(Collector):
         if queue.latency is not None and queue.latency.is_known:
             yield "latency_seconds", (queue.name,), queue.latency.seconds
         yield "starving", (queue.name,), bool(snapshot.get_starving_behind(queue))
+        yield (
+            "stopped_sequences",
+            (queue.name,),
+            sum(each.has_failed for each in queue.stopped_sequences),
+        )
         yield "failed_not_run", (queue.name,), queue.failed_not_run
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
         yield "unique_keys", (queue.name,), queue.unique_keys

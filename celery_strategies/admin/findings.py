@@ -23,6 +23,7 @@ Check = Literal[
     "starvation",
     "crowding",
     "failed jobs",
+    "order",
 ]
 
 

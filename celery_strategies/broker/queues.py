@@ -22,6 +22,7 @@ def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
     options = QueueOptions(
         single_active=queue.name in settings.single_active_consumer
         or bool((queue.queue_arguments or {}).get("x-single-active-consumer")),
+        stop_at_failure=queue.name in settings.stop_at_failure,
         queue_limit=limits.queues.get(queue.name),
     )
     if settings.group_mode:

@@ -86,6 +86,7 @@ def _print_status_json(snapshot: Snapshot) -> None:
             "paused_tenants": _get_paused_tenants(queue),
             "latency": queue.latency,
             "starving_behind": snapshot.get_starving_behind(queue),
+            "stopped_sequences": len(queue.stopped_sequences),
             "failed_dropped": queue.failed_dropped,
             **_serialize_activity(queue.activity),
         }
@@ -199,6 +200,8 @@ def _format_notes(snapshot: Snapshot, queue: Queue) -> str:
     notes = []
     if preferred := snapshot.get_starving_behind(queue):
         notes.append(f"starving behind {', '.join(preferred)}")
+    if stopped := len(queue.stopped_sequences):
+        notes.append(f"{format_count(stopped, 'sequence')} stopped")
     if queue.limit.paused_until_ms:
         notes.append(format_pause(queue.limit.paused_until_ms))
     if paused := _get_paused_tenants(queue):

@@ -46,12 +46,18 @@ def validate_queue_names(
 ) -> None:
     """Raise ImproperlyConfigured if a custom ``sep`` gives a queue the name of another queue's priority list.
 
-    An invalid ``x-max-priority`` raises the same error.
+    So does an invalid ``x-max-priority``, and a queue that is to stop at a failure but keeps no order.
     """
     keys = Keys(get_kombu_names(connection)._replace(global_keyprefix=""))
     names = {queue.name for queue in queues}
     steps = (connection.transport_options or {}).get("priority_steps")
     for queue in queues:
+        options = build_queue_options(queue, settings)
+        if options.stop_at_failure and not (options.single_active or options.ordered):
+            rule = f"queue {queue.name!r} keeps no order: it needs a single active consumer, or strategies_group_mode"
+            raise invalid_setting(
+                "strategies_stop_at_failure", list(settings.stop_at_failure), rule
+            )
         for priority in filter(None, settings.get_priority_steps(queue, steps)):
             if (other := keys.kombu_list(queue.name, priority)) in names:
                 rule = f"makes queue {other!r} the list for priority {priority} of queue {queue.name!r}: rename one"

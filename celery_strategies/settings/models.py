@@ -23,6 +23,7 @@ CONSUMER_ATTRIBUTES = (
     "heartbeat_interval",
     "lost_job_grace",
     "partition",
+    "stop_at_failure",
 )
 
 #: Import path of the pool class for each value of ``strategies_pool``.
@@ -121,6 +122,7 @@ class Settings:
         pool: The execution pool.
         polling_interval: Seconds between polls if ``CLIENT TRACKING`` is unavailable.
         single_active_consumer: Queues whose jobs run one at a time, in order.
+        stop_at_failure: Queues whose ordered sequences wait for an operator when a job has failed.
         consumer_priority: The worker stands by for consumers with a higher value.
         partition: The partition of a cluster that the worker serves; None to derive it from the queues.
         max_deliveries: Process crashes after which a job is dead-lettered; 0 means unlimited.
@@ -149,6 +151,7 @@ class Settings:
     pool: PoolName = "prefork"
     polling_interval: float = 0.1
     single_active_consumer: tuple[str, ...] = ()
+    stop_at_failure: tuple[str, ...] = ()
     consumer_priority: int = 0
     partition: str | None = None
     max_deliveries: int = 5

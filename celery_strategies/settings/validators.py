@@ -296,6 +296,7 @@ VALIDATORS: dict[str, Validator] = {
     "pool": partial(_validate_choice, choices=tuple(POOLS)),
     "polling_interval": partial(_validate_seconds, minimum=0.001, maximum=60),
     "single_active_consumer": _validate_queue_names,
+    "stop_at_failure": _validate_queue_names,
     "consumer_priority": partial(_validate_integer, minimum=-(10**6), maximum=10**6),
     "partition": validate_partition_name,
     "max_deliveries": partial(_validate_integer, minimum=0),

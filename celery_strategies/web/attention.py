@@ -85,10 +85,12 @@ def _check_crowding(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:
-    """Report the queues that starve, that have jobs but no consumer, or whose jobs wait long for their limit."""
+    """Report the queues that starve, have stopped, have jobs but no consumer, or wait long for their limit."""
     for finding in check_jobs(snapshot):
         if finding.check == "starvation":
             yield Problem("starving", "danger", finding.message, build_url("queues"), finding.hint)
+        elif finding.check == "order":
+            yield Problem("stopped", "danger", finding.message, build_url("failures"), finding.hint)
     for queue in snapshot.queues.values():
         if not queue.consumers and (count := queue.counts.backlog + queue.counts.scheduled):
             yield Problem(

@@ -81,6 +81,10 @@ class Job:
     is_migrated: bool = False
     due_at: int = 0
     crashes: int = 0
+    #: Whether the job was ordered when it was last fetched.
+    was_ordered: bool = False
+    #: Whether its ordered sequence waits for it, because it has failed or its worker is missing.
+    stops_sequence: bool = False
     #: The limits that count the job as running.
     acquired: set[LimitId] = field(default_factory=set)
     #: For limits with costs: what the job has paid in advance, and what its start has paid.
@@ -232,6 +236,30 @@ class Model:
             return bool(job.position and other.position and other.position.precedes(job.position))
         return False
 
+    def stop_sequence(self, job: Job) -> None:
+        """Make the sequence of a job that has failed wait for it, if the queue stops at a failure."""
+        if job.was_ordered and self.options[job.queue].stop_at_failure:
+            for other in self.jobs.values():
+                if (other.queue, other.priority, other.tenant) == (
+                    job.queue,
+                    job.priority,
+                    job.tenant,
+                ):
+                    other.stops_sequence = other is job
+
+    def is_stopped(self, job: Job) -> bool:
+        """Return whether a queued job waits for a failed job of its sequence."""
+        if job.throttled_by or not (
+            self.is_ordered(job) and self.options[job.queue].stop_at_failure
+        ):
+            return False
+        return any(
+            other.stops_sequence
+            and (other.queue, other.tenant) == (job.queue, job.tenant)
+            and (other.priority == job.priority or self.is_grouped(job))
+            for other in self.jobs.values()
+        )
+
     # Limits
 
     def get_rule(self, limit: LimitId) -> LimitRule | None:
@@ -355,6 +383,7 @@ class Model:
             for jobs in by_tenant.values()
             for job in jobs
             if not any(self.is_behind(job, other) for other in jobs)
+            and not self.is_stopped(job)
             and all(map(self.has_capacity, self.get_fetch_limits(job)))
         ]
         highest = min((job.priority for job in runnable), default=0)
@@ -388,7 +417,7 @@ class Model:
 
     def reserve(self, job: Job, worker_id: str, fencing_token: int | None) -> None:
         """Record a fetch, and check its fencing token."""
-        job.state, job.is_new = State.RESERVED, False
+        job.state, job.is_new, job.was_ordered = State.RESERVED, False, self.is_ordered(job)
         for limit in self.get_fetch_limits(job):
             self.acquire(job, limit)
         if self.options[job.queue].tenant_header:  # Even without a rule, for fair share.

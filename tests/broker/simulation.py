@@ -401,6 +401,7 @@ class Simulation:
 
     def _fail(self, job: Job) -> None:
         job.state, self.unreported[job.name] = State.DEAD, 0
+        self.model.stop_sequence(job)
         self.usage.add_failure(job.queue, job.tenant)
 
     def requeue(self, worker: Worker, slot: int, reason: RequeueReason) -> None:
@@ -502,6 +503,8 @@ class Simulation:
             is_blamed = crashed and has_started and (len(started) == 1 or delivery.is_isolated)
             if delivery in detached:
                 self.model.free_key(job)
+                self.model.stop_sequence(job)
+                job.was_ordered = job.stops_sequence
             elif job.state is State.ACKED_EARLY or (
                 is_blamed and 0 < self.max_deliveries <= job.crashes
             ):

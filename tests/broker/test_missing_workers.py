@@ -139,3 +139,16 @@ def test_a_new_worker_declares_nobody_dead_for_a_whole_lease(fleet: Fleet, clock
         assert not fleet.heartbeat("new", stale_after=LEASE).stale_workers
         clock.advance(1)
     assert "away" in fleet.heartbeat("new", stale_after=LEASE).stale_workers
+
+
+@pytest.mark.parametrize("end", [Slot.ack, Slot.fetch])
+def test_a_sequence_that_stops_at_a_failure_goes_on_after_a_late_success(fleet, clock, end):
+    fleet.store.set_queue_options("jobs", QueueOptions(single_active=True, stop_at_failure=True))
+    register(fleet)
+    fleet.publish("a*3")
+    away = start(fleet)
+    clock.advance(LEASE)
+    recover(fleet)
+    assert fleet.fetch() == "."
+    register(fleet)
+    assert (end(away) or fleet.fetch()) == "a2"

@@ -109,7 +109,8 @@ def draw_options(random: Random) -> QueueOptions:
     return replace(
         options,
         share_by_time=bool(options.tenant_header) and random.random() < 0.3,
-        single_active=random.random() < 0.3,
+        single_active=(single_active := random.random() < 0.3),
+        stop_at_failure=(single_active or options.ordered) and random.random() < 0.4,
         queue_limit=random.choice(QUEUE_RULES) if random.random() < 0.2 else None,
     )
 
@@ -352,7 +353,13 @@ class RandomRun(Simulation):
             # The scripts may put a Celery retry at the front of its sequence.
             job.crashes, job.is_migrated = 0, job.is_retry
             self.unreported.pop(job.name, None)
-            self.model.publish(job)
+            if job.stops_sequence:
+                job.stops_sequence = False
+                self.model.throttle(
+                    job, LimitId("retry", queue, f"{job.priority}:{job.tenant or ''}")
+                )
+            else:
+                self.model.publish(job)
 
     def edit_queued(self, queue: str, plan: Planner) -> None:
         """Apply edits to all lists of a queue, either directly or with scans."""
@@ -504,6 +511,8 @@ class RandomRun(Simulation):
         del self.workers[1:]
         for _ in range(STEPS):
             self.wait(HOUR_MS)
+            while any(job.stops_sequence for job in self.model.jobs.values()):
+                self.retry_dead_letter()
             self.check()
             while self.fetch(self.workers[0], 0):
                 self.start(self.workers[0], 0)

@@ -29,7 +29,13 @@ tests:
       - { series: 'celery_strategies_slots_wanted{queue="mail"}', values: 9x60 }
       - { series: 'celery_strategies_longest_run_seconds{queue="mail"}', values: 18000x60 }
       - { series: 'celery_strategies_failed_not_run{queue="mail"}', values: 2x60 }
+      - { series: 'celery_strategies_stopped_sequences{queue="ledger"}', values: 3x60 }
     alert_rule_test:
+      - eval_time: 2m
+        alertname: CelerySequenceStopped
+        exp_alerts:
+          - exp_labels: { queue: ledger }
+            exp_annotations: { summary: 3 ordered sequences of ledger wait until a failed job is retried or deleted. }
       - { eval_time: 20m, alertname: CeleryTooFewSlots }
       - eval_time: 31m
         alertname: CeleryTooFewSlots

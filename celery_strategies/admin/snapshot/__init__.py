@@ -19,7 +19,7 @@ from celery_strategies.admin.snapshot.jobs import (
     get_queued_state,
 )
 from celery_strategies.admin.snapshot.limits import UNUSED_RATE_WINDOW_MS, Limit
-from celery_strategies.admin.snapshot.queues import Queue, TenantState
+from celery_strategies.admin.snapshot.queues import Queue, StoppedSequence, TenantState
 from celery_strategies.broker.models import INDEFINITELY
 from celery_strategies.broker.stats import Stats
 
@@ -37,6 +37,7 @@ __all__ = [
     "RunningJob",
     "Snapshot",
     "Stats",
+    "StoppedSequence",
     "Task",
     "TenantState",
     "Worker",

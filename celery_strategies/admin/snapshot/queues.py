@@ -13,9 +13,7 @@ from celery_strategies.admin.snapshot.jobs import (
     Worker,
 )
 from celery_strategies.admin.snapshot.limits import Limit
-from celery_strategies.broker.models import (
-    QueueOptions,
-)
+from celery_strategies.broker.models import LimitId, QueueOptions
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 
@@ -49,6 +47,23 @@ class TenantState:
         """Puts paused tenants first, then those with the most jobs, then those that have used the most."""
         used = self.usage.slot_seconds if self.usage else 0
         return not self.limit.paused_until_ms, -self.backlog, -self.running, -used, self.name or ""
+
+
+@dataclass(frozen=True)
+class StoppedSequence:
+    """An ordered sequence that waits for an operator, because of ``strategies_stop_at_failure``."""
+
+    queue: str
+    #: The tenant or group, if any.
+    tenant: str | None
+    priority: int
+    #: False while the worker of the sequence's first job is missing, so that the job's outcome is unknown.
+    has_failed: bool
+
+    @property
+    def limit_id(self) -> LimitId:
+        """The limit as which the snapshot shows the obstacle."""
+        return LimitId("retry", self.queue, f"{self.priority}:{self.tenant or ''}")
 
 
 @dataclass(frozen=True)
@@ -88,6 +103,7 @@ class Queue:
     #: In the last five minutes or so, or in the period that was passed to ``collect_snapshot``.
     usage: UsageByTenant = field(default_factory=UsageByTenant)
     usage_counters: UsageCounters = field(default_factory=UsageCounters)
+    stopped_sequences: list[StoppedSequence] = field(default_factory=list)
 
     @property
     def has_tenants(self) -> bool:

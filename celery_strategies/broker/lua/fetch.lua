@@ -56,6 +56,8 @@ end
 local function needs_settlement(reservation)
   if reservation.fencing_token or reservation.share_by_time or reservation.has_header_limits then
     return true
+  elseif reservation.detached then
+    return true
   elseif not reservation.limits then
     return false
   end

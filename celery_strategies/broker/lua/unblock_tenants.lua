@@ -23,7 +23,7 @@ local function review_main(tenant)
   local limit_id = ids.tenant_limit(queue, tenant)
   if tenant ~= ids.NO_TENANT and not limits.get_state(limit_id, options).has_capacity then
     wait_lists.add(limit_id, queue, priority, tenant, clock.precise_ms)
-  elseif not subqueues.is_behind_throttled_job(queue, priority, tenant, options) then
+  elseif not subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     wait_lists.unblock_tenant(queue, priority, tenant)
   end
 end

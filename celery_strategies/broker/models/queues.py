@@ -55,6 +55,8 @@ class QueueOptions:
     ordered: bool = False
     #: Whether the queue has a single active consumer, which runs one job at a time.
     single_active: bool = False
+    #: Whether an ordered sequence waits for an operator when one of its jobs has failed.
+    stop_at_failure: bool = False
     queue_limit: LimitRule | None = None
     tenant_limits: Mapping[str, LimitRule] = field(default_factory=dict)
     #: The rule for each tenant that is not in ``tenant_limits``.

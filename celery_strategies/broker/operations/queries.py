@@ -119,6 +119,8 @@ class QueueRecord(NamedTuple):
     weights: dict[str | None, float]
     #: Weights by tenant, set by an operator.
     weight_overrides: dict[str | None, float]
+    #: By tenant and priority, for each stopped sequence: whether its job has failed, rather than lost its worker.
+    stopped: dict[tuple[str | None, int], bool]
 
 
 def get_time_ms(store: Store) -> int:
@@ -293,7 +295,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
         for field, value in store.scan_items("HSCAN", store.keys.state(queue))
     }
     weights: dict[str | None, float] = {}
-    overrides = {}
+    overrides, stopped = {}, {}
     # If a tenant has several weights, that of its highest priority wins.
     for field in sorted(state):
         kind, _, suffix = field.partition(":")
@@ -302,6 +304,9 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
             weights.setdefault(SubqueueId.parse(tenant).tenant, float(state[field]))
         elif kind == "weight_override":
             overrides[SubqueueId.parse(suffix).tenant] = float(state[field])
+        elif kind == "stopped":
+            priority, _, tenant = suffix.partition(":")
+            stopped[tenant or None, int(priority)] = ":" not in state[field]  # Else a delivery tag.
     is_locked = abs(now_ms - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
     return QueueRecord(
         kombu_lists=get_kombu_lists(store, queue, priorities),
@@ -318,6 +323,7 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
         lock_owner=state.get("lock_owner") if is_locked else None,
         weights=weights,
         weight_overrides=overrides,
+        stopped=stopped,
     )
 
 

@@ -1,14 +1,17 @@
 -- Dead letters: failed jobs, kept with the reason in one stream for each queue.
 --
--- retention.lua says how many are kept.
+-- retention.lua says how many are kept. A letter that has stopped its ordered sequence is never dropped. Its field
+-- `stops` has the sequence's tenant.
 local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
+local ids = require('ids')
 local keys = require('keys')
 local messages = require('messages')
 local reservations = require('reservations')
 local retention = require('retention')
 local stats = require('stats')
+local subqueues = require_lazily('subqueues')
 local unique = require('unique')
 local workers = require('workers')
 
@@ -49,7 +52,8 @@ local function delete_if_abandoned(queue)
   end
 end
 
--- Delete a letter and all references to it. Returns its fields, or nil if the stream has no such entry.
+-- Delete a letter and all references to it. Returns its fields, or nil if the stream has no such entry. The second
+-- result says whether an ordered sequence has waited for the letter, and now goes on.
 function dead_letters.remove(queue, entry_id)
   local letter = dead_letters.get(queue, entry_id)
   if letter then
@@ -65,7 +69,7 @@ function dead_letters.remove(queue, entry_id)
     retention.record(queue, 0, delta)
   end
   delete_if_abandoned(queue)
-  return letter
+  return letter, letter and letter.stops and subqueues.resume_sequence(queue, letter.priority, letter.stops, entry_id)
 end
 
 -- Remove a letter, and count it as dropped.
@@ -96,7 +100,7 @@ end
 -- Subject a letter to the retention limits if its job has run. The caller must check that the failure is recorded, or
 -- never will be.
 function dead_letters.make_evictable(queue, entry_id, letter)
-  if letter.started ~= '1' then
+  if letter.started ~= '1' or letter.stops then
     return
   end
   -- The fraction orders the letters of one millisecond.
@@ -144,6 +148,9 @@ function dead_letters.add(reservation, message, failure)
     started = failure.started and '1' or '0',
     error = failure.error or '',
     traceback = failure.traceback or '',
+    stops = reservation.ordered and subqueues.stops_at_failure(reservation) and ids.parse_subqueue(
+      reservation.subqueue
+    ) or nil,
   }
   local fields = {}
   for name, value in pairs(letter) do
@@ -153,6 +160,9 @@ function dead_letters.add(reservation, message, failure)
   unique.finish(reservation)
   local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
   retention.record(queue, 0, get_size(letter))
+  if letter.stops then
+    subqueues.stop_sequence(reservation, entry_id)
+  end
   if failure.cause == models.FailureCause.REPORTED then
     dead_letters.make_evictable(queue, entry_id, letter)
   else

@@ -55,6 +55,7 @@ function declarations.declare(queue, encoded, worker_id, started_at_ms)
   local key, options = keys.declarations(queue), cjson.decode(encoded)
   if next(options) then
     local strictness = (options.single_active and 2 or 0) + (options.ordered and 1 or 0)
+    strictness = strictness + (options.stop_at_failure and 0.5 or 0)
     call('ZADD', key, strictness * STRICTNESS_SCALE + started_at_ms, worker_id)
   end
   local winner = call('ZREVRANGE', key, 0, 0)[1] or worker_id

@@ -118,7 +118,7 @@ local function serve_tenant(turn, options, tag)
   if exhausted then
     -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
     block(queue, priority, unblocked or subqueue, exhausted)
-  elseif not throttled_by and subqueues.is_behind_throttled_job(queue, priority, tenant, options) then
+  elseif not throttled_by and subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else
     -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
@@ -191,7 +191,7 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
     local reads_list = not message and has_new and not options.tenant_header
-    if reads_list and not subqueues.is_behind_throttled_job(queue, priority, ids.NO_TENANT, options) then
+    if reads_list and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) then
       message, reservation = commands.call_list('RPOP', list), {}
     end
     if message then

@@ -59,15 +59,30 @@ function settlement.release(reservation, started)
   reservations.delete_message(reservation.tag)
   call('HDEL', keys.worker(worker_id), slot)
   release_holds(reservation, started)
+  if reservation.detached and reservation.ordered then
+    local tenant = ids.parse_subqueue(reservation.subqueue)
+    subqueues.resume_sequence(reservation.queue, reservation.priority, tenant, reservation.tag)
+  end
 end
 
 -- Release everything that a started job holds, including its unique key, but keep the reservation and the message. The
--- job then holds up no other, and its slot can still record the outcome. The caller must call limits.finish().
+-- job then holds up no other, and its slot can still record the outcome. Only a sequence that stops at a failure waits
+-- for that outcome. The caller must call limits.finish().
 function settlement.detach(reservation)
   require('unique').finish(reservation)
   release_holds(reservation, true)
-  local tag, queue, priority, subqueue = reservation.tag, reservation.queue, reservation.priority, reservation.subqueue
-  reservations.save({ tag = tag, queue = queue, priority = priority, subqueue = subqueue, detached = true })
+  local is_awaited = subqueues.stops_at_failure(reservation) or nil
+  if is_awaited then
+    subqueues.stop_sequence(reservation, reservation.tag)
+  end
+  reservations.save({
+    tag = reservation.tag,
+    queue = reservation.queue,
+    priority = reservation.priority,
+    subqueue = reservation.subqueue,
+    ordered = is_awaited,
+    detached = true,
+  })
 end
 
 -- Add a reserved message to its tenant's throttled subqueue for a limit: at the front if it came from there. The caller

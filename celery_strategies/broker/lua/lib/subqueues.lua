@@ -20,24 +20,71 @@ local function throttled_field(priority, tenant)
   return 'throttled:' .. priority .. ':' .. tenant
 end
 
--- Return whether a tenant has throttled jobs in any of the `priorities`, a string of digits.
-function subqueues.has_throttled(queue, priorities, tenant)
+-- Return the field of the queue's state hash that is set while an ordered sequence is stopped. See stop_sequence().
+local function stopped_field(priority, tenant)
+  return 'stopped:' .. priority .. ':' .. tenant
+end
+
+-- Return whether the queue's state hash has a tenant's field for any of the `priorities`, a string of digits.
+local function has_field(queue, build_field, priorities, tenant)
   local fields = {}
   for priority in priorities:gmatch('%d') do
-    fields[#fields + 1] = throttled_field(priority, tenant)
+    fields[#fields + 1] = build_field(priority, tenant)
   end
-  for _, count in ipairs(call('HMGET', keys.state(queue), unpack(fields))) do
-    if count then
+  for _, value in ipairs(call('HMGET', keys.state(queue), unpack(fields))) do
+    if value then
       return true
     end
   end
   return false
 end
 
--- Return whether a tenant's jobs must keep their order, and an earlier one waits for a limit or for its retry.
-function subqueues.is_behind_throttled_job(queue, priority, tenant, options)
+-- Return whether a tenant has throttled jobs in any of the `priorities`, a string of digits.
+function subqueues.has_throttled(queue, priorities, tenant)
+  return has_field(queue, throttled_field, priorities, tenant)
+end
+
+-- Return whether a tenant's jobs must keep their order, and an earlier one waits for a limit, for its retry, or after
+-- its failure for an operator.
+function subqueues.is_sequence_blocked(queue, priority, tenant, options)
+  if not queues.keeps_order(options, tenant) then
+    return false
+  end
   local priorities = queues.is_group(options, tenant) and constants.PRIORITY_DIGITS or priority
-  return queues.keeps_order(options, tenant) and subqueues.has_throttled(queue, priorities, tenant)
+  return subqueues.has_throttled(queue, priorities, tenant)
+    or options.stop_at_failure and has_field(queue, stopped_field, priorities, tenant)
+end
+
+-- Unblock a tenant in every priority where it is blocked, since its jobs may have waited to keep their order.
+local function unblock_sequences(queue, tenant)
+  for priority = 0, constants.LAST_PRIORITY do
+    if fair_share.get_score(queue, priority, tenant) == fair_share.BLOCKED then
+      wait_lists.unblock_tenant(queue, priority, tenant)
+    end
+  end
+end
+
+-- Return whether a reserved job is the first of an ordered sequence that stops if the job fails.
+function subqueues.stops_at_failure(reservation)
+  return reservation.ordered and (queues.get_options(reservation.queue) or {}).stop_at_failure
+end
+
+-- Stop the ordered sequence of a reserved job. `cause` is the entry id of the job's dead letter, or while its worker is
+-- missing its delivery tag.
+function subqueues.stop_sequence(reservation, cause)
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  call('HSET', keys.state(reservation.queue), stopped_field(reservation.priority, tenant), cause)
+end
+
+-- Let an ordered sequence go on if it was stopped with this `cause`, and return whether it was.
+function subqueues.resume_sequence(queue, priority, tenant, cause)
+  if call('HGET', keys.state(queue), stopped_field(priority, tenant)) ~= cause then
+    return false
+  end
+  call('HDEL', keys.state(queue), stopped_field(priority, tenant))
+  unblock_sequences(queue, tenant)
+  queues.wake_workers(queue)
+  return true
 end
 
 -- Return the keys of a subqueue's lists, in fetch order.
@@ -135,11 +182,7 @@ function subqueues.remove_throttled(queue, priority, subqueue)
   local was_listed = call('ZREM', keys.subqueues(queue, priority), subqueue) == 1
   if was_listed and call('HINCRBY', keys.state(queue), field, -1) <= 0 then
     call('HDEL', keys.state(queue), field)
-    for other_priority = 0, constants.LAST_PRIORITY do
-      if fair_share.get_score(queue, other_priority, tenant) == fair_share.BLOCKED then
-        wait_lists.unblock_tenant(queue, other_priority, tenant)
-      end
-    end
+    unblock_sequences(queue, tenant)
   end
 end
 

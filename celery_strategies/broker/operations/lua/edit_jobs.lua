@@ -27,13 +27,14 @@ local function remove_from_list(key, message)
 end
 
 -- Remove a job from where it is stored, and return whether it was there. The caller must delete an emptied subqueue.
+-- For a failed job that has stopped its ordered sequence, the second result is the sequence's tenant.
 local function remove(source, priority, subqueue, member)
   if source == 'failed' then
-    local letter = dead_letters.remove(queue, member)
+    local letter, has_stopped = dead_letters.remove(queue, member)
     if letter then
       dead_letters.reset_crashes(letter.message)
     end
-    return letter ~= nil
+    return letter ~= nil, has_stopped and letter.stops
   elseif source == 'scheduled' then
     return call('ZREM', keys.scheduled(queue), member) == 1
   elseif source == 'kombu' then
@@ -69,12 +70,17 @@ local removed = 0
 for i = 3, #ARGV, ARGUMENTS_PER_JOB do
   local source, priority, subqueue, member, replacement, destination, destination_priority =
     unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
-  if remove(source, priority, subqueue, member) then
+  local is_removed, stopped_tenant = remove(source, priority, subqueue, member)
+  if is_removed then
     removed = removed + 1
     if replacement == '' then
       unique.release(source ~= 'failed' and unique.get_marker(member) or nil)
     elseif destination == '' then
       run_now(priority, subqueue, replacement)
+    elseif stopped_tenant then
+      -- As a retry that is due, the job blocks its sequence in all priorities until it is fetched.
+      local limit_id = ids.retry_limit(queue, destination_priority, stopped_tenant)
+      subqueues.push(queue, destination_priority, ids.throttled_subqueue(stopped_tenant, limit_id), replacement, {})
     else
       subqueues.push_to_kombu(destination, destination_priority, replacement)
       queues.enable_subqueues(destination) -- Commands list the queues that have options.

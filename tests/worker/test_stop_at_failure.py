@@ -1,0 +1,140 @@
+"""With ``strategies_stop_at_failure``, an ordered sequence waits until an operator has dealt with its failed job."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from celery_strategies import ImproperlyConfigured
+from celery_strategies.admin import collect_snapshot, connect
+from celery_strategies.admin.doctor import check_jobs
+from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.consumer.queues import validate_queue_names
+from celery_strategies.settings import Settings
+from tests.support.waiting import sleep
+
+ORDERS = {
+    "single active consumer": {"strategies_single_active_consumer": ["jobs"]},
+    "tenants": {"strategies_single_active_consumer": ["jobs"], "strategies_fair_share": True},
+    "groups": {"strategies_group_mode": "fifo"},
+}
+FAILED = "--queue jobs --state failed --force"
+
+
+class Ledger:
+    """A task whose entries fail while they are listed in ``broken``."""
+
+    def __init__(self, app):
+        self.started, self.broken = [], {"a2"}
+
+        @app.task(name="book", shared=False)
+        def book(entry, seconds):
+            self.started.append(entry)
+            sleep(seconds)
+            if entry in self.broken:
+                raise ValueError(entry)
+
+        self._task = book
+
+    def book(self, entries, seconds=0, **options):
+        """Publish entries. The first letter of each is its tenant and its group."""
+        for entry in entries.split():
+            headers = {"fair_key": entry[0], "group_key": entry[0]}
+            self._task.apply_async([entry, seconds], task_id=entry, headers=headers, **options)
+
+    def run(self, worker):
+        """Return the entries that have started since the last call."""
+        worker.drain()
+        started, self.started = self.started, []
+        return " ".join(started)
+
+
+@pytest.fixture
+def ledger(app, request):
+    order = ORDERS[getattr(request, "param", "groups")]
+    app.conf.update(order, strategies_stop_at_failure=["jobs"], strategies_lost_job_grace=20)
+    return Ledger(app)
+
+
+every_order = pytest.mark.parametrize("ledger", ORDERS, indirect=True)
+
+
+@every_order
+def test_the_sequence_waits_and_the_retry_goes_first(redis, ledger, make_worker, command):
+    worker = make_worker()
+    ledger.book("a1 a2 a3")
+    assert ledger.run(worker) == "a1 a2"
+    ledger.book("a4")
+    command("jobs retry --force")
+    assert ledger.run(worker) == "a2"
+    ledger.broken.clear()
+    command("jobs retry --force")
+    assert ledger.run(worker) == "a2 a3 a4"
+    assert not [name for name in redis.client.hkeys("strategies:{jobs}:state") if "stop" in name]
+
+
+@every_order
+def test_the_sequence_goes_on_without_its_failed_job(ledger, make_worker, command):
+    worker = make_worker()
+    ledger.book("a2 a3")
+    assert ledger.run(worker) == "a2"
+    command(f"jobs delete {FAILED}")
+    assert ledger.run(worker) == "a3"
+
+
+def test_a_group_stops_in_all_priorities_and_stops_no_other(ledger, make_worker, command):
+    worker = make_worker()
+    ledger.book("a2", priority=9)
+    assert ledger.run(worker) == "a2"
+    ledger.book("a3 b1")
+    assert ledger.run(worker) == "b1"
+    ledger.broken.clear()
+    command("jobs retry --force")
+    assert ledger.run(worker) == "a2 a3"
+
+
+def test_the_retention_does_not_drop_the_failed_job(ledger, make_worker, command):
+    command("retention --jobs 0 --force")
+    worker = make_worker()
+    ledger.book("a2 a3")
+    assert ledger.run(worker) == "a2"
+    ledger.broken.clear()
+    command("jobs retry --force")
+    assert ledger.run(worker) == "a2 a3"
+
+
+@every_order
+def test_a_stopped_sequence_is_visible(app, ledger, make_worker, command):
+    ledger.book("a2 a3")
+    ledger.run(make_worker())
+    assert "1 sequence stopped" in command("status")
+    assert "an earlier one has failed: retry or delete it" in command("explain a3")
+    status = json.loads(command("status --json"))["queues"]["jobs"]
+    assert (status["throttled"], status["ready"], status["stopped_sequences"]) == (1, 0, 1)
+    with connect(app) as store:
+        [finding] = [each for each in check_jobs(collect_snapshot(app, store)) if each.is_error]
+    assert finding.message.startswith("jobs has stopped at a failed job")
+    metrics = {each.name: each.samples for each in MetricsCollector(app, 100).collect()}
+    assert [each.value for each in metrics["celery_strategies_stopped_sequences"]] == [1]
+    assert [each.value for each in metrics["celery_strategies_failed_not_run"]] == [0]
+
+
+def test_the_sequence_waits_for_the_job_of_a_dead_worker(ledger, clock, make_worker, command):
+    dead, survivor = make_worker(), make_worker()
+    ledger.book("a1", seconds=60)
+    ledger.book("a3")
+    assert ledger.run(dead) == "a1"
+    dead.die()
+    survivor.run_for(clock, 15)
+    assert "on a worker that is missing" in command("explain a3")
+    survivor.run_for(clock, 20)
+    assert ledger.run(survivor) == ""
+    command(f"jobs delete {FAILED}")
+    assert ledger.run(survivor) == "a3"
+
+
+def test_a_queue_without_an_order_is_refused(app):
+    settings = Settings(stop_at_failure=("jobs",))
+    with pytest.raises(ImproperlyConfigured, match="queue 'jobs' keeps no order"):
+        validate_queue_names(app.amqp.queues.values(), settings, app.connection_for_read())
