@@ -38,6 +38,8 @@ jobs:
         environment: ${{ fromJSON(needs.list.outputs.environments) }}
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # The upgrade test runs an earlier commit.
       - uses: astral-sh/setup-uv@v7
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo .ci/install-packages

@@ -14,6 +14,7 @@ from redis.exceptions import AuthenticationError, ClusterCrossSlotError, MovedEr
 
 from celery_strategies.broker import upstream
 from celery_strategies.broker.connection import ConnectFailed, RedisConnection
+from celery_strategies.broker.constants import LAYOUT_ERROR, LAYOUT_VERSION
 from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
@@ -44,10 +45,11 @@ def _has_seed_urls(connection: Connection) -> bool:
 
 
 def validate_server(store: Store) -> None:
-    """Check that one script can reach all keys.
+    """Check that one script can reach all keys, and that this release knows their layout.
 
     Raises:
-        ImproperlyConfigured: The URL's scheme does not match the kind of server, or an option of a cluster is invalid.
+        ImproperlyConfigured: The URL's scheme does not match the kind of server, an option of a cluster is invalid, or
+            a newer release has changed the layout.
         ConnectionLost: Redis is unreachable.
     """
     try:
@@ -63,6 +65,15 @@ def validate_server(store: Store) -> None:
         raise ImproperlyConfigured(
             "the server is a cluster, so broker_url must start with redis-cluster:// or, for TLS, rediss-cluster://"
         )
+    validate_layout(store)
+
+
+def validate_layout(store: Store) -> None:
+    """Raise ImproperlyConfigured if Redis has a version of the data layout that this release does not know."""
+    [stored] = store.connection.pipeline(("GET", store.keys.layout))
+    # An error, such as a missing permission, also fails later calls, which explain it.
+    if isinstance(stored, bytes) and not (stored.isdigit() and int(stored) <= LAYOUT_VERSION):
+        raise ImproperlyConfigured(LAYOUT_ERROR % (stored.decode(errors="replace"), LAYOUT_VERSION))
 
 
 def get_kombu_names(connection: Connection) -> KombuNames:

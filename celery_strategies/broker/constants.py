@@ -50,6 +50,16 @@ FINGERPRINT_BYTES = 1000
 #: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time.
 MIN_WEIGHT, MAX_WEIGHT = 1e-6, 1e6
 
+# The data layout
+
+#: Raise this when older releases would misread what the scripts store, and describe it in ``docs/how-to/upgrade.md``.
+LAYOUT_VERSION = 2
+#: Takes the stored version, and ``LAYOUT_VERSION``.
+LAYOUT_ERROR = (
+    "Redis has version %s of the data layout, but this release of celery-strategies knows only the versions up to %s: "
+    "upgrade the package"
+)
+
 # Fair share
 
 #: Virtual times are integers, which Redis parses much faster than fractions. One job (or, when sharing by time, one

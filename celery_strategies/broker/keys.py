@@ -22,7 +22,9 @@ TEMPLATES = {
     "problems": "problems",
     "clock": "clock",
     "revision": "revision",
-    "pruned": "pruned",
+    "layout": "layout",
+    "pruned": "running_pruned",
+    "pruned_v1": "pruned",
     "overrides": "overrides",
     "retention": "retention",
     "evictable_bytes": "evictable_bytes",
@@ -103,6 +105,7 @@ class Keys:
         self.queues = self._build("queues")
         self.workers = self._build("workers")
         self.running = self._build("running")
+        self.layout = self._build("layout")
         self.revoked = self._build("revoked")
         self.subscriptions = self._build("subscriptions")
         self.overrides = self._build("overrides")

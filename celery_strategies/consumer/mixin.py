@@ -19,7 +19,7 @@ from kombu import Connection, Consumer
 from kombu.exceptions import OperationalError
 from kombu.mixins import ConsumerMixin
 
-from celery_strategies.broker.connect import validate_broker
+from celery_strategies.broker.connect import validate_broker, validate_layout
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.declarations import allow_declarations_when_full
 from celery_strategies.broker.models import (
@@ -315,6 +315,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                     rule = "is not a list in Redis: consume it with kombu.mixins.ConsumerMixin"
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
             validate_queue_names(queues, context.settings, connection)
+            validate_layout(context.store)
             validate_placement(queues, context.settings, connection)
             if not context.queues:  # After a reconnect, an error of the strategy is only logged.
                 validate_strategy(queues, context.settings)

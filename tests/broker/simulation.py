@@ -401,6 +401,7 @@ class Simulation:
 
     def _fail(self, job: Job) -> None:
         job.state, self.unreported[job.name] = State.DEAD, 0
+        self.model.free_key(job)
         self.model.stop_sequence(job)
         self.usage.add_failure(job.queue, job.tenant)
 

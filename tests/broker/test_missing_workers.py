@@ -131,14 +131,14 @@ def test_many_jobs_are_detached_and_requeued_in_batches(fleet: Fleet, clock: Clo
     assert recover(fleet) == (0, 150)
 
 
-def test_a_new_worker_declares_nobody_dead_for_a_whole_lease(fleet: Fleet, clock: Clock):
+def test_a_new_worker_gives_each_other_one_the_length_of_its_lease(fleet: Fleet, clock: Clock):
     """It may be the first to reach a server that was down."""
     register(fleet)
     clock.advance(LEASE)
     for _ in range(LEASE):
-        assert not fleet.heartbeat("new", stale_after=LEASE).stale_workers
+        assert not fleet.heartbeat("new", stale_after=3600).stale_workers
         clock.advance(1)
-    assert "away" in fleet.heartbeat("new", stale_after=LEASE).stale_workers
+    assert "away" in fleet.heartbeat("new", stale_after=3600).stale_workers
 
 
 @pytest.mark.parametrize("end", [Slot.ack, Slot.fetch])

@@ -166,7 +166,7 @@ def test_an_outage_between_two_rare_heartbeats_ends_no_lease(fleet: Fleet):
         fleet.client.zadd("strategies:workers", {"frequent": get_time_ms(fleet.store) - age_ms})
 
     find_stale()
-    fleet.client.hdel(KEYS.worker("rare"), "grace_until")  # It has been running for long.
+    fleet.client.hdel(KEYS.worker("rare"), "joined_at")  # It has been running for long.
     fleet.heartbeat("frequent", stale_after=2)
     expire_lease(5000)
     assert find_stale() == []
@@ -185,6 +185,7 @@ def test_a_worker_with_rare_heartbeats_gets_time_for_one_after_a_step_of_the_clo
         return stale
 
     fleet.heartbeat("rare", stale_after=40, heartbeat_interval=10)
+    fleet.heartbeat("observer", stale_after=5)
     clock.advance(600)
     assert "rare" not in find_stale(14), "the observer's lease, and one interval"
     assert "rare" in find_stale(2)

@@ -52,7 +52,7 @@ def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, 
 def test_a_started_acked_job_of_a_dead_worker_fails_as_a_dead_letter(
     redis, app, start, log, pool, signum
 ):
-    worker = start(pool=pool, strategies_stale_after=3)
+    worker = start(pool=pool, strategies_stale_after=3, strategies_lost_job_grace=1)
     result = app.send_task("hang", link_error=app.signature("errback"))
     log.wait(1)
     if signum:
@@ -200,7 +200,7 @@ def test_a_suspended_worker_loses_its_lease_and_names_its_jobs_when_resumed(app,
     os.killpg(frozen.process.pid, signal.SIGSTOP)  # The sidecar is in another process group.
     assert log.wait(2) == ["a", "a"]
     os.killpg(frozen.process.pid, signal.SIGCONT)
-    frozen.wait_for_line(f"may run twice, or be reported as lost: late[{job.id}]")
+    frozen.wait_for_line(f"strategies_lost_job_grace has passed: late[{job.id}]")
 
 
 def test_a_lock_passes_on_when_its_holders_only_slot_is_suspended(app, start, send, log, redis):

@@ -84,7 +84,7 @@ def test_hundreds_of_dead_workers_are_recovered_a_hundred_at_a_time(clock, fleet
     """The clock is stopped. If a batch took over a second, the survivor would grant the others a new grace period."""
     fleet.heartbeat("survivor")
     for number in range(250):
-        fleet.heartbeat(f"dead {number}")
+        fleet.heartbeat(f"dead {number}", stale_after=1)
     fleet.client.zadd("strategies:workers", {f"dead {number}": 0 for number in range(250)})
     clock.advance(1)  # The grace period of a new worker.
     counts = []

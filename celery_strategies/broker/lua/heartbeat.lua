@@ -5,10 +5,12 @@
 --   (JSON; WorkerInfo in `models`), task names (optional JSON array), and optionally the options (JSON) of each queue
 -- Returns: a JSON object with the fields of HeartbeatReply in `models`. Or, if the call has done nothing and must be
 --   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
+-- Errors: LAYOUT if the data layout has an unknown version
 -- Safe to repeat: the call only overwrites state.
 local clock = require('clock')
 local commands = require('commands')
 local keys = require('keys')
+local layout = require('layout')
 local workers = require('workers')
 
 local call = commands.call
@@ -21,10 +23,16 @@ local worker_key, now = keys.worker(worker_id), clock.now_ms
 local PROBLEM_WINDOW_MS = 10000
 local MAX_STALE_WORKERS = 100
 
-local FIELDS = { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at' }
-local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at =
+local FIELDS =
+  { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at', 'joined_at' }
+local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at, joined_at =
   unpack(call('HMGET', worker_key, unpack(FIELDS)))
-local last_time, revision = unpack(redis.call('MGET', keys.clock, keys.revision))
+local last_time, revision, version = unpack(redis.call('MGET', keys.clock, keys.revision, keys.layout))
+local refusal = layout.refuse_unknown(version)
+if refusal then
+  call('HDEL', worker_key, 'registered') -- This stops the worker's fetches.
+  return refusal
+end
 local registration = registered and commands.decode(encoded, worker_key)
 local silence_ms = tonumber(last_heartbeat) and now - last_heartbeat
 local missed_heartbeat = not workers.is_recent(last_heartbeat, last_interval_ms)
@@ -53,13 +61,16 @@ local function clamp_leases()
 end
 
 -- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat
--- may have delayed theirs, so they get a grace period as long as the delay, up to one lease. A new worker waits for a
--- whole lease, because it may be the first to reach a server that was down.
+-- may have delayed theirs, so they get a grace period as long as the delay, up to one lease.
 local function renew_lease(interval_ms)
   local lease_ms = registration.stale_after_ms
   grace_until = (silence_ms or 0) >= 0 and tonumber(grace_until) or 0
-  if missed_heartbeat and (silence_ms or 0) >= 0 then
-    grace_until = math.max(grace_until, now + math.min(silence_ms or lease_ms, lease_ms))
+  if missed_heartbeat and (silence_ms or 0) > 0 then
+    grace_until = math.max(grace_until, now + math.min(silence_ms, lease_ms))
+  end
+  if not silence_ms or now < (tonumber(joined_at) or 0) then
+    joined_at = now
+    call('HSET', worker_key, 'joined_at', now)
   end
   local visibility_seconds = math.ceil((lease_ms + constants.HEARTBEATS_PER_REFRESH * interval_ms) / 1000)
   local times = { 'heartbeat_at', now, 'interval_ms', interval_ms, 'lease_ms', lease_ms, 'grace_until', grace_until }
@@ -83,14 +94,17 @@ end
 
 -- Return the names, by id, of up to MAX_STALE_WORKERS workers whose lease has expired. A worker with a long interval
 -- does not notice an outage between two of its heartbeats. So it ignores the leases that have ended in that time, whose
--- workers may be about to reconnect.
+-- workers may be about to reconnect. And a new worker may be the first to reach a server that was down, so it gives
+-- each of the others the length of that one's lease.
 local function find_stale_workers(interval_ms)
   local stale, latest = {}, now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
   for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
     -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
     local its_interval_ms = tonumber(call('HGET', keys.worker(id), 'interval_ms')) or 0
-    if now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
-      stale[id] = workers.get_info(id).name or id
+    local info = workers.get_info(id)
+    local has_had_time = now >= (tonumber(joined_at) or 0) + 1000 * (info.stale_after or 0)
+    if has_had_time and now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
+      stale[id] = info.name or id
     end
   end
   return stale
@@ -100,6 +114,7 @@ if not encoded_info and not is_registration_current() then
   return call('HEXISTS', worker_key, 'tasks') == 1 and 'describe' or 'describe tasks'
 end
 call('SET', keys.clock, now, 'PX', clock.DAY_MS)
+layout.upgrade(version)
 if (tonumber(last_time) or now) > now then
   clamp_leases()
 end

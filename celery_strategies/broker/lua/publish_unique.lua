@@ -1,11 +1,13 @@
 -- Publish a unique or debounced job, unless another job holds its key. See lib/unique.lua.
 -- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message without its marker
 -- Returns: {the id of the job that stands for this call, that job's token if it runs and awaits its result, else ''}
+-- Errors: LAYOUT if the data layout has an unknown version
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
 --   after its job has freed the key publishes the job again.
 local clock = require('clock')
 local commands = require('commands')
 local keys = require('keys')
+local layout = require('layout')
 local queues = require('queues')
 local scans = require('scans')
 local scheduled = require('scheduled')
@@ -13,6 +15,11 @@ local stats = require('stats')
 local unique = require('unique')
 
 local call = commands.call
+
+local refusal = layout.refuse_unknown(redis.call('MGET', keys.layout)[1])
+if refusal then
+  return refusal
+end
 
 local request, message = cjson.decode(ARGV[2]), ARGV[3]
 local key, queue, hash = request.key, request.queue, keys.unique(request.key)
