@@ -355,7 +355,7 @@ def test_a_worker_drains_a_former_partition_and_doctor_says_when_it_can_stop(
     register(old, "worker")
     old.fetch("worker", 0, [QueueSpec("jobs")])
     old.dead_letter(old.fetch("worker", 1, [QueueSpec("jobs")]).tag, "a reason")
-    old.connection.execute("ZADD", old.keys.workers, 0, "worker")
+    old.heartbeat("worker", WorkerInfo("worker", queues=("jobs",), slots=2, stale_after=0))
     send("scheduled", countdown=3600)
     tasks["limited"].delay("limited")
     tasks["flaky_unique"].delay("retried")

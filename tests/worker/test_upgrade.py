@@ -27,6 +27,7 @@ REFUSAL = f"Redis has version {LAYOUT_VERSION + 1} of the data layout"
 
 @pytest.fixture
 def newer_layout(redis, fleet):
+    fleet.heartbeat("worker", slots=1)
     assert redis.client.incr(KEYS.layout) == LAYOUT_VERSION + 1
 
 

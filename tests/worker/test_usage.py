@@ -148,7 +148,8 @@ def test_a_dead_workers_usage_stays_and_its_lost_job_fails_for_its_tenant(
     while not other.busy_slots:
         other.run_for(clock, 1)
     other.finish()
-    other.drain()
+    clock.advance(300)  # The grace period of the job without acks_late.
+    other.run_for(clock, 11)
     counters = read().usage_counters.tenants
     assert get_figures(counters["early"]) == (5, 1, 1, 0)
     assert get_figures(counters["late"]) == (5, 2, 0, 0)

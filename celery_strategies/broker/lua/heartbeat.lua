@@ -95,14 +95,15 @@ end
 -- Return the names, by id, of up to MAX_STALE_WORKERS workers whose lease has expired. A worker with a long interval
 -- does not notice an outage between two of its heartbeats. So it ignores the leases that have ended in that time, whose
 -- workers may be about to reconnect. And a new worker may be the first to reach a server that was down, so it gives
--- each of the others the length of that one's lease.
+-- each of the others one lease: its own, or the other's if that is shorter.
 local function find_stale_workers(interval_ms)
   local stale, latest = {}, now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
   for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
     -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
     local its_interval_ms = tonumber(call('HGET', keys.worker(id), 'interval_ms')) or 0
     local info = workers.get_info(id)
-    local has_had_time = now >= (tonumber(joined_at) or 0) + 1000 * (info.stale_after or 0)
+    local lease_ms = math.min(1000 * (info.stale_after or 0), registration.stale_after_ms)
+    local has_had_time = now >= (tonumber(joined_at) or 0) + lease_ms
     if has_had_time and now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
       stale[id] = info.name or id
     end
@@ -114,7 +115,6 @@ if not encoded_info and not is_registration_current() then
   return call('HEXISTS', worker_key, 'tasks') == 1 and 'describe' or 'describe tasks'
 end
 call('SET', keys.clock, now, 'PX', clock.DAY_MS)
-layout.upgrade(version)
 if (tonumber(last_time) or now) > now then
   clamp_leases()
 end

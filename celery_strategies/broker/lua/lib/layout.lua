@@ -13,12 +13,12 @@ function layout.refuse_unknown(stored)
 end
 
 -- Store this code's version in place of an older one.
-function layout.upgrade(stored)
-  if tonumber(stored) == constants.LAYOUT_VERSION then
+function layout.upgrade(worker_id)
+  if tonumber(call('GET', keys.layout)) == constants.LAYOUT_VERSION then
     return
   end
   call('SET', keys.layout, constants.LAYOUT_VERSION)
-  if call('EXISTS', keys.workers) == 1 then
+  if call('ZCARD', keys.workers) > (call('ZSCORE', keys.workers, worker_id) and 1 or 0) then
     -- Workers of version 1 would take the running jobs of newer ones for leftovers, and remove them from their limits.
     -- They skip that check while this key exists.
     call('SET', keys.pruned_v1, 1, 'PX', 7 * clock.DAY_MS)

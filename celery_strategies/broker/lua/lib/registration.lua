@@ -96,6 +96,9 @@ function registration.register(worker_id, request)
   local info = cjson.decode(request.encoded_info)
   call('HSET', keys.worker(worker_id), 'info', request.encoded_info)
   call('SADD', keys.worker_ids(info.name), worker_id)
+  if info.slots > 0 then -- The probe of `doctor` has none, and must change nothing.
+    require('layout').upgrade(worker_id)
+  end
   if request.clock_stepped then
     expire_deadlines(worker_id, info.queues)
   end
