@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
 from celery import Celery, Task, states
+from celery.backends.rpc import RPCBackend
 from celery.result import AsyncResult
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
@@ -214,6 +215,7 @@ class _Publisher:
         if self._arguments is None or (has_hidden_expiry and not self._is_debounced):
             return send_task(**options)
         if not self._task.ignore_result:
+            self._validate_backend()
             options["ignore_result"] = False  # Other callers may come to wait for this job.
         if self._is_debounced:
             self._validate_debounced_call()
@@ -249,6 +251,14 @@ class _Publisher:
                 f"cannot compute the key of task {self._task.name}: {reason}. "
                 "Pass key=, a function that returns a JSON-serializable value"
             ) from error
+
+    def _validate_backend(self) -> None:
+        """Raise UniqueKeyError if a caller who gets another's job would wait for its result for ever."""
+        if self._kind == "call" and isinstance(self._task.backend, RPCBackend):
+            raise UniqueKeyError(
+                f"the rpc:// backend sends the result of task {self._task.name} only to the first caller: "
+                "give the task ignore_result=True, or use another backend"
+            )
 
     def _validate_debounced_call(self) -> None:
         """Raise UniqueKeyError for what a later call could not replace."""

@@ -109,6 +109,12 @@ MUTATIONS = {
     "position-is-never-deleted": Mutation(
         "broker/lua/lib/subqueues.lua", "wait_lists.forget_position(queue, priority, subqueue)"
     ),
+    "missing-worker-keeps-its-limits": Mutation(
+        "broker/lua/lib/settlement.lua", "release_holds(reservation, true)"
+    ),
+    "failure-stops-no-sequence": Mutation(
+        "broker/lua/lib/dead_letters.lua", "subqueues.stop_sequence(reservation, entry_id)"
+    ),
     "slot-skips-early-ack": Mutation(
         "execution/delivery.py",
         "if not request.task.acks_late and not self.ack_early():",

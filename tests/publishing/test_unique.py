@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import pytest
 from celery import chain, chord, group
+from celery.backends.rpc import RPCBackend
 from kombu import Exchange, Queue
 
 from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, publish, unique
@@ -346,6 +347,14 @@ def test_a_rollback_hands_over_the_last_arguments(declare, jobs, redis):
 def test_a_wrong_value_fails_at_definition(define, message):
     with pytest.raises(ImproperlyConfigured, match=message):
         define()
+
+
+def test_a_result_that_only_one_caller_could_receive_is_refused(app, declare, redis):
+    backend = RPCBackend(app)
+    with pytest.raises(UniqueKeyError, match="only to the first caller"):
+        declare(unique(), backend=backend, ignore_result=False).delay(1)
+    sync = declare(unique(), "ignored", backend=backend, ignore_result=True)
+    assert sync.delay(1).id == sync.delay(1).id
 
 
 def test_a_call_that_cannot_be_compared_or_replaced_is_refused(declare, redis):
