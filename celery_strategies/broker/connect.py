@@ -236,6 +236,10 @@ class Broker:
 
     def _connect_kombu(self, server: Connection, timeout: float) -> Connection:
         """Return a new, open Kombu connection to a server. Raise OperationalError if that fails."""
+        return self.configure(server, timeout).ensure_connection(max_retries=0)
+
+    def configure(self, server: Connection, timeout: float) -> Connection:
+        """Return an unopened copy of a server's connection, with the current credentials and a timeout in seconds."""
         # The user's own timeouts are meant for blocking commands.
         timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
         options: dict[str, Any] = {**(server.transport_options or {}), **timeouts}
@@ -245,7 +249,7 @@ class Broker:
         overrides: dict[str, Any] = {"transport_options": options}
         if self._get_credentials:
             overrides["userid"], overrides["password"] = self._get_credentials()
-        return server.clone(**overrides).ensure_connection(max_retries=0)
+        return server.clone(**overrides)
 
 
 def get_address(connection: Connection) -> tuple[object, ...]:

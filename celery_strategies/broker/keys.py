@@ -31,6 +31,7 @@ TEMPLATES = {
     "protected_bytes": "protected_bytes",
     "subscriptions": "subscriptions",
     "worker": "worker:<id>",
+    "broadcast_number": "broadcast_number:<id>",
     "usage_report_number": "usage_report_number:<id>",
     "worker_ids": "worker_ids:<name>",
     "unknown_since": "unknown_since:<task_id>",

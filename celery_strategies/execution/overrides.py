@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
@@ -14,8 +15,10 @@ from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.models import with_sequence_header
+from celery_strategies.broker.stalls import DefaultTimeout, wait_for_stalls
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
+from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import find_delivery, note_raised_exception
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
 from celery_strategies.utils import override_item
@@ -23,7 +26,7 @@ from celery_strategies.utils import override_item
 logger = get_logger(__name__)
 
 #: In seconds. Without these, Celery notices a silent connection after a minute, or never.
-DEFAULT_TRANSPORT_OPTIONS = {"socket_timeout": 5, "health_check_interval": 3}
+DEFAULT_TRANSPORT_OPTIONS = {"socket_timeout": DefaultTimeout(5), "health_check_interval": 3}
 #: A retry that cannot be published fails. This policy tries for a minute; Celery's gives up after half a second.
 DEFAULT_PUBLISH_RETRY_POLICY = {
     "max_retries": 60,
@@ -33,6 +36,8 @@ DEFAULT_PUBLISH_RETRY_POLICY = {
 }
 #: Seconds to wait before each further attempt to publish a retry.
 REPUBLISH_DELAYS = (0, 1, 3)
+
+_is_sending_task = ContextVar("is_sending_task", default=False)
 
 
 @contextmanager
@@ -46,6 +51,7 @@ def override_app(app: Celery) -> Iterator[None]:
             **(app.conf.broker_transport_options or {}),
         },
     }
+    wait_for_stalls(_is_publishing)
     changes: Any = app.conf.changes
     with ExitStack() as stack:
         for name, value in settings.items():
@@ -64,6 +70,11 @@ def override_app(app: Celery) -> Iterator[None]:
         yield
 
 
+def _is_publishing() -> bool:
+    """Return whether the caller may be publishing a job. A job's own code can do so in any way, such as with Kombu."""
+    return _is_sending_task.get() or get_current_delivery() is not None
+
+
 def _get_first_key(app: Celery, setting: str) -> str:
     """Return the spelling of a setting that Celery looks up first. With a namespace, that is the prefixed one."""
     namespace: str | None = vars(app)["namespace"]
@@ -80,8 +91,16 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
     AttributeError if it has reconnected while declaring the queue, because it then publishes on the old channel. Celery
     would reject a job whose retry fails in these ways, so the retry is published again with a new producer.
     """
-    send_task: Callable[..., object] = app.send_task
+    celery_send_task: Callable[..., object] = app.send_task
     has_own_policy = app.conf.task_publish_retry_policy != DEFAULTS["task_publish_retry_policy"]
+
+    def send_task(name: str, *args: object, **options: Any) -> object:
+        """Publish a task, and wait for Redis if it stalls."""
+        token = _is_sending_task.set(True)
+        try:
+            return celery_send_task(name, *args, **options)
+        finally:
+            _is_sending_task.reset(token)
 
     def send_task_persistently(name: str, *args: object, **options: Any) -> object:
         """Publish a task with the longer retry policy. Repeat the attempt if a retry cannot be published."""
@@ -102,7 +121,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
                     time.sleep(delay)
         return send_task(name, *args, **options)
 
-    @wraps(send_task)
+    @wraps(celery_send_task)
     def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
         """Publish a task. A running job's retry goes through its delivery, and in a coroutine is deferred."""
         # Before the publish, after which another slot may run the retry under the same id.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
@@ -31,6 +32,8 @@ class ReportWriter:
         os.set_blocking(fd, False)
         self._fd = fd
         self._buffer = bytearray()
+        #: The threads that listen to Sentinels also log.
+        self._flush_lock = threading.Lock()
 
     def send(self, report: Report) -> None:
         """Send a report, or buffer it if the pipe is full. Drop it if the buffer is full too."""
@@ -41,8 +44,8 @@ class ReportWriter:
     def flush(self) -> None:
         """Write as much of the buffer as the pipe accepts."""
         if self._buffer:
-            with suppress(BlockingIOError, BrokenPipeError):
-                del self._buffer[: os.write(self._fd, self._buffer)]
+            with self._flush_lock, suppress(BlockingIOError, BrokenPipeError):
+                del self._buffer[: os.write(self._fd, bytes(self._buffer))]
 
 
 class ReportReader:

@@ -19,6 +19,7 @@ from celery_strategies.broker.models import (
     HeartbeatReply,
     QueueSpec,
 )
+from celery_strategies.broker.sentinel import watch_sentinels
 from celery_strategies.ipc.control_log import AddQueue, ControlCommand, RemoveQueue
 from celery_strategies.ipc.reports import LogReport, ReportWriter
 from celery_strategies.settings import MIN_HEARTBEAT_INTERVAL
@@ -261,4 +262,6 @@ def main() -> None:
     config, report_fd = pickle.load(sys.stdin.buffer)
     reports = ReportWriter(report_fd)
     logging.getLogger("celery_strategies").addHandler(ReportHandler(reports))
-    Sidecar(SidecarContext(config, reports)).run()
+    context = SidecarContext(config, reports)
+    watch_sentinels(context.broker)
+    Sidecar(context).run()

@@ -167,11 +167,15 @@ def test_a_running_job_ends_once_after_a_manual_sentinel_failover(
     app.send_task("gated", ("running",), ignore_result=True)
     log.wait(1)
     wait_until(lambda: watcher.client.sentinel_slaves("jobs"), "Sentinel knows the replica")
+    wait_until(lambda: watcher.client.client_list("pubsub"), "the sidecar listens")
+    before = {each["id"] for each in primary.client.client_list("normal")}
     watcher.client.sentinel_failover("jobs")
     wait_until(lambda: "+switch-master" in watcher.log(), "the replica has taken over")
+    wait_until(
+        lambda: before.isdisjoint(each["id"] for each in primary.client.client_list()),
+        "the old primary's clients are disconnected",
+    )
     redis.client.set("gate", 1)
-    # Until Sentinel demotes the old primary, about ten seconds later, it accepts writes that are then lost.
-    wait_until(lambda: primary.client.role()[0] == "slave", "the old primary is demoted", 40)
     send("next")
     assert log.wait(3) == ["running", "running done", "next"]
     worker.wait_for_ping()

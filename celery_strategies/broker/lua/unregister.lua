@@ -134,7 +134,7 @@ local function mark_missing()
 end
 
 local function remove_worker()
-  call('UNLINK', worker_key)
+  call('UNLINK', worker_key, keys.broadcast_number(worker_id))
   call('SREM', keys.worker_ids(info.name or ''), worker_id)
   call('ZREM', keys.workers, worker_id)
   if call('EXISTS', keys.workers) == 0 then

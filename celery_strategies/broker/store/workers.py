@@ -30,6 +30,9 @@ from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore
 class WorkerOperations(BaseStore):
     """The operations on workers, their locks, revokes and events."""
 
+    #: Of the last broadcast message. Only one store of a worker copies them.
+    _broadcast_number = 0
+
     def heartbeat(
         self,
         worker_id: str,
@@ -186,4 +189,5 @@ class WorkerOperations(BaseStore):
     def enqueue_broadcast(self, worker_id: str, message: str) -> None:
         """Add a message to a worker's broadcast queue, which is deleted when the worker is unregistered."""
         key = self.keys.kombu_list(get_broadcast_queue(worker_id).name)
-        self.connection.execute("LPUSH", key, message)
+        self._broadcast_number += 1
+        self.run_script("enqueue_broadcast", worker_id, self._broadcast_number, key, message)

@@ -1,0 +1,115 @@
+"""Keep this package's default socket timeouts from making Kombu publish a message twice.
+
+Kombu resends a publish that has timed out. But a server that has stalled, for example during a slow command, still runs
+the first one when it resumes. A publish therefore waits for its reply, as it does without a timeout. It gives up only
+if the server has been replaced, or answers on a new connection while the old one stays silent.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import cache
+from typing import Any, ClassVar
+
+from redis import exceptions
+
+from celery_strategies.broker import upstream
+
+
+class DefaultTimeout(float):
+    """A ``socket_timeout`` in seconds that this package has set. One that the user has set applies as it is."""
+
+
+class PatientConnection:
+    """A mixin for a redis-py connection, whose socket timeout is then the interval between checks on the server."""
+
+    #: Returns whether the caller may be publishing a job. A worker's main loop, for one, must not wait for Redis.
+    is_publishing: ClassVar[Callable[[], bool]] = lambda: False
+
+    def __init__(self, **params: Any) -> None:
+        super().__init__(**params)
+        self._probe_params = params
+        self._is_probe = self._is_patient = False
+
+    def should_wait(self, command: Any) -> bool:
+        """Return whether to wait for the reply to a packed command."""
+        # Also for a handshake or a declaration. Kombu fails a publish at the second timeout.
+        return type(self).is_publishing()
+
+    def send_packed_command(self: Any, command: Any, check_health: bool = True) -> None:
+        """Send a command. A stalled server may take long to read a large one."""
+        if self._is_probe or not self.should_wait(command):
+            super().send_packed_command(command, check_health)  # type: ignore[misc]
+            self._is_patient = False
+            return
+        if upstream.get_socket(self) is None:
+            self.connect()
+        if check_health:
+            self.check_health()
+        upstream.get_socket(self).settimeout(None)
+        super().send_packed_command(command, False)  # type: ignore[misc]
+        upstream.get_socket(self).settimeout(self.socket_timeout)
+        self._is_patient = True
+
+    def read_response(self: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the next reply. Raise redis-py's TimeoutError if none can be expected any more."""
+        if self._is_patient:
+            try:
+                self._wait_while_stalled()
+            except BaseException:  # As redis-py does. The next command would read this one's reply.
+                self.disconnect()
+                raise
+        return super().read_response(*args, **kwargs)  # type: ignore[misc]
+
+    def _wait_while_stalled(self: Any) -> None:
+        """Return when a reply arrives."""
+        sent_at, deadline = time.monotonic(), None
+        while not self.can_read(self.socket_timeout):
+            address, now = self._find_responsive_server(), time.monotonic()
+            if address is None:
+                deadline = None
+            elif address != _get_address(self) or (deadline is not None and now > deadline):
+                if not self.can_read(0):
+                    raise exceptions.TimeoutError("Redis answers only on other connections")
+            elif deadline is None:
+                # TCP doubles its delay between retransmissions. After a network cut, an old connection may therefore
+                # stay silent for as long again.
+                deadline = now + (now - sent_at - self.socket_timeout)
+
+    def _find_responsive_server(self: Any) -> object:
+        """Return the address at which a new connection gets a reply, or None."""
+        probe = type(self)(**self._probe_params)
+        probe._is_probe = True
+        try:
+            probe.connect()
+            probe.send_command("PING")
+            probe.read_response()
+            return _get_address(probe)
+        except exceptions.RedisError:
+            return None
+        finally:
+            probe.disconnect()
+
+
+def _get_address(connection: Any) -> object:
+    """Return the host and port that a connection has looked up. A Unix socket has neither."""
+    return getattr(connection, "host", None), getattr(connection, "port", None)
+
+
+@cache
+def make_patient(connection_class: type, mixin: type = PatientConnection) -> type:
+    """Return a subclass of a redis-py connection class that waits for a stalled server."""
+    return type(connection_class.__name__, (mixin, connection_class), {})
+
+
+def wait_for_stalls(is_publishing: Callable[[], bool]) -> None:
+    """Make Kombu's connections with a :class:`DefaultTimeout` wait for Redis whenever *is_publishing* returns True."""
+    PatientConnection.is_publishing = is_publishing
+    upstream.patch_connection_params(_use_patient_connections)
+
+
+def _use_patient_connections(params: dict[str, Any]) -> None:
+    """Replace the connection class in the arguments of a pool, if the timeout is this package's."""
+    if isinstance(params.get("socket_timeout"), DefaultTimeout):
+        params["connection_class"] = make_patient(params["connection_class"])

@@ -1,0 +1,126 @@
+"""Neither a timeout that this package has set nor a planned failover makes a second copy of a job."""
+
+from __future__ import annotations
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from celery import Celery
+from redis import Connection, RedisError
+
+from celery_strategies.broker import sentinel as sentinel_module
+from celery_strategies.broker.connect import Broker, split_failover_list
+from celery_strategies.broker.sentinel import FailoverWatcher, SentinelView
+from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection
+from celery_strategies.execution import overrides
+from tests.faults.proxy import Proxy
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def probes(monkeypatch):
+    """Shorten the default timeout, and return the result of each check on a silent server."""
+    monkeypatch.setitem(overrides.DEFAULT_TRANSPORT_OPTIONS, "socket_timeout", DefaultTimeout(0.2))
+    monkeypatch.setitem(overrides.DEFAULT_TRANSPORT_OPTIONS, "health_check_interval", 0)
+    monkeypatch.setitem(overrides.DEFAULT_TRANSPORT_OPTIONS, "socket_connect_timeout", 60)
+    results, probe = [], PatientConnection._find_responsive_server
+
+    def record(connection):
+        results.append(result := probe(connection))
+        return result
+
+    monkeypatch.setattr(PatientConnection, "_find_responsive_server", record)
+    return results
+
+
+@pytest.mark.parametrize("size", [1, 20_000_000], ids=["small", "more than the socket buffers"])
+def test_a_publish_waits_for_a_stalled_server(start_redis, probes, size):
+    server = start_redis()
+    app = Celery(broker=server.url, set_as_current=False)
+    with overrides.override_app(app), ThreadPoolExecutor(2) as threads:
+        with app.connection_for_write() as first, app.connection_for_write() as second:
+            for connection in (first, second):
+                app.send_task("work", connection=connection)
+            probes.clear()
+            server.process.send_signal(signal.SIGSTOP)
+            try:
+                sent = [
+                    threads.submit(app.send_task, "work", ["x" * size], connection=first),
+                    threads.submit(app.send_task, "work", connection=second),
+                ]
+                wait_until(lambda: probes.count(None) >= 3, "the timeout has passed three times")
+            finally:
+                server.process.send_signal(signal.SIGCONT)
+            for each in sent:
+                each.result()
+    assert server.client.llen("celery") == 4
+
+
+def test_a_publish_leaves_a_silent_connection_to_a_server_that_answers(start_redis, probes):
+    server = start_redis()
+    with closing(Proxy(server.port)) as proxy:
+        app = Celery(broker=proxy.url, set_as_current=False)
+        with overrides.override_app(app), app.connection_for_write() as connection:
+            app.send_task("work", connection=connection)
+            proxy.blackhole()
+            app.send_task("work", connection=connection)
+    assert server.client.llen("celery") == 2
+
+
+@pytest.fixture
+def watcher():
+    """Return a watcher of two Sentinels that do not exist."""
+    app = Celery(broker="sentinel://127.0.0.1:1;sentinel://127.0.0.1:2", set_as_current=False)
+    app.conf.broker_transport_options = {"master_name": "jobs"}
+    return FailoverWatcher(Broker(split_failover_list(app.connection_for_read())))
+
+
+@pytest.mark.parametrize("ending", ["replaced", "aborted", "stuck"])
+def test_the_old_primary_is_paused_until_the_sentinels_agree(
+    start_redis, watcher, monkeypatch, ending
+):
+    server = start_redis()
+    old, new = ("127.0.0.1", server.port), ("127.0.0.1", 1)
+    views = [SentinelView(old, True), SentinelView(old, False)]
+    if ending == "replaced":
+        views += [SentinelView(new, False), SentinelView(old, False)]
+        views += [SentinelView(new, False)] * 2
+    elif ending == "aborted":
+        views += [SentinelView(old, False)] * 2
+    monkeypatch.setattr(watcher, "_ask", lambda _: views.pop(0))
+    monkeypatch.setattr(sentinel_module, "PAUSE_MS", 600_000)
+    monkeypatch.setattr(sentinel_module, "PROMOTION_TIMEOUT", -1 if ending == "stuck" else 600)
+    monkeypatch.setattr(sentinel_module, "SOCKET_TIMEOUT", 60)
+    producer = Connection(host="127.0.0.1", port=server.port, socket_timeout=60)
+    producer.connect()
+    watcher.hand_over(old)
+    assert views == []
+    if ending == "replaced":
+        with pytest.raises(RedisError):
+            producer.read_response()
+    else:
+        producer.send_command("LPUSH", "jobs", "message")
+        wait_until(lambda: server.client.info()["blocked_clients"] == 1, "the write waits")
+    producer.disconnect()
+
+
+def test_a_primary_that_refuses_the_pause_is_logged(start_redis, watcher, monkeypatch, caplog):
+    monkeypatch.setattr(sentinel_module, "SOCKET_TIMEOUT", 60)
+    server = start_redis()
+    server.client.execute_command("ACL", "SETUSER", "default", "-client")
+    watcher.hand_over(("127.0.0.1", server.port))
+    assert "Cannot stop the writes to the old primary" in caplog.text
+
+
+def test_a_repeated_call_copies_a_broadcast_message_once(start_redis, monkeypatch):
+    server = start_redis()
+    app = Celery(broker=server.url, set_as_current=False)
+    with closing(Broker(split_failover_list(app.connection_for_read())).open_store()) as store:
+        run = store.run_script
+        monkeypatch.setattr(store, "run_script", lambda *args: (run(*args), run(*args)))
+        for message in "ab":
+            store.enqueue_broadcast("worker", message)
+    [key] = [key for key in server.client.keys() if server.client.type(key) == "list"]
+    assert server.client.lrange(key, 0, -1) == ["b", "a"]
