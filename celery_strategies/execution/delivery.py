@@ -49,6 +49,7 @@ from celery_strategies.execution.current import (
 from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
+    drop_tracebacks,
     record_events,
     should_keep_failed,
     unwrap_exception,
@@ -91,6 +92,8 @@ class TaskDelivery(Delivery):
     has_retried = False
     #: The exception that the task has raised. Celery reports another if this one cannot be pickled.
     raised: BaseException | None = None
+    #: The exception that Celery has reported, which may also be a ``Retry``, ``Reject`` or ``Ignore``.
+    _reported: BaseException | None = None
 
     @property
     def pid(self) -> int:
@@ -174,7 +177,7 @@ class TaskDelivery(Delivery):
                 self._preserve_retry_order()
             return
         request, (failed, value, _) = self.request, result
-        error = unwrap_exception(value) if failed else None
+        self._reported = error = unwrap_exception(value) if failed else None
         if isinstance(error, Backoff) and isinstance(error, Retry) and not self.has_retried:
             # First, because the request acks a retried job, which would lose it if reporting raised.
             self.count_as("backoff", request.type)
@@ -264,9 +267,10 @@ class TaskDelivery(Delivery):
             self.slot.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
 
     def close(self) -> None:
-        """Also forget the task's exception, whose traceback refers to this object."""
+        """Also free the task's exception, whose traceback refers to the task's variables and to this object."""
         super().close()
-        self.raised = None
+        drop_tracebacks(self.raised, self._reported)
+        self.raised = self._reported = None
 
 
 def find_delivery(task_id: object) -> TaskDelivery | None:

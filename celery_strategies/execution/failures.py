@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -47,6 +48,31 @@ def unwrap_exception(info: ExceptionInfo) -> BaseException:
     """Return the exception in Celery's report of a failure."""
     error: Any = info.exception
     return error.exc if isinstance(error, ExceptionWithTraceback) else error
+
+
+def drop_tracebacks(*errors: BaseException | None) -> None:
+    """Free the variables of the code that has raised these exceptions, and those that led to them.
+
+    Celery's tracer refers to the exception, whose traceback refers to the tracer. Only a full garbage collection would
+    break that cycle, and an idle worker runs none.
+    """
+    pending: list[object] = list(errors)
+    seen = set()
+    while pending:
+        error = pending.pop()
+        if isinstance(error, BaseException) and id(error) not in seen:
+            seen.add(id(error))
+            BaseException.with_traceback(
+                error, None
+            )  # A frozen dataclass would refuse an assignment.
+            # Retry has "exc", and Reject has "reason".
+            pending += (
+                error.__cause__,
+                error.__context__,
+                *map(vars(error).get, ("exc", "reason")),
+            )
+            if sys.version_info >= (3, 11) and isinstance(error, BaseExceptionGroup):  # noqa: F821
+                pending += error.exceptions
 
 
 def describe_failure(info: ExceptionInfo, original: BaseException | None = None) -> RaisedError:

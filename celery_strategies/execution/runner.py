@@ -55,6 +55,7 @@ from celery_strategies.execution.admission import (
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, TraceResult
 from celery_strategies.execution.events import SlotEventDispatcher
 from celery_strategies.execution.failures import report_failure
+from celery_strategies.execution.forks import reset_signals_in_forks
 from celery_strategies.execution.requests import get_task_fields, verify_body
 from celery_strategies.ipc.control_log import (
     ControlCommand,
@@ -204,6 +205,7 @@ class TaskRunner(Consumer):
         self.disable_rate_limits = True  # Redis enforces rate limits, for all workers together.
         self.task_buckets: dict[str, None] = {}
         upstream.disable_prefetch_restore(self)
+        reset_signals_in_forks()
         self._required_header = get_required_header(context.settings)
         #: Unix time in seconds.
         self._last_offer_at = 0.0
