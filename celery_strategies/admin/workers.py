@@ -66,6 +66,7 @@ def build_worker(record: WorkerRecord) -> Worker:
         consumer_priority=info.consumer_priority,
         queues=info.queues,
         running_jobs=jobs,
+        is_stuck=info.stuck,
     )
 
 

@@ -67,14 +67,18 @@ def doctor(context: CLIContext, as_json: bool) -> None:
 def alive(context: CLIContext, node_name: str) -> None:
     """Check that a worker is alive, even if it is busy. For probes and health checks.
 
-    WORKER is the node name given with -n. Exits with 3 if the worker is dead or frozen, and with 1 if Redis is
-    unavailable or none of the worker's slots has started yet.
+    WORKER is the node name given with -n. Exits with 3 if the worker is dead or frozen, or if the event loop of
+    its asyncio pool has been blocked for a minute. Exits with 1 if Redis is unavailable or none of the worker's slots
+    has started yet.
     """
     name = host_format(default_nodename(node_name))
     with connect(context.app) as store:
         workers = find_live_workers(store, name)
     if not workers:
         print_line(f"{name} is dead, frozen, or not running with -P strategies")
+        raise SystemExit(EXIT_WORKER_DEAD)
+    if all(worker.is_stuck for worker in workers):
+        print_line(f"{name} is stuck: its event loop is blocked. Its log names the task")
         raise SystemExit(EXIT_WORKER_DEAD)
     if not any(worker.is_ready for worker in workers):
         raise StrategiesError(f"no slot of {name} has started yet. If this persists, check its log")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import math
 import os
 import sys
 import threading
@@ -279,6 +278,7 @@ class EventLoopThread:
         self._loop: asyncio.AbstractEventLoop | None = None
         #: When the loop was sent a callback that has not run yet.
         self._probe_sent_at: float | None = None
+        self._has_warned = False
 
     def start(self) -> asyncio.AbstractEventLoop:
         """Return the running event loop. The first call starts it, enters the lifespans and raises their errors."""
@@ -315,23 +315,27 @@ class EventLoopThread:
             entered.set_result(None)
             await self._stopping.wait()
 
-    def warn_if_blocked(self) -> None:
-        """Log the task and the line of code that block the event loop. Call this periodically from another thread."""
+    def check_blocking(self) -> float:
+        """Return for how many seconds the event loop has been blocked, and log the task and line of code responsible.
+
+        Call this periodically from another thread.
+        """
         loop, sent_at, now = self._loop, self._probe_sent_at, time.monotonic()
         if loop is None:
-            return
+            return 0
         if sent_at is None:
-            self._probe_sent_at = now
+            self._probe_sent_at, self._has_warned = now, False
             loop.call_soon_threadsafe(setattr, self, "_probe_sent_at", None)
-        elif now - sent_at > BLOCKING_THRESHOLD:
-            self._probe_sent_at = math.inf  # Warn only once until the loop responds.
-            loop.call_soon_threadsafe(setattr, self, "_probe_sent_at", None)
+            return 0
+        if now - sent_at > BLOCKING_THRESHOLD and not self._has_warned:
+            self._has_warned = True
             task, frame = asyncio.current_task(loop), sys._current_frames()[self._thread.ident or 0]
             logger.warning(
                 "%s blocks the event loop: use asyncio.to_thread() for this:\n%s",
                 task and task.get_name(),
                 "".join(traceback.format_stack(frame, 1)),
             )
+        return now - sent_at
 
     def stop(self) -> None:
         """Exit the lifespans and stop the event loop, if it was started."""

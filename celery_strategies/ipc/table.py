@@ -86,6 +86,8 @@ class WorkerState(SharedStruct):
     has_run_job: bool
     #: Whether slots must not start jobs yet, because Celery has not sent ``worker_ready``.
     starting: bool
+    #: Whether the asyncio pool's event loop has been blocked for so long that the worker needs a restart.
+    is_stuck: bool
     #: Whether a shutdown has begun.
     stopping: bool
     #: Whether all slots have stopped, so that the sidecar may exit.

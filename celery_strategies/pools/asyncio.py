@@ -18,12 +18,12 @@ from queue import SimpleQueue
 from typing import TypeAlias
 
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
-from greenlet import GreenletExit, getcurrent, greenlet
+from greenlet import GreenletExit, greenlet
 
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution import coroutines, django
+from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import current_delivery
 from celery_strategies.execution.delivery import Trace, TraceResult
 from celery_strategies.execution.runner import TaskConsumer
@@ -36,18 +36,17 @@ from celery_strategies.pools.greenlet_bridge import (
     resolve,
     suspend_until_done,
 )
+from celery_strategies.pools.offload import (
+    offload_backends,
+    offload_publishing,
+    publish_off_loop,
+)
 from celery_strategies.pools.threads import CancellableDelivery, CancellablePool
 
-#: The number of connections that the slots share, and of threads that store results.
+#: The number of connections that the slots share.
 CONNECTION_COUNT = 4
-#: The methods through which Celery's tracer and failure path reach the result backend.
-BACKEND_METHODS = (
-    "store_result",
-    "mark_as_failure",
-    "get_task_meta",
-    "apply_chord",
-    "on_chord_part_return",
-)
+#: Seconds for which the event loop may be blocked before ``celery strategies alive`` fails.
+STUCK_AFTER = 60
 
 TraceFuture: TypeAlias = Future[TraceResult | None]
 
@@ -96,11 +95,6 @@ class DaemonExecutor:
 sync_task_executor = DaemonExecutor()
 
 
-def is_in_slot() -> bool:
-    """Return whether the caller runs in a slot's greenlet, rather than in a coroutine or in another thread."""
-    return getcurrent().parent is not None and coroutines.event_loop.is_current()
-
-
 def wait_for_task(task: asyncio.Task[object], deadline: float) -> bool:
     """Suspend the slot until an asyncio task is done or a monotonic time has passed. Return whether it is done."""
     if deadline == math.inf:
@@ -143,10 +137,7 @@ class AsyncDelivery(CancellableDelivery):
 
     def publish_retry(self, publish: Callable[[], object]) -> object:
         """Publish in a thread, since an outage of Redis would otherwise block the event loop."""
-        publish = partial(super().publish_retry, publish)
-        if not is_in_slot():
-            return publish()
-        return await_result(asyncio.to_thread(coroutines.bind_to_job(publish)))
+        return publish_off_loop(self.request.app, partial(super().publish_retry, publish))
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""
@@ -186,37 +177,13 @@ class AsyncPool(CancellablePool):
         super().on_start()
 
     def create_store_pool(self) -> StorePool:
-        """Return connections that yield to the event loop, and make wakeups and result storage yield too."""
+        """Return connections that yield to the event loop, and make all other waits of slots yield too."""
         self.context.slot_wakeup = AsyncWakeupPipe(self.loop, self.context.slot_wakeup)
-        self.loop.call_soon_threadsafe(self._offload_result_backend)
+        self._cleanup.enter_context(offload_publishing(self.app))
+        self.loop.call_soon_threadsafe(offload_backends, self.app)
         return StorePool(
             self.context.broker, CONNECTION_COUNT, AsyncConnection, AsyncQueue[Store]()
         )
-
-    def _offload_result_backend(self) -> None:
-        """Make slots call the result backend in threads. Runs on the event loop, since each thread has a backend."""
-        executor, backend = ThreadPoolExecutor(CONNECTION_COUNT, "Result"), self.app.backend
-
-        def call_in_thread(name: str, /, *args: object, **kwargs: object) -> object:
-            """Call a method of the executor thread's backend."""
-            try:
-                return getattr(self.app.backend, name)(*args, **kwargs)
-            finally:
-                django.close_connections()
-
-        def offload(
-            method: Callable[..., object], name: str, /, *args: object, **kwargs: object
-        ) -> object:
-            """Call a method of the backend: in a thread if the caller is a slot, else directly."""
-            if not is_in_slot():
-                return method(*args, **kwargs)
-            call = coroutines.bind_to_job(partial(call_in_thread, name, *args, **kwargs))
-            # A failure calls the user's errbacks, which must not occupy the few threads that store results.
-            threads = None if name == "mark_as_failure" else executor
-            return await_result(self.loop.run_in_executor(threads, call))
-
-        for name in BACKEND_METHODS:
-            vars(backend)[name] = partial(offload, getattr(backend, name), name)
 
     def start_slot(self, index: int) -> TaskConsumer:
         """Run the slot with this index in a new greenlet on the event loop."""
@@ -241,6 +208,6 @@ class AsyncPool(CancellablePool):
         return not (delivery and delivery.is_abandoned)
 
     def supervise(self) -> None:
-        """Supervise the slots, and warn if a task blocks the event loop."""
+        """Supervise the slots, and report it if a task blocks the event loop."""
         super().supervise()
-        coroutines.event_loop.warn_if_blocked()
+        self.table.worker.is_stuck = coroutines.event_loop.check_blocking() > STUCK_AFTER

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import defaultdict
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import cache
 from itertools import chain
 
 from celery.canvas import Signature
@@ -13,6 +17,9 @@ from celery.result import AsyncResult
 from celery_strategies.broker.publish import Batch, UniqueCall, push_messages
 from celery_strategies.publishing.unique import copy_result, current_batch, resolve_job_id
 from celery_strategies.upstream import capture_messages
+
+#: As many as Celery's default ``broker_pool_limit`` lets publish at once.
+PUBLISHER_THREADS = 10
 
 
 async def publish(*signatures: Signature) -> list[AsyncResult]:
@@ -36,7 +43,14 @@ async def publish(*signatures: Signature) -> list[AsyncResult]:
         results = await publish(sync.s("acme"), sync.s("bolt"))
         ```
     """
-    return await asyncio.to_thread(publish_batch, signatures)
+    loop, threads = asyncio.get_running_loop(), _get_threads(os.getpid())
+    return await loop.run_in_executor(threads, copy_context().run, publish_batch, signatures)
+
+
+@cache
+def _get_threads(_pid: int) -> ThreadPoolExecutor:
+    """Return the threads that publish for this process. They are few, because each has its own result backend."""
+    return ThreadPoolExecutor(PUBLISHER_THREADS, "Publisher")
 
 
 def publish_batch(signatures: Sequence[Signature]) -> list[AsyncResult]:

@@ -39,22 +39,26 @@ def probes(monkeypatch):
 def test_a_publish_waits_for_a_stalled_server(start_redis, probes, size):
     server = start_redis()
     app = Celery(broker=server.url, set_as_current=False)
-    with overrides.override_app(app), ThreadPoolExecutor(2) as threads:
-        with app.connection_for_write() as first, app.connection_for_write() as second:
-            for connection in (first, second):
-                app.send_task("work", connection=connection)
-            probes.clear()
-            server.process.send_signal(signal.SIGSTOP)
-            try:
-                sent = [
-                    threads.submit(app.send_task, "work", ["x" * size], connection=first),
-                    threads.submit(app.send_task, "work", connection=second),
-                ]
-                wait_until(lambda: probes.count(None) >= 3, "the timeout has passed three times")
-            finally:
-                server.process.send_signal(signal.SIGCONT)
-            for each in sent:
-                each.result()
+    with (
+        overrides.override_app(app),
+        ThreadPoolExecutor(2) as threads,
+        app.connection_for_write() as first,
+        app.connection_for_write() as second,
+    ):
+        for connection in (first, second):
+            app.send_task("work", connection=connection)
+        probes.clear()
+        server.process.send_signal(signal.SIGSTOP)
+        try:
+            sent = [
+                threads.submit(app.send_task, "work", ["x" * size], connection=first),
+                threads.submit(app.send_task, "work", connection=second),
+            ]
+            wait_until(lambda: probes.count(None) >= 3, "the timeout has passed three times")
+        finally:
+            server.process.send_signal(signal.SIGCONT)
+        for each in sent:
+            each.result()
     assert server.client.llen("celery") == 4
 
 
@@ -122,5 +126,5 @@ def test_a_repeated_call_copies_a_broadcast_message_once(start_redis, monkeypatc
         monkeypatch.setattr(store, "run_script", lambda *args: (run(*args), run(*args)))
         for message in "ab":
             store.enqueue_broadcast("worker", message)
-    [key] = [key for key in server.client.keys() if server.client.type(key) == "list"]
+    [key] = server.client.scan_iter(_type="list")
     assert server.client.lrange(key, 0, -1) == ["b", "a"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import os
 import threading
 import time
@@ -164,3 +165,19 @@ class Base(Task):
 async def with_base_class(x: int) -> int:
     await asyncio.sleep(0)
     return x + 1
+
+
+@signals.before_task_publish.connect
+def note_publishing_on_the_loop(sender: str, **_: Any) -> None:
+    if threading.current_thread().name == "Event loop":
+        write(f"{sender} was published on the event loop")
+
+
+@app.task(shared=False, ignore_result=False)
+def terminate_a_fork() -> int | None:
+    """Return the exit code of a process that is terminated right after its start."""
+    process = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
+    process.start()
+    process.terminate()
+    process.join()
+    return process.exitcode

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from typing import Any
 
 import pytest
@@ -134,3 +135,18 @@ def test_task_that_blocks_the_event_loop_is_logged(start_project):
     warning = f"block_loop[{result.id}] blocks the event loop:"
     wait_until(lambda: warning in project.worker.log(), "the warning")
     assert "time.sleep(seconds)" in project.worker.log()
+
+
+@pytest.mark.parametrize("pool", ["asyncio"])
+def test_what_follows_a_coroutine_is_published_off_the_event_loop(app, shared_worker, log, pool):
+    step = app.signature(f"{PROJECT}.sleep", (0,), immutable=True)
+    chords = group(chord([step.clone(), step.clone()], step.clone()) for _ in range(2))
+    first = step.clone()
+    first.link(step.clone())
+    (first | step.clone() | chords | step.clone()).delay().get(timeout=60)
+    assert log.read() == []
+
+
+@pytest.mark.parametrize("pool", ["asyncio"])
+def test_a_process_that_a_task_forks_can_be_terminated(app, shared_worker, pool):
+    assert Project(app).call("terminate_a_fork") == -signal.SIGTERM

@@ -150,6 +150,8 @@ class Worker:
     #: In rank order.
     queues: tuple[str, ...]
     running_jobs: list[RunningJob]
+    #: Whether the event loop of the asyncio pool has been blocked for a minute.
+    is_stuck: bool = False
 
 
 def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId]) -> JobState:

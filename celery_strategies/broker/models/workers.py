@@ -43,6 +43,8 @@ class WorkerInfo:
     ready: bool = False
     #: Whether a shutdown has begun.
     stopping: bool = False
+    #: Whether the event loop of the asyncio pool has long been blocked.
+    stuck: bool = False
 
     def encode(self) -> str:
         """Return the description as JSON."""
