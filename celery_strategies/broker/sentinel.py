@@ -64,17 +64,26 @@ class FailoverWatcher:
         return EventBuffer().open_channel(server).pool
 
     def watch(self, sentinel: Any) -> None:
-        """Handle each failover that a Sentinel begins, forever."""
+        """Handle each failover that a Sentinel begins. Return only if it refuses the subscription."""
         while True:
-            with suppress(redis.RedisError), sentinel.pubsub() as events:
-                events.subscribe("+try-failover")
-                # A ping that is not answered ends the loop, and so replaces a connection that has gone silent.
-                while event := events.get_message(timeout=PING_INTERVAL) or _ping(events):
-                    if event["type"] == "message":
-                        _, name, host, port = bytes_to_str(event["data"]).split()
-                        if name == self._name:
-                            self.hand_over((host, int(port)))
+            try:
+                with sentinel.pubsub() as events:
+                    self._listen(events)
+            except redis.ResponseError as error:
+                _warn_of_refusal(error)
+                return
+            except redis.RedisError:
+                pass  # A Sentinel that is down leads no failover.
             time.sleep(RECONNECT_DELAY)
+
+    def _listen(self, events: Any) -> None:
+        """Subscribe, and handle failovers until the connection leaves a ping unanswered."""
+        events.subscribe("+try-failover")
+        while event := events.get_message(timeout=PING_INTERVAL) or _ping(events):
+            if event["type"] == "message":
+                _, name, host, port = bytes_to_str(event["data"]).split()
+                if name == self._name:
+                    self.hand_over((host, int(port)))
 
     def hand_over(self, old: Address) -> None:
         """Pause the writes to a primary during its failover. If it has been replaced, disconnect its clients."""
@@ -88,10 +97,7 @@ class FailoverWatcher:
                 for kind in ("pubsub", "normal"):
                     _execute(connection, "CLIENT", "KILL", "TYPE", kind)
         except redis.ResponseError as error:
-            logger.warning(
-                "Cannot stop the writes to the old primary during a failover: %s. Jobs may be lost or run twice",
-                error,
-            )
+            _warn_of_refusal(error)
         except redis.RedisError:
             pass  # The primary is down, or another worker has finished first and has disconnected this one.
         finally:
@@ -118,6 +124,14 @@ class FailoverWatcher:
         flags = sentinel.sentinel_master(self._name)["flags"]
         host, port = sentinel.sentinel_get_master_addr_by_name(self._name)
         return SentinelView((bytes_to_str(host), int(port)), "failover_in_progress" in flags)
+
+
+def _warn_of_refusal(error: Exception) -> None:
+    """Log that a server has refused a command, usually because of an ACL."""
+    logger.warning(
+        "Cannot stop the writes to the old primary during a failover: %s. Jobs may be lost or run twice",
+        error,
+    )
 
 
 def _ping(events: Any) -> Any:

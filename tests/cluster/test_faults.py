@@ -383,13 +383,14 @@ def test_a_transaction_that_only_reads_is_repeated_after_a_lost_reply(cluster, a
         client.pipeline().incr("counter").execute()
 
 
-def test_a_publish_waits_for_a_stalled_primary(start_cluster, app, monkeypatch):
-    monkeypatch.setattr("celery_strategies.cluster.nodes.DEFAULT_SOCKET_TIMEOUT", 0.2)
+def test_a_publish_waits_for_a_stalled_primary(start_cluster, app):
     app.conf.broker_transport_options["health_check_interval"] = 0
     cluster = start_cluster()
     with app.connection_for_write() as connection:
         app.send_task("work", connection=connection, ignore_result=True)
         channel = connection.default_channel
+        for each in channel.pool._available_connections:
+            each.socket_timeout = 0.2
         primary = cluster.get_primary(channel.global_keyprefix)
         primary.process.send_signal(signal.SIGSTOP)
         resume = threading.Timer(1, primary.process.send_signal, [signal.SIGCONT])

@@ -118,6 +118,13 @@ def test_a_primary_that_refuses_the_pause_is_logged(start_redis, watcher, monkey
     assert "Cannot stop the writes to the old primary" in caplog.text
 
 
+def test_a_sentinel_that_refuses_the_subscription_is_logged(start_redis, watcher, caplog):
+    server = start_redis()
+    server.client.execute_command("ACL", "SETUSER", "default", "-subscribe")
+    watcher.watch(server.client)
+    assert "Cannot stop the writes to the old primary" in caplog.text
+
+
 def test_a_repeated_call_copies_a_broadcast_message_once(start_redis, monkeypatch):
     server = start_redis()
     app = Celery(broker=server.url, set_as_current=False)
