@@ -160,6 +160,9 @@ def main() -> int:
             package = (options.package / "celery_strategies").resolve(strict=True)
             Path(overlay, package.name).symlink_to(package)
             sys.path.insert(0, overlay)
+            # The checks have imported this checkout's package, which the workers would inherit.
+            for name in [name for name in sys.modules if name.split(".")[0] == package.name]:
+                del sys.modules[name]
         for config in configs if options.recheck else run_seeds(configs, root, options.jobs):
             folder = root / f"seed-{config.seed}"
             if check_seed(config, folder, summary) and not options.logs:
