@@ -14,6 +14,7 @@ from celery.app.task import Context
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
+from celery.utils.time import maybe_iso8601
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_repr, safe_str
@@ -32,6 +33,8 @@ from celery_strategies.upstream import stores_results
 
 #: In characters.
 MAX_REASON_LENGTH, MAX_TRACEBACK_LENGTH = 1000, 16_000
+#: Seconds by which the clocks of two workers may differ.
+CLOCK_TOLERANCE = 60
 #: The fields of a request that name other tasks.
 EMBEDDED_FIELDS = ("callbacks", "errbacks", "chain", "chord")
 
@@ -161,6 +164,8 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
     should_delete = task is not None and failure.started and not should_keep_failed(task, payload)
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
+    if state in states.READY_STATES and _has_earlier_result(backend, request.id, failure):
+        state = states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
     # After an operator's retry, it may be that of the job's previous run.
     is_first_report = failure.attempt == 1 and not request.properties.get(OPERATOR_RETRIES_PROPERTY)
@@ -199,6 +204,15 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
                 "task-failed", uuid=request.id, exception=repr(error), traceback=info.traceback
             )
     return should_delete
+
+
+def _has_earlier_result(backend: Any, task_id: str, failure: Failure) -> bool:
+    """Return whether the stored result is from before the job's fetch, and so of an earlier job with the same id."""
+    done_at = maybe_iso8601(backend.get_task_meta(task_id).get("date_done"))
+    # Some backends store a local time without its zone.
+    if failure.fetched_at is None or done_at is None or done_at.tzinfo is None:
+        return False
+    return done_at.timestamp() < failure.fetched_at - CLOCK_TOLERANCE
 
 
 def _build_exception(failure: Failure, task_name: str) -> Exception:

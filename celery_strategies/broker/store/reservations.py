@@ -232,7 +232,7 @@ class ReservationOperations(BaseStore):
         reply = self.run_script("claim_failure", time.time() * 1000, claim_ms, *queues)
         if not reply:
             return None
-        queue, entry_id, message, reason, cause, attempt, started = reply
+        queue, entry_id, message, reason, cause, attempt, started, age_ms = reply
         return Failure(
             queue.decode(),
             entry_id.decode(),
@@ -241,6 +241,7 @@ class ReservationOperations(BaseStore):
             FailureCause(cause.decode()),
             attempt,
             started == b"1",
+            None if age_ms is None else time.time() - age_ms / 1000,
         )
 
     def confirm_failure(self, failure: Failure, *, delete: bool = False) -> None:

@@ -138,7 +138,7 @@ end
 -- Unless the cause is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua.
 -- The caller must still release the reservation.
 function dead_letters.add(reservation, message, failure)
-  local queue, worker_id = reservation.queue, reservations.parse_tag(reservation.tag)
+  local queue, worker_id, _, fetched_at_us = reservation.queue, reservations.parse_tag(reservation.tag)
   local letter = {
     message = message,
     priority = reservation.priority,
@@ -146,6 +146,7 @@ function dead_letters.add(reservation, message, failure)
     reason = failure.reason,
     cause = failure.cause,
     started = failure.started and '1' or '0',
+    fetched_at = math.floor(fetched_at_us / 1000),
     error = failure.error or '',
     traceback = failure.traceback or '',
     stops = reservation.ordered and subqueues.stops_at_failure(reservation) and ids.parse_subqueue(
