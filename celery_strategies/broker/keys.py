@@ -33,6 +33,7 @@ TEMPLATES = {
     "worker": "worker:<id>",
     "broadcast_number": "broadcast_number:<id>",
     "usage_report_number": "usage_report_number:<id>",
+    "usage_queues": "usage_queues",
     "worker_ids": "worker_ids:<name>",
     "unknown_since": "unknown_since:<task_id>",
     "limit": "limit:<limit>",
@@ -57,6 +58,7 @@ TEMPLATES = {
     "declarations": "{<queue>}:declarations",
     "unreported": "{<queue>}:unreported",
     "evictable": "{<queue>}:evictable",
+    "protected": "{<queue>}:protected",
     "unique_keys": "{<queue>}:unique_keys",
     "stats": "{<queue>}:stats",
     "checkpoint": "{<queue>}:stats:<number>",
@@ -112,6 +114,7 @@ class Keys:
         self.overrides = self._build("overrides")
         self.paused_tenants = self._build("paused_tenants")
         self.retention = self._build("retention")
+        self.usage_queues = self._build("usage_queues")
         self.nothing = self._build("nothing")
 
     def kombu_list(self, queue: str, priority: int = 0) -> str:

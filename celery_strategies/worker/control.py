@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -18,8 +19,8 @@ from celery.worker.control import Panel, control_command, nok
 from kombu import Queue
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
-from celery_strategies.broker.models import INDEFINITELY, LimitId
-from celery_strategies.broker.operations.queries import get_time_ms
+from celery_strategies.broker.models import INDEFINITELY, Envelope, LimitId
+from celery_strategies.broker.operations.queries import count_scheduled, get_time_ms
 from celery_strategies.cluster.control import PARTIAL_RESULT, ControlStore
 from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
@@ -42,6 +43,9 @@ logger = get_logger(__name__)
 
 #: The priority of ETA entries in a stock worker's timer, which ``inspect scheduled`` reports.
 ETA_TIMER_PRIORITY = 6
+#: How many jobs ``inspect scheduled`` lists, and about how many bytes of messages it reads for that. A worker's queues
+#: may have millions, and the main process answers nothing else meanwhile.
+MAX_SCHEDULED_JOBS, MAX_SCHEDULED_BYTES = 1000, 10_000_000
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that concern jobs or tasks rather than the worker that receives them.
@@ -130,6 +134,7 @@ class ControlHandlers:
         self._store = _get_control_store(self.context)
         self._sent_commands: list[ControlCommand] = []
         self._task_limits = task_limits
+        self._has_cut_scheduled = False
 
     def __getitem__(self, command: str) -> Callable[..., object]:
         """Return the handler of a command. Raise KeyError for an unknown command."""
@@ -199,11 +204,26 @@ class ControlHandlers:
         validate_placement([queues[queue]], settings, server, is_added=True)
 
     def list_scheduled(self) -> list[dict[str, object]]:
-        """Return the scheduled jobs of the worker's queues, in the format of ``inspect scheduled``."""
+        """Return the earliest scheduled jobs of each of the worker's queues, in the format of ``inspect scheduled``."""
+        store = self.context.store
+        totals = {queue.name: count_scheduled(store, queue.name) for queue in self.context.queues}
+        envelopes: list[Envelope] = []
+        # The shortest first, so that the others get what those leave over.
+        names = sorted(filter(totals.get, totals), key=totals.__getitem__)
+        for position, name in enumerate(names):
+            count = math.ceil((MAX_SCHEDULED_JOBS - len(envelopes)) / (len(names) - position))
+            envelopes += store.get_scheduled(name, count, MAX_SCHEDULED_BYTES / len(names))
+        total = sum(totals.values())
+        if total > max(len(envelopes), MAX_SCHEDULED_JOBS) and not self._has_cut_scheduled:
+            self._has_cut_scheduled = True
+            logger.warning(
+                "inspect scheduled lists only %d of %d jobs. `celery strategies jobs list` shows all",
+                len(envelopes),
+                total,
+            )
         requests = [
             DetachedJob(self.pool.app, self.context.info.name, envelope).request
-            for queue in self.context.queues
-            for envelope in self.context.store.get_scheduled(queue.name)
+            for envelope in envelopes
             # A job may wait for a worker that knows its task. Protocol 1 has no such header.
             if envelope["headers"].get("task") in (None, *self.pool.app.tasks)
         ]

@@ -13,6 +13,7 @@ from celery_strategies.broker.connection import Argument, ConnectionLost, RedisC
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.scripts import Script, load_script
+from tests.support.clock import extend_short_expiries
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = """
@@ -86,6 +87,7 @@ def load_script_with_clock(name: str, kombu_names: KombuNames) -> Script:
     source = "local now_us = table.remove(ARGV)\n" + load_script(name, kombu_names).source.replace(
         "redis.call('TIME')", "{ now_us:sub(1, -7), now_us:sub(-6) }"
     )
+    source = extend_short_expiries(source)
     return Script(source, hashlib.sha1(source.encode()).hexdigest())
 
 

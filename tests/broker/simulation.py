@@ -8,6 +8,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from datetime import datetime, timezone
 from functools import partial
 from random import Random
 from typing import Any
@@ -117,6 +118,9 @@ class Simulation:
     def publish(self, job: Job) -> None:
         message = json.loads(build_message(job.name, job.tenant_header, job.weight))
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
+        if job.eta:
+            eta = datetime.fromtimestamp(job.eta / 1000, timezone.utc)
+            message["headers"]["eta"] = eta.isoformat()
         self.header_limits.add_headers(job, message["headers"])
         self.log("publish", job, job.concurrency, job.marker, *(limit.name for limit in job.limits))
         self.seen_weights[job.queue, job.tenant_header].add(job.weight or 1)
@@ -380,6 +384,22 @@ class Simulation:
             self.model.throttle(job, limit)
         else:
             self.model.schedule(job, due_at)
+        if not keep_position:
+            self._follow_scheduling(job)
+
+    def _follow_scheduling(self, first: Job) -> None:
+        """Note the jobs that the script has scheduled along with one, and check that a slot would have done so."""
+        key = self.store.keys.scheduled(first.queue)
+        for name, location in self.store.take_snapshot().messages:
+            job = self.model.jobs[name]
+            if location == key and job.state is State.QUEUED:
+                assert (job.priority, job.tenant) == (first.priority, first.tenant) or (
+                    job.is_migrated or first.is_migrated
+                ), f"{job} was not behind {first}"
+                assert job.eta > self.model.now, f"{job} is due"
+                assert (job.marker, job.retried_in) == (None, None), f"{job} needs a slot"
+                self.log("schedule along", job)
+                self.model.schedule(job, job.eta)
 
     def retry(self, worker: Worker, slot: int, delay_ms: int) -> None:
         """Publish the retry of a running job, and ack the job."""

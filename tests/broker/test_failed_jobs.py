@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
 from celery_strategies.broker.models import FailureCause, QueueSpec, RaisedError, Retention
 from celery_strategies.broker.operations.queries import get_failed_budget, get_retention
-from tests.broker.fleet import Fleet, get_name
+from tests.broker.fleet import FAIR, Fleet, get_name
 
 
 def fail(fleet: Fleet, jobs: str, traceback: str = "", queue: str = "jobs") -> None:
@@ -169,3 +170,11 @@ def test_the_budget_recovers_from_a_key_that_was_deleted(fleet: Fleet, lost):
     fail(fleet, "b*9", "x" * 5000, "other")
     assert get_kept(fleet, "other")[0].endswith("b8 b9")
     assert fleet.client.zscore("strategies:evictable_bytes", "") >= -50_000
+
+
+def test_a_job_that_has_stopped_its_sequence_is_never_dropped(small_fleet: Fleet):
+    small_fleet.store.set_queue_options("jobs", replace(FAIR, ordered=True, stop_at_failure=True))
+    fail(small_fleet, "a*2", "x" * 900_000)
+    small_fleet.client.config_set("maxmemory", 1)
+    small_fleet.store.maintain_queues([QueueSpec("jobs")])
+    assert (get_kept(small_fleet), small_fleet.drain()) == (("a1", 0), "")

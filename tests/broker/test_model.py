@@ -53,11 +53,11 @@ HOUR_MS = 3_600_000
 TENANTS = (None, "a", "b", "c")
 DELAYS_MS = (10, 300, 1000, 5000)
 RULES = (LimitRule(1), LimitRule(2), LimitRule(None, 400), LimitRule(2, 3000, burst=3))
-ONE, TWO, RATE, BURST = map(TaskLimit, ("one", "two", "rate", "burst"), RULES)
+ONE, TWO, RATE, BURST = map(TaskLimit, ("one[key]", "two", "rate", "burst[key]"), RULES)
 #: The rules that only queues and tenants can have.
 PERCENT_RULES = (LimitRule(percent=50), LimitRule(percent=75), LimitRule(None, 400, percent=34))
 QUEUE_RULES = (*RULES, *PERCENT_RULES)
-TIMED = TaskLimit("timed", LimitRule(1), duration_ms=200)
+TIMED = TaskLimit("timed[key]", LimitRule(1), duration_ms=200)
 PER_WORKER = TaskLimit("per worker", LimitRule(None, 2000), per_worker=True)
 TASKS = [(), (), (ONE, TWO), (TWO, ONE), (RATE, ONE)]
 TASKS += [(limit,) for limit in (ONE, TWO, RATE, BURST, TIMED, PER_WORKER)]
@@ -71,9 +71,7 @@ MARKERS = [
 ]
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
-PERMANENT_KEYS = (
-    r"layout|queues|overrides|(evictable|protected)_bytes|\{\w+\}:(state|wakeup|dead|evictable)"
-)
+PERMANENT_KEYS = r"layout|queues|overrides|(evictable|protected)_bytes|\{\w+\}:(state|wakeup|dead|evictable|protected)"
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
     r"|priorities|(evictable|protected)_bytes|slots"
@@ -134,6 +132,8 @@ class RandomRun(Simulation):
         self.plans = (
             draw_subset(random, [None, None, 1, 2, "50%"], 3) if self.chance(0.5) else [None]
         )
+        #: Whether jobs have left in bulk, which leaves the generations of debounced retries to their expiry.
+        self.has_purged = False
         self.late_acks = draw_subset(random, [True, True, False], 2)
 
     def run(self) -> None:
@@ -167,8 +167,16 @@ class RandomRun(Simulation):
         for action in self.random.choices(list(weights), list(weights.values()), k=STEPS):
             action()
             self.check()
+            self.check_generations()
         self.drain()
         self.check_leftovers()
+
+    def check_generations(self) -> None:
+        """Check that Redis remembers the order of debounced jobs exactly while one of them can still start."""
+        jobs = self.model.jobs.values()
+        is_needed = any(job.marker and job.marker.mode == "debounce" for job in jobs)
+        exists = self.store.connection.execute("EXISTS", f"{self.store.keys.root}generations:d")
+        assert exists == is_needed or (exists and self.has_purged), f"generations: {exists=}"
 
     def chance(self, probability: float) -> bool:
         return self.random.random() < probability
@@ -192,7 +200,7 @@ class RandomRun(Simulation):
 
     def prepare_debounced(self, job: Job, marker: UniqueMarker) -> None:
         """Give a call what all calls with its key have in common, and no ETA."""
-        job.eta, job.limits = 0, (TaskLimit("debounce", LimitRule(1)),)
+        job.eta, job.limits = 0, (TaskLimit("debounce[key]", LimitRule(1)),)
         if holder := self.model.get_holders().get(marker.key):
             job.tenant_header = holder.tenant_header
 
@@ -244,7 +252,7 @@ class RandomRun(Simulation):
             jobs = (
                 self.model.select(state, queue.name) for state in (State.QUEUED, State.SCHEDULED)
             )
-            scheduled = self.store.get_scheduled(queue.name)
+            scheduled = self.store.get_scheduled(queue.name, 1000)
             assert self.store.get_backlog(queue) + len(scheduled) == sum(map(len, jobs)), (
                 "wrong backlog size"
             )
@@ -419,7 +427,8 @@ class RandomRun(Simulation):
         for message in next(MessageReader(self.store).iter_scheduled(queue), [])[-1:]:
             job = self.model.jobs[get_name(message.raw)]
             self.log("run now", job)
-            QueueEditor(self.store, queue, lambda _: None).apply([Edit(message, message.raw)])
+            raw = message.raw.replace(b'"eta":', b'"was":')
+            QueueEditor(self.store, queue, lambda _: None).apply([Edit(message, raw)])
             job.eta = job.debounced_until = 0
             self.model.promote(job)
 
@@ -439,7 +448,7 @@ class RandomRun(Simulation):
         self.store.classify("sidecar", self.random.choice(self.queues), batch_size=2)
 
     def purge(self) -> None:
-        queue = self.draw_queue()
+        queue, self.has_purged = self.draw_queue(), True
         jobs = self.model.select(State.QUEUED, queue) + self.model.select(State.SCHEDULED, queue)
         self.record_purge(jobs, self.store.purge(queue, batch_size=self.random.randint(1, 3)))
 
@@ -538,6 +547,9 @@ class RandomRun(Simulation):
         for key in execute("KEYS", "*"):
             is_permanent = re.fullmatch(PERMANENT_KEYS, key.decode().removeprefix(keys.root))
             assert is_permanent or execute("PTTL", key) != -1, f"leftover key {key}"
+            if re.search(rb"limit:(task:.*\]$|tenant:|retry:)", key):
+                # The simulation extends the 30 s for which a limit outlasts its rate to an hour.
+                assert execute("PTTL", key) < 2 * HOUR_MS, f"leftover limit {key}"
 
 
 class FairShareRun(Simulation):

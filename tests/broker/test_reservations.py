@@ -94,7 +94,7 @@ def test_identical_scheduled_messages_are_not_merged(fleet: Fleet) -> None:
     assert [slot.fetch() for slot in slots] == ["same"] * 3
     for slot in slots:
         slot.schedule(0)
-    assert len(fleet.store.get_scheduled("jobs")) == 3
+    assert len(fleet.store.get_scheduled("jobs", 10)) == 3
     fleet.store.promote_scheduled(["jobs"])
     assert fleet.drain() == "same same same"
 

@@ -253,3 +253,22 @@ def test_a_full_redis_still_records_and_shows_who_has_filled_it(ledger, fleet):
         assert ledger.read().counters.tenants["acme"].starts == REPORTS_PER_FOLD + 1
     finally:
         fleet.client.config_set("maxmemory", 0)
+
+
+def test_the_ledgers_of_many_queues_on_a_small_server_keep_totals_and_fewer_names(
+    ledger, fleet, clock, monkeypatch
+):
+    monkeypatch.setattr(fleet.store, "get_maxmemory", lambda: 25_000_000)
+    fleet.client.zadd(fleet.store.keys.usage_queues, {f"q{n}": 2**50 for n in range(199)})
+    random = Random(1)
+    for _ in range(24):
+        clock.advance(3500)
+        seconds = {name: random.random() for name in draw_light_tenants(random, 20)}
+        ledger.send(build_report({**seconds, "whale": 100}))
+        ledger.fold()
+    key = fleet.store.keys.usage("jobs")[0]
+    assert sum(fleet.client.hstrlen(key, field) for field in fleet.client.hkeys(key)) < 5100
+    intervals = ledger.read(MAX_PERIOD).intervals
+    assert sum(len(each.tenants) for each in intervals) < 24 * 15
+    day = UsageByTenant.add_up(intervals)
+    assert (day.total.starts, day.tenants["whale"].starts) == (24 * 21, 24)

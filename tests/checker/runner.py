@@ -22,7 +22,7 @@ from tests.checker.workload import TIMEOUT, Workload
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
     r"_kombu\.binding.*|strategies:(queues|partitions|(evictable|protected)_bytes|audit_log:\w+|"
-    r"\{\w+\}:(state|wakeup|dead|evictable))"
+    r"\{\w+\}:(state|wakeup|dead|evictable|protected))"
 )
 
 

@@ -217,7 +217,9 @@ COMMANDS = {
     ),
     "active": same("inspect tasks"),
     "reserved": different("Empty, because a worker holds only its running jobs."),
-    "scheduled": different("Every worker of a queue lists all of the queue's scheduled jobs."),
+    "scheduled": different(
+        "Every worker lists the earliest scheduled jobs of its queues, up to 1,000."
+    ),
     "query_task": different("Finds only running jobs. `celery strategies explain` finds any job."),
     "revoke terminate": same(
         "revoked while it waits", "revoked before its eta", "terminated while it runs"

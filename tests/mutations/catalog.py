@@ -87,7 +87,7 @@ MUTATIONS = {
         "broker/operations/lua/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
     ),
     "dead-letter-keeps-unique-key": Mutation(
-        "broker/lua/lib/dead_letters.lua", "unique.finish(reservation)"
+        "broker/lua/lib/dead_letters.lua", "unique.finish(reservation, true)"
     ),
     "old-job-frees-newer-key": Mutation(
         "broker/lua/lib/unique.lua", "'token') == token", "'token')"

@@ -30,10 +30,16 @@ READ_KEY = f"""(function(us)
 end)(redis.call('INCR', '{KEY}'))"""
 
 
+def extend_short_expiries(source: str) -> str:
+    """Return a script whose idle limits do not expire in real time, while the time of a slow test stands still."""
+    return source.replace("IDLE_GRACE_MS = 30000", "IDLE_GRACE_MS = 3600000")
+
+
 @cache
 def load_with_clock(name: str, kombu_names: KombuNames) -> Script:
     """Return a script that reads the time from ``KEY``."""
     source = load_script(name, kombu_names).source.replace("redis.call('TIME')", READ_KEY)
+    source = extend_short_expiries(source)
     return Script(source, hashlib.sha1(source.encode()).hexdigest())
 
 

@@ -7,13 +7,12 @@ local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
-local unique = require('unique')
 
 local reservation = reservations.find(ARGV[2])
 if not reservation then
   return 0
 end
-unique.finish(reservation)
+reservations.forget_job(reservation)
 settlement.release(reservation, ARGV[3] == '1')
 stats.record(reservation.queue, ARGV[4], reservation.subqueue)
 limits.finish()

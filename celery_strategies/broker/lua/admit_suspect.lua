@@ -7,6 +7,7 @@
 local call = require('commands').call
 local dead_letters = require('dead_letters')
 local keys = require('keys')
+local messages = require('messages')
 local reservations = require('reservations')
 
 local reservation, max_deliveries = reservations.find(ARGV[2]), tonumber(ARGV[3])
@@ -32,6 +33,6 @@ if crashes >= max_deliveries then
   reservation.isolated = true
   call('HSET', keys.worker(worker_id), 'isolated_tag', reservation.tag)
 end
-reservation.suspect = true
+reservation.suspect, reservation.digest = true, messages.get_digest(message)
 reservations.save(reservation)
 return 1

@@ -75,8 +75,8 @@ if previous and previous.tag ~= acked_tag then
   return build_reply(previous, not reservations.is_acked(previous.tag) and message)
 end
 
-if previous and previous.unique then
-  require('unique').finish(previous)
+if previous then
+  reservations.forget_job(previous)
 end
 if previous and needs_settlement(previous) then
   require('settlement').release(previous, true)

@@ -17,5 +17,8 @@ if (call('HGET', key, 'version') or '') ~= version then
 end
 call('HSET', key, 'version', clock.now_us, unpack(ARGV, FIRST_FIELD_ARGUMENT))
 call('PEXPIRE', key, usage.TTL_MS)
+call('ZADD', keys.usage_queues, clock.now_ms, queue)
+call('ZREMRANGEBYSCORE', keys.usage_queues, '-inf', clock.now_ms - usage.TTL_MS)
+call('PEXPIRE', keys.usage_queues, usage.TTL_MS)
 call('LTRIM', keys.usage_reports(queue), report_count, -1)
 return 1

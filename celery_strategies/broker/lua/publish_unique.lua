@@ -6,6 +6,7 @@
 --   after its job has freed the key publishes the job again.
 local clock = require('clock')
 local commands = require('commands')
+local generations = require_lazily('generations')
 local keys = require('keys')
 local layout = require('layout')
 local queues = require('queues')
@@ -109,10 +110,8 @@ if is_taken and request.kind == 'call' then
 end
 
 if request.mode == 'debounce' and request.kind == 'call' then
-  -- Based on the time, so that the numbers also increase after their hash has expired.
-  local generation = math.max(clock.now_ms, (tonumber(call('HGET', keys.generations(key), 'latest')) or 0) + 1)
-  call('HSET', keys.generations(key), 'latest', generation)
-  call('PEXPIRE', keys.generations(key), clock.DAY_MS + math.ceil(request.delay_ms))
+  local generation = generations.advance(key)
+  generations.add_job(key, request.token, request.delay_ms)
   take_key()
   local due_at = request.now_ms + request.delay_ms
   call('HSET', hash, 'generation', generation)
@@ -127,6 +126,9 @@ if request.mode == 'debounce' and request.kind == 'call' then
 end
 local destination = keys.kombu_list(queue, request.priority)
 redis.call('LPUSH', destination, build_message(request.token, request.id))
+if request.mode == 'debounce' and request.kind == 'retry' then
+  generations.add_job(key, request.token, request.delay_ms or 0)
+end
 if should_take_key(is_taken) then
   take_key()
   call('HSET', hash, 'list', destination, 'listed_at', clock.now_ms)

@@ -1,5 +1,6 @@
 -- End a reservation and hold its message back for some time. A job that keeps its position in an ordered sequence is
--- throttled by a paused limit of its own, and so blocks the jobs behind it.
+-- throttled by a paused limit of its own, and so blocks the jobs behind it. A job that waits for its ETA takes a batch
+-- of the following ones with it, if they have an ETA too.
 -- ARGV: prefix, delivery tag, due time (Unix ms on the worker's clock), delay until then (ms), placement
 --   (Placement in `models`)
 -- Returns: 1, or 0 if the reservation had ended
@@ -23,6 +24,9 @@ if message and placement == models.Placement.KEEP_POSITION and reservation.order
   settlement.throttle(reservation, message, limit_id)
 elseif message then
   scheduled.add(reservation, message, due_ms, placement == models.Placement.KOMBU_LIST)
+end
+if placement == models.Placement.FRONT then
+  require('etas').schedule_following(reservation, due_ms - delay_ms)
 end
 settlement.release(reservation, false)
 limits.finish()

@@ -21,7 +21,6 @@ local queues = require('queues')
 local reservations = require('reservations')
 local settlement = require('settlement')
 local stats = require('stats')
-local unique = require('unique')
 local workers = require('workers')
 
 local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
@@ -106,7 +105,7 @@ local settled, requeued, failed, detached = 0, 0, 0, #found - #held
 -- End a reservation, and requeue its job or make it a dead letter. `message` is false if there is nothing to keep.
 local function settle(reservation, message, progress)
   if not message then
-    unique.finish(reservation)
+    reservations.forget_job(reservation)
   else
     budget.spend(message) -- Marking and hashing the message take as long as moving it.
     message = progress == models.JobProgress.STARTED and messages.mark_redelivered(message) or message

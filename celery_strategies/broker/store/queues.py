@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
@@ -23,7 +24,7 @@ from celery_strategies.broker.models import (
     parse_scheduled_entry,
     serialize_rule,
 )
-from celery_strategies.broker.store.base import BaseStore, encode_queues
+from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore, encode_queues
 from celery_strategies.settings import LimitRule
 
 
@@ -68,9 +69,18 @@ class QueueOperations(BaseStore):
             while (cursor := self.run_script("unblock_tenants", queue, priority, cursor)) != b"0":
                 yield
 
-    def get_scheduled(self, queue: str) -> list[Envelope]:
-        """Return the messages that wait for their ETA, earliest first."""
-        entries = self._read_sorted_set(self.keys.scheduled(queue))
+    def get_scheduled(self, queue: str, count: int, max_bytes: float = math.inf) -> list[Envelope]:
+        """Return the first *count* messages that wait for their ETA, or fewer if those exceed *max_bytes*."""
+        key, entries, page_size = self.keys.scheduled(queue), list[bytes](), 1
+        while len(entries) < count and max_bytes > 0:
+            end = min(count, len(entries) + page_size) - 1
+            if not (page := self.connection.execute("ZRANGE", key, len(entries), end)):
+                break
+            entries += page
+            max_bytes -= sum(map(len, page))
+            page_size = min(
+                2 * page_size, PAGE_SIZE
+            )  # The size of the messages is unknown at first.
         return [decode_envelope(parse_scheduled_entry(entry)[1]) for entry in entries]
 
     def get_backlog(self, queue: QueueSpec) -> int:

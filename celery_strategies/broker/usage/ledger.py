@@ -207,6 +207,13 @@ class Timeline:
             found.append(interval.keep_heaviest(MAX_USAGE_NAMES))
         return found
 
+    def limit_names(self, names: int, now_ms: int) -> None:
+        """Keep at most this many tenants by name in each interval that has ended. The others become ``others``."""
+        *ended, _ = self._list_starts(0, now_ms)
+        for start_ms in ended:
+            if start_ms in self.ended_rows or start_ms in self.intervals:
+                self.intervals[start_ms] = self._get_interval(start_ms).keep_heaviest(names)
+
     def encode(self, now_ms: int) -> bytes:
         """Return the form in which Redis stores the timeline, without the intervals and names that are not kept."""
         *ended, current = self._list_starts(0, now_ms)

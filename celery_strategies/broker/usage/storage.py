@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -32,6 +33,14 @@ from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCou
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+#: The ledgers of all queues share this part of ``maxmemory``, but at least so many bytes. The latter also applies if
+#: the server does not tell its size.
+LEDGER_SHARE, MIN_LEDGER_BYTES = 0.04, 1_000_000
+#: A ledger of this size is stored without a look at the budget, since fewer names would hardly make it smaller.
+SMALL_LEDGER_BYTES = 5000
+#: How many tenants past intervals keep by name, in the order in which a ledger that is too large tries them.
+FEWER_NAMES = (10, 5, 2, 0)
 
 
 class UsageRecord(NamedTuple):
@@ -93,11 +102,30 @@ def fold_reports(store: Store, queue: str) -> Iterator[None]:
         yield
     seconds, microseconds = map(int, store.connection.execute("TIME"))
     now_ms = 1000 * seconds + microseconds // 1000
-    fields: list[str | int | bytes] = ["counters", ledger.counters.encode()]
+    encoded: dict[str | int, bytes] = {"counters": ledger.counters.encode()}
     for timeline in ledger.timelines:
-        fields += (timeline.resolution.interval, timeline.encode(now_ms))
+        encoded[timeline.resolution.interval] = timeline.encode(now_ms)
         yield
+    if sum(map(len, encoded.values())) > SMALL_LEDGER_BYTES:
+        max_bytes = _get_allowance(store)
+        for names in FEWER_NAMES:
+            if sum(map(len, encoded.values())) <= max_bytes:
+                break
+            for timeline in ledger.timelines:
+                timeline.limit_names(names, now_ms)
+                encoded[timeline.resolution.interval] = timeline.encode(now_ms)
+                yield
+    fields = (each for pair in encoded.items() for each in pair)
     store.run_script("fold_usage", queue, ledger.version, ledger.report_count, *fields)
+
+
+def _get_allowance(store: Store) -> float:
+    """Return the bytes that the ledger of one queue may take."""
+    maxmemory = store.get_maxmemory()
+    if maxmemory == 0:
+        return math.inf
+    [queue_count] = map(_check_reply, store.connection.pipeline(("ZCARD", store.keys.usage_queues)))
+    return max(MIN_LEDGER_BYTES, LEDGER_SHARE * (maxmemory or 0)) / (queue_count or 1)
 
 
 def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageRecord:

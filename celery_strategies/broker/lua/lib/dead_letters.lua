@@ -39,6 +39,12 @@ local function get_size(letter)
   return #letter.message + #letter.reason + #(letter.traceback or '')
 end
 
+-- Return a letter's score in the sorted set of its kind. The fraction orders the letters of one millisecond.
+local function get_score(entry_id)
+  local failed_at, number = entry_id:match('^(%d+)%-(%d+)$')
+  return failed_at .. string.format('.%03d', math.min(tonumber(number), 999))
+end
+
 -- Delete the keys that a departed worker's broadcast queue has kept for the sake of its letters, once none is left.
 local function delete_if_abandoned(queue)
   local prefix = constants.BROADCAST_PREFIX
@@ -52,22 +58,25 @@ local function delete_if_abandoned(queue)
   end
 end
 
--- Delete a letter and all references to it. Returns its fields, or nil if the stream has no such entry. The second
--- result says whether an ordered sequence has waited for the letter, and now goes on.
-function dead_letters.remove(queue, entry_id)
+-- Delete a letter, all references to it, and its crash count. With `is_retried`, the caller enqueues its message again.
+-- Returns the letter's fields, or nil if the stream has no such entry. The second result says whether an ordered
+-- sequence has waited for the letter, and now goes on.
+function dead_letters.remove(queue, entry_id, is_retried)
   local letter = dead_letters.get(queue, entry_id)
   if letter then
     budget.spend(letter.message)
     call('XDEL', keys.dead(queue), entry_id)
+    call('DEL', keys.crashes(messages.get_digest(letter.message)))
+    if not is_retried then
+      unique.on_deleted(unique.get_marker(letter.message))
+    end
   end
   call('ZREM', keys.unreported(queue), entry_id)
   call('DEL', keys.report_attempts(queue, entry_id))
   local delta = letter and -get_size(letter) or 0
-  if call('ZREM', keys.evictable(queue), entry_id) == 1 then
-    retention.record(queue, delta, 0)
-  else
-    retention.record(queue, 0, delta)
-  end
+  local was_evictable = call('ZREM', keys.evictable(queue), entry_id) == 1
+  local was_protected = call('ZREM', keys.protected(queue), entry_id) == 1
+  retention.record(queue, was_evictable and delta or 0, was_protected and delta or 0)
   delete_if_abandoned(queue)
   return letter, letter and letter.stops and subqueues.resume_sequence(queue, letter.priority, letter.stops, entry_id)
 end
@@ -103,14 +112,11 @@ function dead_letters.make_evictable(queue, entry_id, letter)
   if letter.started ~= '1' or letter.stops then
     return
   end
-  -- The fraction orders the letters of one millisecond.
-  local failed_at, number = entry_id:match('^(%d+)%-(%d+)$')
-  local score = failed_at .. string.format('.%03d', math.min(tonumber(number), 999))
   local size = get_size(letter)
   if retention.is_too_large(size) then
     evict(queue, entry_id)
-  elseif call('ZADD', keys.evictable(queue), score, entry_id) == 1 then
-    retention.record(queue, size, -size)
+  elseif call('ZADD', keys.evictable(queue), get_score(entry_id), entry_id) == 1 then
+    retention.record(queue, size, call('ZREM', keys.protected(queue), entry_id) == 1 and -size or 0)
     dead_letters.trim(queue)
   end
 end
@@ -158,11 +164,13 @@ function dead_letters.add(reservation, message, failure)
     table.insert(fields, name)
     table.insert(fields, value)
   end
-  unique.finish(reservation)
+  unique.finish(reservation, true)
   local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
-  retention.record(queue, 0, get_size(letter))
   if letter.stops then
     subqueues.stop_sequence(reservation, entry_id)
+  else
+    call('ZADD', keys.protected(queue), get_score(entry_id), entry_id)
+    retention.record(queue, 0, get_size(letter))
   end
   if failure.cause == models.FailureCause.REPORTED then
     dead_letters.make_evictable(queue, entry_id, letter)
@@ -194,11 +202,6 @@ end
 -- Return how many processes have died while running a message.
 function dead_letters.get_crashes(message)
   return tonumber(call('GET', crashes_key(message))) or 0
-end
-
--- Reset the crash count of a message.
-function dead_letters.reset_crashes(message)
-  call('DEL', crashes_key(message))
 end
 
 -- Return the dead letter reason for a poison job if `crashes` has reached `max_deliveries` (0 for unlimited), else nil.

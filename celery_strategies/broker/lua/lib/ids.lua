@@ -36,6 +36,12 @@ function ids.parse_limit(limit_id)
   return scope, (scope == 'queue' or scope == 'tenants') and target or nil
 end
 
+-- Return whether a limit is one of arbitrarily many: that of a tenant, of an ordered retry, or of a task's key.
+function ids.is_keyed_limit(limit_id)
+  local scope = limit_id:match('^%a+')
+  return scope == 'tenant' or scope == 'retry' or scope == 'task' and limit_id:sub(-1) == ']'
+end
+
 -- Return the id of the subqueue for a tenant's jobs that a task limit throttles. The id of the subqueue for the
 -- tenant's other jobs is the tenant name.
 function ids.throttled_subqueue(tenant, limit_id)

@@ -21,7 +21,7 @@ local RULE_FIELDS = {
 local BOOKKEEPING = { workers_queue = true, workers_seen_at = true, author = true }
 
 -- Make a limit's hash expire one day after its pause, or after `needed_ms` from now.
--- An overridden limit never expires.
+-- An overridden limit never expires. limits.finish() shortens the expiry of a keyed limit that is not in use.
 function limit_rules.refresh_expiry(limit_id, needed_ms)
   local key = keys.limit(limit_id)
   if call('HEXISTS', key, 'override') == 1 then

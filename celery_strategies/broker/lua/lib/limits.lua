@@ -18,6 +18,8 @@ local limits = {}
 local RATE_TOLERANCE_MS = 100
 -- Keeps an expiry within what Redis accepts.
 local MAX_DEBT_MS = 3650 * clock.DAY_MS
+-- For how long a keyed limit's hash outlasts its rate or pause, so that a key in steady use keeps its total cost.
+local IDLE_GRACE_MS = 30000
 local STATE_FIELDS = {
   'concurrency',
   'interval_ms',
@@ -31,6 +33,17 @@ local STATE_FIELDS = {
   'debt',
   'prepaid',
   'percent',
+}
+local EXPIRY_FIELDS = {
+  'override',
+  'subqueues',
+  'total_cost',
+  'next_start',
+  'paused_until',
+  'held_until',
+  'backoff_until',
+  'interval_ms',
+  'burst',
 }
 
 local now = clock.now_ms
@@ -128,7 +141,6 @@ function limits.charge(limit_id, state, cost)
     end
   end
   if not state.override then
-    -- There may be a limit for every customer, so unused ones expire.
     call('PEXPIRE', key, clock.DAY_MS + math.floor(math.min(next_start - now, MAX_DEBT_MS)))
   end
   changed[limit_id] = true
@@ -196,12 +208,48 @@ local function unblock_waiters(limit_id)
   end
 end
 
--- Run unblock_waiters() for each limit that has changed since the last call.
+-- Add `delta` to the number of throttled subqueues of a limit, and mark the limit as changed. Unlike the wait lists,
+-- that number includes the unblocked ones.
+function limits.count_subqueues(limit_id, delta)
+  if ids.is_keyed_limit(limit_id) and call('HINCRBY', keys.limit(limit_id), 'subqueues', delta) <= 0 then
+    call('HDEL', keys.limit(limit_id), 'subqueues')
+  end
+  changed[limit_id] = true
+end
+
+-- Keep a keyed limit's hash only while it can hold back a job. There may be one for every order or document. The next
+-- job of a task limit stores the rule again, and the rule of a tenant is in its queue's options.
+local function review_expiry(limit_id)
+  local key = keys.limit(limit_id)
+  if not ids.is_keyed_limit(limit_id) or call('EXISTS', key) == 0 then
+    return
+  end
+  local override, subqueues, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst =
+    unpack(call('HMGET', key, unpack(EXPIRY_FIELDS)))
+  if override then
+    return
+  end
+  -- The stored times count even if the limit has no rate now, because its rule may be about to return.
+  local after_backoff = (tonumber(backoff_until) or 0) + (tonumber(interval_ms) or 0) * ((tonumber(burst) or 1) - 1)
+  local rate_ms = math.min(math.max(tonumber(next_start) or 0, after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
+  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0) - now
+  local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms))
+  if subqueues or ids.parse_limit(limit_id) == 'task' and running.count(limit_id) > 0 then
+    call('PEXPIRE', key, needed_ms + clock.DAY_MS)
+  elseif needed_ms > 0 or total_cost then
+    call('PEXPIRE', key, needed_ms + IDLE_GRACE_MS)
+  else
+    call('DEL', key)
+  end
+end
+
+-- Run unblock_waiters() and review_expiry() for each limit that has changed since the last call.
 function limits.unblock_changed()
   local limit_ids = changed
   changed = {}
   for limit_id in pairs(limit_ids) do
     unblock_waiters(limit_id)
+    review_expiry(limit_id)
   end
 end
 

@@ -63,6 +63,11 @@ function messages.read_headers(message, options)
   return tenant, weight, retried_in, envelope
 end
 
+-- Return a message's headers, which are empty if it is malformed.
+function messages.get_headers(message)
+  return decode(message).headers
+end
+
 -- Return the task name in a message's headers, or an empty string.
 function messages.read_task(message)
   local task = decode(message).headers.task

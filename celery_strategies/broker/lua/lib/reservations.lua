@@ -15,6 +15,7 @@
 --   ordered        true if the job is the first of an ordered sequence
 --   detached       true if the job had started when its worker lost the lease; see unregister.lua
 --   suspect, isolated   see admit_suspect.lua
+--   digest         of a suspect's message, which names its crash count
 -- The message itself is in Kombu's `unacked` hash, in Kombu's format, so that stock workers can restore it.
 local clock = require('clock')
 local commands = require('commands')
@@ -108,6 +109,16 @@ function reservations.get_message(reservation)
   redis.call('ZCARD', keys.unacked_index) -- If a foreign key is in the way, fail before the message is copied anywhere.
   local record = redis.call('HGET', keys.unacked, reservation.tag)
   return record and record:sub(2, -#record_suffix(reservation.queue) - 1)
+end
+
+-- Delete what Redis keeps about a reserved job that has ended for good: its unique key and its crash count.
+function reservations.forget_job(reservation)
+  if reservation.unique then
+    require('unique').finish(reservation)
+  end
+  if reservation.digest then
+    call('DEL', keys.crashes(reservation.digest))
+  end
 end
 
 -- Remove a message from Kombu's `unacked` hash and index.

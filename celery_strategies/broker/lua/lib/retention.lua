@@ -1,6 +1,7 @@
 -- Count the memory that failed jobs take, and choose which one to drop. dead_letters.lua does the dropping.
 --
--- A letter is evictable if its job has run and Celery has recorded the failure. Any other is protected. The rules:
+-- A letter is evictable if its job has run and Celery has recorded the failure. Any other is protected, except
+-- one that has stopped an ordered sequence: like the jobs that wait behind it, that is neither counted nor dropped.
 --   1. Each queue keeps a number of evictable letters, for some time.
 --   2. The evictable letters of all queues share one budget. The queue that takes the most loses its oldest letter, so
 --      a storm of failures in one queue does not erase the few of another.
@@ -89,9 +90,8 @@ end
 -- Record a change of a queue's letters, after it was made, by the payload bytes that each kind has gained. With zeros,
 -- this only repairs the sorted sets, which may have been deleted from outside.
 function retention.record(queue, evictable_delta, protected_delta)
-  local evictable = call('ZCARD', keys.evictable(queue))
-  update(queue, 'evictable_bytes', keys.evictable_bytes, evictable, evictable_delta)
-  update(queue, 'protected_bytes', keys.protected_bytes, call('XLEN', keys.dead(queue)) - evictable, protected_delta)
+  update(queue, 'evictable_bytes', keys.evictable_bytes, call('ZCARD', keys.evictable(queue)), evictable_delta)
+  update(queue, 'protected_bytes', keys.protected_bytes, call('ZCARD', keys.protected(queue)), protected_delta)
 end
 
 -- Return whether an evictable letter is so large that it would push out all others, and then be dropped itself.
@@ -109,7 +109,7 @@ function retention.find_outdated(queue)
 end
 
 -- Return the queue and the id of the next letter to drop because of its memory, or nil. The id is empty if the queue's
--- letters were deleted from outside.
+-- index was deleted from outside.
 function retention.find_surplus()
   local evictable, protected = get_total(keys.evictable_bytes), get_total(keys.protected_bytes)
   if evictable + protected == 0 then
@@ -122,7 +122,7 @@ function retention.find_surplus()
   end
   queue = protected > math.max(get_limits().min_protected_bytes, room) and get_largest(keys.protected_bytes)
   if queue then
-    return queue, (call('XRANGE', keys.dead(queue), '-', '+', 'COUNT', 1)[1] or { '' })[1]
+    return queue, call('ZRANGE', keys.protected(queue), 0, 0)[1] or ''
   end
 end
 

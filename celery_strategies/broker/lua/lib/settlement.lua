@@ -69,7 +69,7 @@ end
 -- job then holds up no other, and its slot can still record the outcome. Only a sequence that stops at a failure waits
 -- for that outcome. The caller must call limits.finish().
 function settlement.detach(reservation)
-  require('unique').finish(reservation)
+  require('unique').finish(reservation, true)
   release_holds(reservation, true)
   local is_awaited = subqueues.stops_at_failure(reservation) or nil
   if is_awaited then
@@ -80,6 +80,8 @@ function settlement.detach(reservation)
     queue = reservation.queue,
     priority = reservation.priority,
     subqueue = reservation.subqueue,
+    unique = reservation.unique,
+    digest = reservation.digest,
     ordered = is_awaited,
     detached = true,
   })

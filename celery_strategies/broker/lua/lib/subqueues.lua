@@ -124,7 +124,7 @@ function subqueues.register(queue, priority, subqueue)
   elseif fair_share.block(queue, priority, subqueue) then
     call('HINCRBY', keys.state(queue), throttled_field(priority, tenant), 1)
     wait_lists.join(queue, priority, subqueue)
-    limits.mark_changed(throttled_by)
+    limits.count_subqueues(throttled_by, 1)
   end
 end
 
@@ -175,11 +175,14 @@ end
 -- it is empty and on no wait list. If it was the tenant's last in the priority, unblock the tenant in every priority
 -- where it is blocked, since jobs may have waited behind it to keep their order.
 function subqueues.remove_throttled(queue, priority, subqueue)
-  local tenant = ids.parse_subqueue(subqueue)
+  local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local field = throttled_field(priority, tenant)
   call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
   wait_lists.forget_position(queue, priority, subqueue)
   local was_listed = call('ZREM', keys.subqueues(queue, priority), subqueue) == 1
+  if was_listed then
+    limits.count_subqueues(throttled_by, -1)
+  end
   if was_listed and call('HINCRBY', keys.state(queue), field, -1) <= 0 then
     call('HDEL', keys.state(queue), field)
     unblock_sequences(queue, tenant)

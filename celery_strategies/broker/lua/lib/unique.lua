@@ -8,11 +8,12 @@
 --   awaits_result      set if the running job's id had no result when it started; see await_result.lua
 --   calls              how many later calls the job stands for
 --   due_at, deadline   when a debounced job may start, and the latest such time (ms on the producers' clocks)
---   generation         of a debounced job; see start_generation.lua
+--   generation         of a debounced job; see generations.lua
 --   pending            the message of a debounced job's latest call, until it replaces the queued one
 -- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job.
 local call = require('commands').call
 local clock = require('clock')
+local generations = require_lazily('generations')
 local keys = require('keys')
 
 local unique = {}
@@ -50,6 +51,20 @@ function unique.delete(key)
     call('ZREM', keys.unique_keys(queue), key)
   end
   call('DEL', keys.unique(key))
+end
+
+-- Delete a key whose message is being deleted.
+function unique.discard(key)
+  generations.remove_job(key, call('HGET', keys.unique(key), 'token') or '')
+  unique.delete(key)
+end
+
+-- Note that the message of a marker can never start again. The marker may be nil.
+function unique.on_deleted(marker)
+  local key, token = (marker or ''):match('^(%x+) (%x+) debounce$')
+  if key then
+    generations.remove_job(key, token)
+  end
 end
 
 -- Free the key of a marker, if its message holds it. The marker may be nil.
@@ -113,10 +128,13 @@ end
 function unique.on_reserved(reservation, message)
   local marker = unique.get_marker(message)
   local key, hash = unique.find(marker)
+  -- The retry of a debounced job holds no key, but its end must be noted.
+  if key or marker and marker:find(' debounce$') then
+    reservation.unique = marker
+  end
   if not key then
     return message
   end
-  reservation.unique = marker
   call('HDEL', hash, 'list', 'awaits_result')
   unique.set_queued(key, reservation.queue)
   call('ZADD', keys.unique_keys(reservation.queue), RESERVED, key)
@@ -134,19 +152,23 @@ function unique.on_settled(reservation)
 end
 
 -- Free the key of a reserved job that has ended. If the job was called again since its fetch and has not started, as
--- when it becomes a dead letter, that call is scheduled in its place.
-function unique.finish(reservation)
+-- when it becomes a dead letter, that call is scheduled in its place. A message that `is_kept` may be retried later.
+function unique.finish(reservation, is_kept)
   local key, hash = unique.find(reservation.unique)
   local pending = key and unique.take_pending(hash)
   if pending then
     require('scheduled').add(reservation, pending, call('HGET', hash, 'due_at'))
     unique.set_queued(key, reservation.queue)
+    return
   elseif key then
     unique.delete(key)
   end
+  if not is_kept then
+    unique.on_deleted(reservation.unique)
+  end
 end
 
--- Pass up to `batch_size` keys of a queue's jobs that no slot holds to `release`, which is unique.delete or
+-- Pass up to `batch_size` keys of a queue's jobs that no slot holds to `release`, which is unique.discard or
 -- unique.hand_over. Returns how many there were.
 function unique.release_queued(queue, batch_size, release)
   local index = keys.unique_keys(queue)

@@ -28,12 +28,9 @@ end
 
 -- Remove a job from where it is stored, and return whether it was there. The caller must delete an emptied subqueue.
 -- For a failed job that has stopped its ordered sequence, the second result is the sequence's tenant.
-local function remove(source, priority, subqueue, member)
+local function remove(source, priority, subqueue, member, is_replaced)
   if source == 'failed' then
-    local letter, has_stopped = dead_letters.remove(queue, member)
-    if letter then
-      dead_letters.reset_crashes(letter.message)
-    end
+    local letter, has_stopped = dead_letters.remove(queue, member, is_replaced)
     return letter ~= nil, has_stopped and letter.stops
   elseif source == 'scheduled' then
     return call('ZREM', keys.scheduled(queue), member) == 1
@@ -70,11 +67,12 @@ local removed = 0
 for i = 3, #ARGV, ARGUMENTS_PER_JOB do
   local source, priority, subqueue, member, replacement, destination, destination_priority =
     unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
-  local is_removed, stopped_tenant = remove(source, priority, subqueue, member)
+  local is_removed, stopped_tenant = remove(source, priority, subqueue, member, replacement ~= '')
   if is_removed then
     removed = removed + 1
     if replacement == '' then
       unique.release(source ~= 'failed' and unique.get_marker(member) or nil)
+      unique.on_deleted(unique.get_marker(member))
     elseif destination == '' then
       run_now(priority, subqueue, replacement)
     elseif stopped_tenant then

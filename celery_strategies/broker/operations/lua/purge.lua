@@ -9,7 +9,7 @@ local unique = require('unique')
 local KEYS_PER_CALL = 500
 
 -- The keys go first, because a key without its job would suppress new jobs.
-local freed = unique.release_queued(ARGV[2], KEYS_PER_CALL, unique.delete)
+local freed = unique.release_queued(ARGV[2], KEYS_PER_CALL, unique.discard)
 if freed == KEYS_PER_CALL then
   return { 0, freed }
 end
