@@ -117,7 +117,9 @@ METRICS = {
         "Time until a limit's back-off ends. Absent without one.", ("limit",)
     ),
     "limit_cost_total": Metric(
-        "Units that jobs have used of a rate with costs.", ("limit",), CounterMetricFamily
+        "Units that jobs have used of a rate with costs. A key's count restarts after 30 idle seconds.",
+        ("limit",),
+        CounterMetricFamily,
     ),
 }
 
