@@ -391,6 +391,7 @@ def test_a_publish_waits_for_a_stalled_primary(start_cluster, app):
         channel = connection.default_channel
         for each in channel.pool._available_connections:
             each.socket_timeout = 0.2
+            each._sock.settimeout(0.2)
         primary = cluster.get_primary(channel.global_keyprefix)
         primary.process.send_signal(signal.SIGSTOP)
         resume = threading.Timer(1, primary.process.send_signal, [signal.SIGCONT])
