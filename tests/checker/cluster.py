@@ -18,10 +18,13 @@ from celery import Celery
 from celery_strategies.settings import Settings
 from tests.checker.configuration import JOBS, QUEUES, Configuration, WorkerSpec, build_settings
 from tests.checker.events import Event, Journal
+from tests.checker.messages import register_serializers
 from tests.checker.network import Proxy
 from tests.checker.processes import Launcher, Monitor, read_proc, send_signal
+from tests.checker.sentinel import MASTER_NAME, Sentinel
 from tests.support.redis_cluster import RedisCluster
 from tests.support.redis_server import RedisServer
+from tests.support.waiting import wait_until
 from tests.support.worker import GREEN_POOLS
 
 #: In seconds. The checker overloads its machine, which must not make the nodes replace each other.
@@ -43,7 +46,7 @@ class Worker:
 
 
 class Cluster:
-    """A broker, a result backend that no fault touches, and workers that are replaced when they die."""
+    """A broker, a result backend, which usually is another server, and workers that are replaced when they die."""
 
     def __init__(self, config: Configuration, folder: Path) -> None:
         self._launcher = Launcher()
@@ -53,11 +56,11 @@ class Cluster:
         self.monitor = Monitor(self.journal)
         self.workers: list[Worker] = []
         self.redis_cluster: RedisCluster | None = None
+        self.sentinel: Sentinel | None = None
 
     def start(self) -> None:
         """Start the servers and two workers, and a stock worker if the configuration has one."""
         config = self.config
-        self.backend = RedisServer(self.folder)
         if config.cluster:
             self.redis_cluster = RedisCluster(self.folder, node_timeout=NODE_TIMEOUT)
         #: On a cluster, the primary of the workers' partition.
@@ -66,6 +69,12 @@ class Cluster:
             if self.redis_cluster
             else self.start_redis()
         )
+        self.backend = self.broker if config.shares_redis else RedisServer(self.folder)
+        if config.has_sentinel:
+            self.sentinel = Sentinel(self.folder, self.broker, self.start_redis())
+            wait_until(self.sentinel.is_replicating, "the replica is connected")
+            self.sentinel.start()
+        register_serializers()
         self.app = Celery("checker")
         self.app.conf.update(self._build_settings(WorkerSpec(), self._create_proxy()))
         # Green workers are the slowest to start, and only prefork has children.
@@ -102,8 +111,7 @@ class Cluster:
         options = {
             "name": name,
             "spec": spec,
-            "acks": self.config.get_ack_modes(),
-            "limit": self.config.limit,
+            "config": vars(self.config),
             "settings": settings,
         }
         self.journal.record("launch", worker=name, fields=spec._asdict())
@@ -179,9 +187,13 @@ class Cluster:
 
     def _build_settings(self, spec: WorkerSpec, proxy: Proxy) -> dict[str, Any]:
         settings = build_settings(self.config, spec)
-        if not hasattr(Settings, "unknown_task_grace"):  # An older checkout, given with --package.
-            del settings["strategies_unknown_task_grace"]
+        for name in ("unknown_task_grace", "lost_job_grace"):
+            if not hasattr(Settings, name):  # An older checkout, given with --package.
+                del settings[f"strategies_{name}"]
         url = f"redis://{proxy.addresses[0]}/0"
+        if self.sentinel:
+            url = f"sentinel://{proxy.addresses[0]}/0"
+            settings["broker_transport_options"]["master_name"] = MASTER_NAME
         if self.redis_cluster:
             url = f"redis-cluster://{proxy.addresses[0]}"
             announced = (f"127.0.0.1:{port}" for port in self.redis_cluster.ports)
@@ -191,7 +203,12 @@ class Cluster:
         return {**settings, "broker_url": url, "result_backend": self.backend.url}
 
     def _create_proxy(self) -> Proxy:
-        """Return a proxy to the current primary, or to each node of a cluster."""
+        """Return a proxy to the current primary, to each node of a cluster, or to a Sentinel and its servers."""
+        if sentinel := self.sentinel:
+            servers = sentinel.server, sentinel.primary, sentinel.replica
+            proxy = Proxy(*(partial(int, each.port) for each in servers))
+            proxy.sentinel_port = sentinel.server.port
+            return proxy
         if self.redis_cluster:
             return Proxy(*(partial(int, port) for port in self.redis_cluster.ports))
         return Proxy(lambda: self.broker.port)

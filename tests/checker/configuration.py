@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, Literal, NamedTuple, TypeAlias, get_args
+
+from tests.support import signing
 
 Acks: TypeAlias = Literal["early", "late", "late_reject"]
 #: A short fault lasts less than the outage that a worker must survive, and a long one more than the lease.
@@ -18,6 +21,8 @@ FaultKind: TypeAlias = Literal[
     "drop_replies:short", "drop_replies:long",
     "redis_restart:short", "redis_restart:long", "redis_failover", "redis_full", "redis_flush",
     "deploy", "old_worker", "redis_reshard",
+    "silent:outlasted", "redis_freeze", "redis_full:drained", "redis_expiry",
+    "redis_failover:sentinel_planned", "redis_failover:sentinel_crash",
 ]  # fmt: skip
 #: A field of :class:`Configuration` and one of its values.
 Choice: TypeAlias = tuple[str, object]
@@ -25,6 +30,15 @@ Choice: TypeAlias = tuple[str, object]
 #: Those of a single server.
 FAULT_KINDS = tuple(kind for kind in get_args(FaultKind) if kind != "redis_reshard")
 FAULTS_PER_SEED = 5
+SENTINEL_FAULTS = ("redis_failover:sentinel_planned", "redis_failover:sentinel_crash")
+#: A seed has at most one fault of each set. ``redis_full:drained`` puts the results on the broker, where the other
+#: faults would make Celery itself lose them.
+EXCLUSIVE_FAULTS = (
+    {"redis_failover", *SENTINEL_FAULTS, "redis_full:drained"},
+    {"redis_restart:short", "redis_full:drained"},
+    {"redis_restart:long", "redis_full:drained"},
+    {"redis_full", "redis_full:drained"},
+)
 #: Every allowed pair of choices occurs in each block of this many seeds.
 BLOCK_SIZE = 200
 
@@ -86,6 +100,7 @@ class Configuration:
     sharing: Literal["jobs", "time", "groups"] | None = None
     limit: Limit | None = None
     lease: float = 3
+    lost_job_grace: float = 0
     priorities: bool = False
     single_active: bool = False
     standby: bool = False
@@ -102,6 +117,14 @@ class Configuration:
     pauses: bool = False
     #: Kill a process in the middle of one outage.
     overlap: bool = False
+    #: Start another worker during one fault of Redis.
+    newcomer: bool = False
+    #: Publish from tasks, and from the producer during the faults of Redis.
+    outage_publishing: bool = False
+    #: Sign the messages, and publish forged ones among them.
+    signed: bool = False
+    #: Give some jobs the id of an earlier job, whose failure is still in the result backend.
+    reused_ids: bool = False
     faults: tuple[FaultKind, ...] = ()
     #: Run one job at a time, so that a killed job finds an idle slot.
     measure_recovery: bool = False
@@ -120,9 +143,19 @@ class Configuration:
         """Where a cluster has the workers' queues. Stock workers read only the default partition."""
         return "default" if self.stock_worker else "a"
 
+    @property
+    def has_sentinel(self) -> bool:
+        """Whether the clients find the broker through a Sentinel."""
+        return any(kind in SENTINEL_FAULTS for kind in self.faults)
+
+    @property
+    def shares_redis(self) -> bool:
+        """Whether the result backend is on the broker's server."""
+        return "redis_full:drained" in self.faults
+
     def get_ack_modes(self) -> tuple[Acks, ...]:
-        """Return the ack modes of the app's tasks. A poison job needs one that is redelivered."""
-        is_mixed = self.acks == "mixed" or "poison" in self.faults
+        """Return the ack modes of the app's tasks. Two faults need a job with a certain mode."""
+        is_mixed = self.acks == "mixed" or {"poison", "silent:outlasted"} & set(self.faults)
         return tuple(mode for mode in get_args(Acks) if is_mixed or mode == self.acks)
 
     def get_pairs(self) -> set[frozenset[Choice]]:
@@ -152,6 +185,8 @@ DIMENSIONS: dict[str, tuple[Any, ...]] = {
         Limit("queue", rate=20, burst=3),
     ),
     "lease": (3, 5),
+    # The long one outlasts every fault. A seed that kills a container waits for it, so it is not the default.
+    "lost_job_grace": (0, 2, 12),
     **{
         name: (False, True)
         for name, default in vars(Configuration()).items()
@@ -166,6 +201,12 @@ def is_allowed(choices: dict[str, Any]) -> bool:
     return has_tenants or not limit or limit.scope != "tenant"
 
 
+def can_combine(faults: Iterable[str]) -> bool:
+    """Return whether one seed can have all of some faults."""
+    kinds = set(faults)
+    return all(len(kinds & exclusive) < 2 for exclusive in EXCLUSIVE_FAULTS)
+
+
 def draw_configuration(seed: int) -> Configuration:
     """Return the configuration of a seed."""
     return _draw_block(seed // BLOCK_SIZE)[seed % BLOCK_SIZE]
@@ -175,9 +216,9 @@ def draw_cluster_configuration(seed: int) -> Configuration:
     """Return the configuration of a seed on a cluster. Its faults always include a failover and a resharding."""
     drawn = draw_configuration(seed)
     # The nodes have no append-only file: a cluster relies on its replicas.
-    faults = [
-        kind for kind in drawn.faults if not kind.startswith(("redis_restart", "redis_failover"))
-    ]
+    # They would take a frozen node for a dead one, and the result backend is not on the cluster.
+    excluded = ("redis_restart", "redis_failover", "redis_freeze", "redis_full:drained")
+    faults = [kind for kind in drawn.faults if not kind.startswith(excluded)]
     faults = [*faults[: FAULTS_PER_SEED - 2], "redis_failover", "redis_reshard"]
     random.Random(seed).shuffle(faults)
     return replace(drawn, faults=tuple(faults), cluster=True)
@@ -204,7 +245,7 @@ def _draw_block(block: int) -> list[Configuration]:
     chosen = []
     for seed in range(block * BLOCK_SIZE, (block + 1) * BLOCK_SIZE):
         rng = random.Random(seed)
-        candidates = [_draw_candidate(seed, rng) for _ in range(8)]
+        candidates = [_draw_candidate(seed, rng) for _ in range(16)]
         chosen.append(max(candidates, key=lambda each: len(each.get_pairs() - covered)))
         covered |= chosen[-1].get_pairs()
     return chosen
@@ -215,8 +256,8 @@ def _draw_candidate(seed: int, rng: random.Random) -> Configuration:
         choices = {name: rng.choice(values) for name, values in DIMENSIONS.items()}
         # Less often than the rest, because the guarantees exclude the jobs that a stock worker takes.
         choices["stock_worker"] = rng.random() < 0.2
-        if is_allowed(choices):
-            faults = tuple(rng.sample(FAULT_KINDS, FAULTS_PER_SEED))
+        faults = tuple(rng.sample(FAULT_KINDS, FAULTS_PER_SEED))
+        if is_allowed(choices) and can_combine(faults):
             return Configuration(seed, faults=faults, **choices)
 
 
@@ -249,9 +290,11 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_consumer_priority": -1 if worker.standby else 0,
         "strategies_priority_levels": 3 if config.priorities else None,
         "strategies_max_deliveries": MAX_DELIVERIES,
-        "strategies_lost_job_grace": 0,
         "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
+        "strategies_lost_job_grace": config.lost_job_grace,
     }
+    if config.signed:
+        settings.update(signing.SETTINGS)
     if config.cluster:
         settings["broker_transport_options"]["partitions"] = dict.fromkeys(QUEUES, config.partition)
     if worker.release == "old":

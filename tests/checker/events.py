@@ -14,6 +14,14 @@ EventKind: TypeAlias = Literal[
     # Recorded in workers. A long job records "alive" periodically. Between "end" and "postrun", Celery stores the
     # result and publishes a retry or a chord's body. "revoke" is a worker's receipt of that command.
     "start", "alive", "end", "postrun", "errback", "ready", "revoke", "log",
+    # "success" follows the publishing of a job's callbacks. "request" is the id that a coroutine sees after its job.
+    "success", "request",
+    # A call that may fail, and its exception. If it returns, "publish" follows.
+    "offer", "refused",
+    # A message without a valid signature, and anything that it has caused.
+    "forge", "forbidden",
+    # What did not happen while Redis was full.
+    "stuck",
     # Recorded by the runner. "stock" is a delivery to the stock worker, and "died" the effect of a SIGKILL.
     "publish", "stock", "pause", "fault", "stall", "launch", "stop", "died", "exit",
     # Recorded by the runner when an operation has changed a job. The text is the verb.
@@ -21,12 +29,12 @@ EventKind: TypeAlias = Literal[
     # A call for which an earlier job stands, with the call's number as its attempt, and a run that raised Backoff.
     "merged", "backoff",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
-    "result", "failed", "dead_letter", "leftover", "usage",
+    "result", "failed", "dead_letter", "leftover", "usage", "memory",
 ]  # fmt: skip
-#: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process, and
-#: ``backoff`` raises ``Backoff`` once.
+#: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process,
+#: ``backoff`` raises ``Backoff`` once, and ``spawn`` publishes other jobs while it runs.
 Behavior: TypeAlias = Literal[
-    "succeed", "fail", "revoke", "overrun", "terminate", "poison", "backoff"
+    "succeed", "fail", "revoke", "overrun", "terminate", "poison", "backoff", "spawn"
 ]
 #: Unique until its start, unique until its end, debounced, and with a rate that has costs.
 KEYED_TASKS = ("unique", "exclusive", "debounced", "metered")
@@ -67,6 +75,9 @@ class Job(NamedTuple):
     cost: int = 1
     #: The number of the call that has sent these arguments.
     call: int = 0
+    has_errback: bool = True
+    #: The bytes of an argument that only takes up memory.
+    padding: int = 0
 
 
 class Event(NamedTuple):

@@ -5,9 +5,10 @@ from __future__ import annotations
 import random
 import signal
 import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 from tests.checker.cluster import Worker
@@ -18,6 +19,19 @@ from tests.checker.workload import Workload
 
 #: Seconds between two batches of a resharding, so that jobs end while the keys are on two nodes.
 MIGRATION_PAUSE = 0.05
+#: In seconds. Longer than every lease, and than the usual socket timeout of five seconds.
+REDIS_FREEZE = 6.5
+#: The jobs that fill Redis, and the bytes of each.
+BALLAST_JOBS, BALLAST_SIZE = 30, 50_000
+#: Seconds for which a full Redis may keep a worker from starting, or from finishing any job.
+FULL_PATIENCE = 10
+DAY = 24 * 3600
+
+
+def _get_seconds(length: str, victim: Worker) -> float:
+    """Return the duration of a long or a short fault."""
+    lease = victim.spec.lease
+    return lease + 1 if length == "long" else 0.95 * (lease * 2 / 3 - 1)
 
 
 class Injector:
@@ -27,27 +41,45 @@ class Injector:
         self.workload, self.cluster, self.config = workload, workload.cluster, workload.config
         self.rng = random.Random(f"faults {self.config.seed}")
         self._overlap_pending = self.config.overlap
+        self._newcomer_pending = self.config.newcomer
+        self._producer = ThreadPoolExecutor(1)
 
     def inject(self, kind: FaultKind) -> None:
         """Give the workers something to lose, then inject a fault and return when it is over."""
         self.workload.require(self.cluster.is_ready, "all workers are ready")
-        victim = self._choose_victim(needs_child="child" in kind)
+        if kind == "redis_full:drained":
+            self.drain_full_redis(kind)
+        elif kind == "silent:outlasted":
+            self.outlast_lease(kind)
+        elif kind.startswith("redis"):
+            self._inject_into_redis(kind, self._choose_victim(needs_child=False))
+        else:
+            self._inject_into_worker(kind, self._choose_victim(needs_child="child" in kind))
+
+    def _inject_into_redis(self, kind: FaultKind, victim: Worker) -> None:
+        name, _, variant = kind.removeprefix("redis_").partition(":")
+        match name:
+            case "restart":
+                self.restart_redis(kind, _get_seconds(variant, victim))
+            case "failover" | "reshard" if self.config.cluster:
+                self.change_primary(name)
+            case "failover" if variant:
+                self.fail_over_by_sentinel(kind)
+            case "failover":
+                self.fail_over()
+            case "freeze":
+                self.freeze_redis()
+            case _:
+                self.fill_redis()
+
+    def _inject_into_worker(self, kind: FaultKind, victim: Worker) -> None:
         name, _, length = kind.partition(":")
-        lease = victim.spec.lease
-        seconds = lease + 1 if length == "long" else 0.95 * (lease * 2 / 3 - 1)
+        lease, seconds = victim.spec.lease, _get_seconds(length, victim)
         match name.split("_"):
             case ["kill", part]:
                 self.kill(victim, part)
             case ["freeze", part]:
                 self.freeze(kind, victim, part, seconds if length else lease + 0.5)
-            case ["redis", "restart"]:
-                self.restart_redis(kind, seconds)
-            case ["redis", "failover" | "reshard" as change] if self.config.cluster:
-                self.change_primary(change)
-            case ["redis", "failover"]:
-                self.fail_over()
-            case ["redis", "full"]:
-                self.fill_redis()
             case ["poison"]:
                 self.publish_poison()
             case ["deploy"]:
@@ -90,12 +122,34 @@ class Injector:
             self.workload.run(seconds / 2)
             victim.proxy.set_mode("healthy")
 
+    def outlast_lease(self, kind: FaultKind) -> None:
+        """Cut a worker off until the others have declared it dead, while a job without ``acks_late`` runs on."""
+        workload, workers = self.workload, self.cluster.get_own_workers()
+        seconds = workers[0].spec.lease + 2
+        job = workload.draw_job(task="plain", acks="early", duration=seconds + 1)
+        workload.publish(job._replace(queue=workload.draw_own_queue()))
+        workload.wait(lambda: any(job.id in each.running for each in workers), 5)
+        victim = max(workers, key=lambda each: job.id in each.running)
+        self.disrupt_network(kind, victim, "silent", seconds)
+
+    def freeze_redis(self) -> None:
+        """Suspend the broker while a task is publishing. Redis loses nothing, and every connection survives."""
+        workload, pids = self.workload, [self.cluster.broker.process.pid]
+        job = workload.draw_job(task="plain", behavior="spawn", duration=1.5)
+        workload.publish(job._replace(queue=workload.draw_own_queue()))
+        count = len(workload.jobs)
+        workload.wait(lambda: len(workload.jobs) > count + 1, 5)
+        with self._record_outage("redis_freeze") as carry_on:
+            send_signal(pids, signal.SIGSTOP)
+            carry_on(REDIS_FREEZE)
+            send_signal(pids, signal.SIGCONT)
+
     def restart_redis(self, kind: FaultKind, seconds: float) -> None:
         """Kill the broker, and start it again from its append-only file."""
-        with self._record(kind):
+        with self._record_outage(kind) as carry_on:
             self.cluster.broker.stop(signal.SIGKILL)
             self._kill_during_outage(self.cluster.get_own_workers()[0])
-            self.workload.sleep(seconds)
+            carry_on(seconds)
             self.cluster.broker.start()
 
     def fail_over(self) -> None:
@@ -120,6 +174,30 @@ class Injector:
             self.workload.sleep(0.5)
             old.stop(signal.SIGKILL)
 
+    def fail_over_by_sentinel(self, kind: FaultKind) -> None:
+        """Let the Sentinel promote the replica, on request or after a crash of the primary."""
+        workload, sentinel = self.workload, self.cluster.sentinel
+        assert sentinel is not None
+        workload.require(sentinel.can_fail_over, "the Sentinel knows the replica")
+        workload.publish_mixed(8)
+        if kind == "redis_failover:sentinel_planned":
+            # The Sentinel would discard what a producer writes to the old primary, so nothing is offered.
+            with self._record(kind):
+                sentinel.fail_over()
+                workload.require(sentinel.has_failed_over, "the replica is promoted")
+                workload.sleep(2)
+                sentinel.primary.stop(signal.SIGKILL)
+        else:
+            with self._record_outage(kind) as carry_on:
+                sentinel.pause_writes()
+                workload.require(sentinel.has_caught_up, "the replica has all writes")
+                sentinel.crash()
+                carry_on(1)
+                workload.require(sentinel.has_failed_over, "the replica is promoted")
+                sentinel.settle()
+                self.cluster.broker = sentinel.replica
+        self.cluster.broker = sentinel.replica
+
     def change_primary(self, change: str) -> None:
         """Fail over or reshard the workers' partition, while the workload goes on."""
         nodes, partition = self.cluster.redis_cluster, self.config.partition
@@ -140,10 +218,40 @@ class Injector:
 
     def fill_redis(self) -> None:
         """Make the broker refuse every command that needs memory."""
-        with self._record("redis_full"):
+        with self._record_outage("redis_full") as carry_on:
             self.cluster.broker.client.config_set("maxmemory", 1)
-            self.workload.sleep(2.5)
+            carry_on(2.5)
+            if not self.workload.wait(self.cluster.is_ready, FULL_PATIENCE):
+                self.cluster.journal.record("stuck", text="a new worker did not become ready")
             self.cluster.broker.client.config_set("maxmemory", 0)
+
+    def drain_full_redis(self, kind: FaultKind) -> None:
+        """Fill the server of the broker and the results with a backlog. Only the workers can make room again."""
+        workload = self.workload
+        client: Any = self.cluster.broker.client
+        base = client.info("memory")["used_memory"]
+        fields: dict[str, Any] = {"task": "plain", "duration": 0.1, "padding": BALLAST_SIZE}
+        backlog = [workload.publish(workload.draw_job(**fields)) for _ in range(BALLAST_JOBS)]
+        with self._record_outage(kind) as carry_on:
+            # As if the buffers of other clients had grown after the last job that Redis accepted.
+            used = client.info("memory")["used_memory"]
+            client.config_set("maxmemory", max(used - 6 * BALLAST_SIZE, base + 12 * BALLAST_SIZE))
+            carry_on(1)
+            while pending := {job.id for job in backlog} - workload.ended:
+                if not workload.wait(partial(pending.intersection, workload.ended), FULL_PATIENCE):
+                    if client.info("memory")["used_memory"] > client.info("memory")["maxmemory"]:
+                        self.cluster.journal.record("stuck", text="the backlog was not drained")
+                    break
+            client.config_set("maxmemory", 0)
+
+    def expire_keys(self) -> None:
+        """Delete the keys that would expire during a day without jobs. The workers must be idle."""
+        with self._record("redis_expiry"):
+            for server in self.cluster.get_primaries():
+                client: Any = server.client
+                for key in client.keys("*strategies:*"):
+                    if 0 <= client.ttl(key) <= DAY:
+                        client.delete(key)
 
     def flush_redis(self) -> None:
         """Delete all keys. The runner does this before the first job, so only the workers' state is lost."""
@@ -210,6 +318,31 @@ class Injector:
             self._overlap_pending = False
             children = ["child"] * 3 if victim.spec.pool == "prefork" else []
             self.kill(victim, self.rng.choice(["main", "sidecar", "container", *children]))
+
+    @contextmanager
+    def _record_outage(self, kind: str) -> Iterator[Callable[[float], None]]:
+        """Record a fault of Redis. Yield a function that lets seconds pass, in which clients may start and publish."""
+        workload, cluster = self.workload, self.cluster
+        spec = cluster.get_own_workers()[-1].spec
+        has_newcomer, self._newcomer_pending = self._newcomer_pending, False
+        calls: list[Future[None]] = []
+
+        def carry_on(seconds: float) -> None:
+            if has_newcomer:
+                cluster.launch(spec)
+            for _ in range(4):
+                if self.config.outage_publishing:
+                    tenant = f"outage-{len(workload.jobs)}" if self.config.sharing else None
+                    job = workload.draw_job(queue=JOBS, tenant=tenant)
+                    calls.append(self._producer.submit(workload.offer, job))
+                workload.sleep(seconds / 4)
+
+        with self._record(kind):
+            yield carry_on
+        workload.require(lambda: all(call.done() for call in calls), "the producer has returned")
+        if has_newcomer:
+            workload.require(cluster.is_ready, "the new worker is ready")
+            self._retire([each for each in cluster.workers if each.spec == spec][-1])
 
     @contextmanager
     def _record(self, kind: str, victim: Worker | None = None) -> Iterator[None]:

@@ -7,6 +7,7 @@ with the load of the machine.
 from __future__ import annotations
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -37,6 +38,8 @@ NETWORK_FAULTS = (
     "redis_failover",
     "redis_reshard",
 )
+#: Those that close connections, after which Kombu resends a publish on stock Celery too. The others only delay it.
+DISCONNECTING_FAULTS = tuple(kind for kind in NETWORK_FAULTS if kind not in ("silent", "slow"))
 WORKER_FREEZES = ("freeze_main", "freeze_container")
 
 
@@ -89,6 +92,13 @@ class History:
         #: In the order of publishing.
         self.jobs = {each.job: Job(**each.fields or {}) for each in self.select("publish")}
         self.published = {each.job: get_span(each) for each in self.select("publish")}
+        #: The jobs that a task or the producer's second thread has published, or tried to.
+        self.offered = {each.job for each in self.select("offer")}
+        #: Those whose call has not returned, so that they may not exist, or may have arrived at any later time.
+        self.unconfirmed = self.offered - self.jobs.keys()
+        for each in (each for each in self.select("offer") if each.job in self.unconfirmed):
+            self.jobs[each.job] = Job(**each.fields or {})
+            self.published[each.job] = Span(each.time, self.span.end)
         self.results = {each.job: each.text for each in self.select("result")}
         self.stalls = find_overlaps(map(get_span, self.select("stall")), 1)
         specs = {each.worker: WorkerSpec(**each.fields or {}) for each in self.select("launch")}
@@ -161,11 +171,18 @@ class History:
         )
 
     def may_be_duplicate(self, run: Run) -> bool:
-        """Return whether a run's message, a retry or the body of a chord, may have been published twice."""
+        """Return whether a run's message, if offered, a retry or the body of a chord, may have been published twice."""
+        if run.job.id in self.offered and any(
+            map(
+                self.published[run.job.id].overlaps,
+                self.extend(self.find_faults(*DISCONNECTING_FAULTS), RECONNECT),
+            )
+        ):
+            return True
         publishers = [each for each in self.runs_by_job[run.job.id] if each.attempt < run.attempt]
         publishers += [each for member in run.job.members for each in self.runs_by_job[member]]
         return self.is_stock(run.job) or any(
-            (each.is_complete and each.losses) or self.ended_during(each, *NETWORK_FAULTS, "freeze")
+            (each.is_complete and each.losses) or self.ended_during(each, *DISCONNECTING_FAULTS)
             for each in publishers
         )
 
@@ -180,14 +197,15 @@ class History:
         return [
             event
             for event in self.select("log")
-            if f"Worker {worker}@checker has died" in event.text
-            or (event.worker == worker and "lost its lease" in event.text)
+            if re.search(f"Worker {worker}@checker has (died|lost its lease)", event.text)
+            or (event.worker == worker and "This worker lost its lease" in event.text)
         ]
 
     def _find_outages(self, worker: str) -> list[Span]:
         return [
             *self.extend(
-                self.find_faults(*NETWORK_FAULTS, "redis_flush", worker=worker), RECONNECT
+                self.find_faults(*NETWORK_FAULTS, "redis_flush", "redis_freeze", worker=worker),
+                RECONNECT,
             ),
             *self.find_faults(*WORKER_FREEZES, "freeze_child", worker=worker),
         ]

@@ -61,6 +61,8 @@ class KeyedProducer:
         workload, rng = self.workload, self.workload.rng
         for name in rng.sample(KEYED_TASKS * 3, 3 * len(KEYED_TASKS)):
             job = workload.draw_job(task=name, acks=self.acks, queue=JOBS, tenant=None)
+            if name != "metered" and workload.config.sharing in ("jobs", "time"):
+                job = job._replace(tenant=rng.choice(["whale", "whale", "minnow"]))
             job = job._replace(key=rng.choice("aab"), call=next(self._calls))
             if name == "metered":
                 if job.key == "a" and rng.random() < 0.2:
@@ -73,9 +75,13 @@ class KeyedProducer:
                     retries=rng.choice([0, 1]),
                     behavior=rng.choice(["succeed", "fail"]),
                 )
-            # A call with an errback is never dropped.
-            signature, since = workload.build_signature(job).set(link_error=None), time.time()
+            # A call with an errback is never dropped, so most have none.
+            job = job._replace(has_errback=rng.random() < 0.15)
+            workload.reuse_id(job)
+            signature, since = workload.build_signature(job), time.time()
             if (job_id := signature.apply_async().id) == job.id:
                 workload.record_publish(since, job)
             else:
-                workload.cluster.journal.record("merged", since, job=job_id, attempt=job.call)
+                workload.cluster.journal.record(
+                    "merged", since, job=job_id, attempt=job.call, fields=job._asdict()
+                )

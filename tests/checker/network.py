@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import selectors
 import socket
 import threading
@@ -28,6 +29,8 @@ class Proxy:
 
     def __init__(self, *get_ports: Callable[[], int]) -> None:
         self.on_reply: Callable[[bytes], None] | None = None
+        #: A Sentinel's port. Its replies name the ports of this proxy in place of those of the servers.
+        self.sentinel_port: int | None = None
         self._mode: Mode = "healthy"
         self._targets = {socket.create_server(("127.0.0.1", 0)): each for each in get_ports}
         self.addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in self._targets]
@@ -74,6 +77,8 @@ class Proxy:
         data = b""
         with suppress(OSError):
             data = end.recv(65536)
+            if is_reply and self.sentinel_port and end.getpeername()[1] == self.sentinel_port:
+                data = self._replace_ports(data)
         if not data:
             self._selector.unregister(end)
         if is_reply and self.on_reply:
@@ -82,6 +87,12 @@ class Proxy:
             self._damaged.add(end)
         else:
             self._in_transit.append((time.monotonic(), end, data))
+
+    def _replace_ports(self, reply: bytes) -> bytes:
+        """All ports have five digits, so the lengths in the reply stay right."""
+        for listener, get_port in self._targets.items():
+            reply = re.sub(rb"\b%d\b" % get_port(), b"%d" % listener.getsockname()[1], reply)
+        return reply
 
     def _deliver(self) -> None:
         cutoff = time.monotonic() - (LATENCY if self._mode == "slow" else 0)

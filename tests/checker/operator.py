@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from celery_strategies.admin import Control, Jobs, JobSelector, JobState, connect
-from tests.checker.configuration import JOBS, LEDGER
 from tests.checker.events import Job
 from tests.checker.workload import PAUSE, Workload
 
@@ -38,7 +37,7 @@ class Operator:
         workload, draw = self.workload, self.workload.draw_job
         self._to_retry.append(workload.publish(draw(operation="retry", behavior="fail")))
         # A stock worker would hold the job until its ETA.
-        queue = LEDGER if workload.config.stock_worker else workload.rng.choice([JOBS, LEDGER])
+        queue = workload.draw_own_queue()
         self._to_run.append(
             workload.publish(draw(operation="run now", queue=queue), countdown=DISTANT)
         )

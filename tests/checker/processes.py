@@ -19,7 +19,7 @@ from tests.checker.events import Journal
 from tests.support.worker import GREEN_POOLS
 
 #: More workers than any seed starts.
-SPARE_PROCESSES = 14
+SPARE_PROCESSES = 15
 #: In seconds.
 SAMPLE_INTERVAL, MIN_STALL = 0.25, 0.01
 

@@ -9,7 +9,9 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,22 +22,34 @@ from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY
 from celery_strategies.execution.current import get_current_delivery
 from tests.checker.configuration import (
     BACKOFF_DELAY,
+    JOBS,
     RETRY_DELAY,
     TERMINATE_POOLS,
     TIME_LIMIT_POOLS,
     Acks,
+    Configuration,
     Limit,
     WorkerSpec,
 )
 from tests.checker.events import KEYED_TASKS, EventKind, Job, Journal
 from tests.checker.keyed import declare
+from tests.checker.messages import build_signature, offer, register_serializers
 
 #: Seconds between two "alive" events of a job that should be ended from outside.
 ALIVE_INTERVAL = 0.2
+#: Seconds between two jobs that a job publishes.
+SPAWN_INTERVAL = 0.15
+#: Seconds for which a coroutine's cleanup and background work go on, so that its slot has the next job by then.
+AFTERMATH = 0.15
 
 options = json.loads(os.environ["CHECKER_WORKER"])
 spec = WorkerSpec(*options["spec"])
+config = Configuration(**options["config"])
+config = replace(config, limit=config.limit and Limit(*config.limit))
 journal = Journal(Path.cwd())
+#: The event loop keeps only weak references to its tasks.
+background_tasks: set[asyncio.Task[None]] = set()
+register_serializers()
 app = Celery("checker")
 app.conf.update(options["settings"])
 
@@ -48,8 +62,8 @@ def record(kind: EventKind, **fields: Any) -> None:
     journal.record(kind, worker=options["name"], pid=os.getpid(), **fields)
 
 
-def perform(task: Task, job: Job) -> Iterator[float]:
-    """Run a job, yielding the seconds to sleep, so that functions and coroutines can share this code."""
+def perform(task: Task, job: Job) -> Iterator[float | Callable[[], None]]:
+    """Run a job, yielding seconds to sleep and blocking calls, so that functions and coroutines can share this code."""
     # The token distinguishes two runs of one job in one process.
     # The arguments of a debounced job are those of a later call.
     run = {"job": task.request.id, "attempt": task.request.retries, "text": os.urandom(2).hex()}
@@ -59,7 +73,15 @@ def perform(task: Task, job: Job) -> Iterator[float]:
     if job.behavior == "poison" and spec.release != "stock":
         record("died", job=job.id, text="child" if spec.pool == "prefork" else "main")
         os.kill(os.getpid(), signal.SIGKILL)
-    if job.behavior not in ("overrun", "terminate"):
+    if job.behavior == "spawn" and spec.release != "stock":
+        for _ in range(round(job.duration / SPAWN_INTERVAL)):
+            # With a tenant or group of their own, these jobs are in no order with those of other publishers.
+            tenant = job.tenant and f"{job.id}-{run['text']}"
+            child_id = f"job-{int.from_bytes(os.urandom(5), 'big')}"
+            child = Job(child_id, acks=job.acks, queue=JOBS, tenant=tenant)
+            yield partial(offer, journal, build_signature(app, config, child), child)
+            yield SPAWN_INTERVAL
+    elif job.behavior not in ("overrun", "terminate"):
         yield job.duration
     elif spec.pool in (TIME_LIMIT_POOLS if job.behavior == "overrun" else TERMINATE_POOLS):
         for _ in range(round(job.duration / ALIVE_INTERVAL)):
@@ -77,17 +99,30 @@ def perform(task: Task, job: Job) -> Iterator[float]:
         raise PlannedError
 
 
+async def record_request(task: Task, job_id: str) -> None:
+    """Record whose request a coroutine sees a moment after its job has ended."""
+    await asyncio.sleep(AFTERMATH)
+    record("request", job=job_id, text=task.request.id or "")
+
+
 def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
     """Register one variant of the task, under the name that the workload publishes."""
 
     # A limit attaches to the function, so each task needs its own.
     def run_function(task: Task, job: list[Any], **_: object) -> None:
-        for seconds in perform(task, Job(*job)):
-            time.sleep(seconds)
+        for step in perform(task, Job(*job)):
+            step() if callable(step) else time.sleep(step)
 
     async def run_coroutine(task: Task, job: list[Any], **_: object) -> None:
-        for seconds in perform(task, Job(*job)):
-            await asyncio.sleep(seconds)
+        job_id = str(task.request.id)
+        try:
+            for step in perform(task, Job(*job)):
+                await (asyncio.to_thread(step) if callable(step) else asyncio.sleep(step))
+        except asyncio.CancelledError:
+            await record_request(task, job_id)
+            raise
+        background_tasks.add(work := asyncio.create_task(record_request(task, job_id)))
+        work.add_done_callback(background_tasks.discard)
 
     function: Any = run_coroutine if spec.pool == "asyncio" else run_function
     task: Any = app.task(
@@ -106,10 +141,10 @@ def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
         limit(**rule.get_rule(), name="shared", key=key)(task)
 
 
-for mode in options["acks"]:
+for mode in config.get_ack_modes():
     for task_name in ("plain", "pausable", *KEYED_TASKS):
         register_task(task_name, mode)
-    register_task("limited", mode, options["limit"] and Limit(*options["limit"]))
+    register_task("limited", mode, config.limit)
     if spec.release in ("new", "stock"):
         register_task("new", mode)
 
@@ -117,6 +152,11 @@ for mode in options["acks"]:
 @app.task(name="errback")
 def errback(request: Any, error: Exception, traceback: object) -> None:
     record("errback", job=request.id, text=type(error).__name__)
+
+
+@app.task(name="forbidden", bind=True)
+def forbidden(task: Task, *_: object) -> None:
+    record("forbidden", job=task.request.id or "", text="ran a task")
 
 
 class HistoryHandler(logging.Handler):
@@ -134,6 +174,12 @@ class HistoryHandler(logging.Handler):
 @signals.after_setup_logger.connect
 def add_history_handler(logger: logging.Logger, **_: object) -> None:
     logger.addHandler(HistoryHandler())
+
+
+@signals.task_success.connect
+def record_success(sender: Task, **_: object) -> None:
+    if run := sender.request.get("completed_run"):
+        record("success", **run)
 
 
 @signals.task_postrun.connect

@@ -22,7 +22,7 @@ def describe_violations(history: History, violations: list[Violation]) -> Iterat
         events = [
             each
             for each in history.events
-            if each.job in first.subjects and each.kind not in ("alive", "postrun")
+            if each.job in first.subjects and each.kind not in ("alive", "postrun", "offer")
         ]
         for subject in first.subjects:
             events += (

@@ -17,12 +17,25 @@ from tests.checker.events import EventKind
 from tests.checker.faults import Injector
 from tests.checker.keyed import KeyedProducer
 from tests.checker.operator import Operator
-from tests.checker.workload import TIMEOUT, Workload
+from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
-    r"_kombu\.binding.*|strategies:(queues|partitions|(evictable|protected)_bytes|audit_log:\w+|"
+    r"_kombu\.binding.*|strategies:(layout|queues|partitions|(evictable|protected)_bytes|audit_log:\w+|"
     r"\{\w+\}:(state|wakeup|dead|evictable|protected))"
+)
+#: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
+LASTING_KEYS = (
+    r"strategies:(revoked|revision|clock|pruned|usage_queues|"
+    r"(usage_report_number|unknown_since|crashes):.*|"
+    r"limit:(queue:\w+|task:[^[]+)|"
+    r"\{\w+\}:(stats.*|usage.*|run_times))"
+)
+#: In seconds.
+MAX_TTL = 60
+#: The keys that hold kept jobs, revokes and statistics, each of which has a bound of its own.
+RECORD_KEYS = (
+    r"strategies:(audit_log:.*|revoked|\{\w+\}:(dead|evictable|protected|stats.*|usage.*))"
 )
 
 
@@ -59,7 +72,11 @@ def _run_faults(workload: Workload) -> None:
         workload.pause()
         operator.pause_task()
     for kind in config.faults:
-        if kind != "redis_flush":
+        if kind == "redis_expiry":
+            if workload.wait(operator.catch_up, 2 * config.lease + 6) and _drain(workload):
+                injector.expire_keys()
+            workload.publish_mixed(12)
+        elif kind != "redis_flush":
             if config.pauses:
                 operator.act()
             if config.retry:
@@ -80,14 +97,15 @@ def _measure_recovery(workload: Workload) -> None:
 
 def _drain(workload: Workload) -> bool:
     """Wait until all work is done. Return False if nothing happens for much longer than any recovery takes."""
-    cluster, max_silence = workload.cluster, 2 * workload.config.lease + 6
+    cluster, config = workload.cluster, workload.config
+    max_silence = 2 * config.lease + config.lost_job_grace + 6
     workload.active_at = began_at = cluster.get_clock()
     while cluster.get_clock() < min(workload.active_at + max_silence, began_at + TIMEOUT):
         workload.sleep(0.5)
         workload.require(cluster.is_ready, "all workers are ready")
-        results = _read_results(workload).values()
         if all(
-            text.split()[0] in {*states.READY_STATES, "DELETED"} for text in results
+            text.split()[0] in {*states.READY_STATES, "DELETED"} or job_id in workload.unconfirmed
+            for job_id, text in _read_results(workload).items()
         ) and _is_idle(cluster):
             return True
     return False
@@ -128,7 +146,8 @@ def _read_results(workload: Workload) -> dict[str, str]:
     results = {}
     for job_id, value in zip(workload.jobs, values, strict=True):
         missing = "DELETED" if job_id in workload.deleted else states.PENDING
-        meta: Any = json.loads(value) if value else {"status": missing, "result": None}
+        is_stored = value not in (None, EARLIER_RESULT)
+        meta: Any = json.loads(value) if is_stored else {"status": missing, "result": None}
         results[job_id] = f"{meta['status']} {(meta['result'] or {}).get('exc_type', '')}".strip()
     return results
 
@@ -137,6 +156,9 @@ def _record_final_state(workload: Workload) -> None:
     cluster, journal = workload.cluster, workload.cluster.journal
     for job_id, result in _read_results(workload).items():
         journal.record("result", job=job_id, text=result)
+    for job_id in workload.forged:
+        if cluster.backend.client.exists(f"celery-task-meta-{job_id}"):
+            journal.record("forbidden", job=job_id, text="stored a result")
     with connect(cluster.app) as store:
         for job in Jobs(cluster.app, store).list(JobSelector(states=["failed"]), limit=None).jobs:
             letter = job.stored
@@ -169,13 +191,18 @@ def _record_leftover_counts(cluster: Cluster) -> None:
 
 def _record_leftover_keys(cluster: Cluster, client: Any) -> None:
     prefix = cluster.app.conf.broker_transport_options.get("global_keyprefix", "")
+    sizes = {}
     for key in client.keys("*"):
-        is_permanent = re.fullmatch(
-            PERMANENT_KEYS, re.sub(r"^\{\w+\}:", "", key.removeprefix(prefix))
-        )
+        if cluster.config.shares_redis and key.startswith("celery-task"):
+            continue
+        name, ttl = re.sub(r"^\{\w+\}:", "", key.removeprefix(prefix)), client.ttl(key)
         if (
             not key.startswith(prefix)
             or ":unique" in key
-            or (client.ttl(key) == -1 and not is_permanent)
+            or (ttl == -1 and not re.fullmatch(PERMANENT_KEYS, name))
+            or (ttl > MAX_TTL and not re.fullmatch(LASTING_KEYS, name))
         ):
             cluster.journal.record("leftover", text=key)
+        elif not (0 <= ttl <= MAX_TTL or re.fullmatch(RECORD_KEYS, name)):
+            sizes[key] = client.memory_usage(key, samples=0) or 0
+    cluster.journal.record("memory", fields=sizes)

@@ -31,6 +31,9 @@ class Builder:
         self.add(time, "publish", job, fields=Job(job, **fields)._asdict())
         return self.add(30, "result", job, text=result)
 
+    def offer(self, job, time):
+        return self.add(time, "offer", job, fields=Job(job)._asdict())
+
     def run(self, job, start, end=None, worker="w1", **fields):
         fields = {"worker": worker, "pid": 1, "text": str(start), **fields}
         self.add(start, "start", job, **fields)
@@ -359,9 +362,8 @@ def test_a_debounced_job_is_discarded_only_for_a_later_one_of_its_key(key):
 
 @pytest.mark.parametrize("key", ["a", "b"])
 def test_jobs_that_are_unique_until_their_end_do_not_overlap(key):
-    history = (
-        Builder().publish("a", task="exclusive", key="a").publish("b", task="exclusive", key=key)
-    )
+    fields = {"task": "exclusive", "has_errback": False}
+    history = Builder().publish("a", key="a", **fields).publish("b", key=key, **fields)
     expect(history.run("a", 0, 1).run("b", 0.5, 1), "unique overlap", unless=key == "b")
 
 
@@ -419,3 +421,81 @@ def test_a_pause_in_all_queues_holds_back_only_its_tenant(tenant):
     history = Builder(sharing="jobs").add(0, "pause", end=2, text="whale everywhere")
     history.publish("a", 1, queue="ledger", tenant=tenant).run("a", 1.1, 1.2)
     expect(history, "pause", unless=tenant == "minnow")
+
+
+@pytest.mark.parametrize("grace", [0, 2, 12])
+@pytest.mark.parametrize("kind", ["errback", "dead_letter"])
+def test_a_job_has_two_outcomes_only_after_the_grace_period(grace, kind):
+    history = Builder(lost_job_grace=grace).publish("a", acks="early").run("a", 0, 9).cut(1, 7)
+    history.add(4.2, "log", worker="w2", text="WARNING Worker w1@checker has died.")
+    history.add(6.5, kind, "a", text="worker lost: w1@checker exited").add(9, "success", "a")
+    expect(history, "G1 two outcomes", unless=grace < 12)
+
+
+def test_a_job_that_was_never_lost_has_one_outcome():
+    history = Builder().publish("a").run("a", 0, 1).add(1, "success", "a")
+    assert not history.check()
+    assert history.add(2, "errback", "a").check() == {"G1 two outcomes"}
+
+
+@pytest.mark.parametrize("fault", ["redis_freeze", "silent:long", "cut:long"])
+@pytest.mark.parametrize("publisher", ["retry", "task"])
+def test_only_a_closed_connection_excuses_a_second_copy(fault, publisher):
+    history, attempt = Builder().add(0.5, "fault", end=7, text=fault), int(publisher == "retry")
+    if publisher == "retry":
+        history.publish("a", retries=1).run("a", 0, 1)
+    else:
+        history.offer("a", 1).publish("a", 1)
+    history.run("a", 7, 7.1, attempt=attempt).run("a", 7.2, 7.3, attempt=attempt)
+    expect(history, "G2 double run", unless=fault == "cut:long")
+
+
+def test_a_frozen_redis_costs_no_worker_its_lease():
+    history = Builder().add(0, "fault", end=7, text="redis_freeze")
+    history.add(7.1, "log", worker="w2", text="WARNING Worker w1@checker has died.")
+    assert history.check() == {"G2 lease"}
+
+
+def test_an_offered_job_may_be_missing_only_if_its_call_has_not_returned():
+    history = Builder().offer("a", 0).add(30, "result", "a", text="PENDING")
+    assert not history.check()
+    assert history.publish("a", result="PENDING").check() == {"G1 lost before its start"}
+
+
+@pytest.mark.parametrize("result", ["SUCCESS", "FAILURE StrategiesError"])
+def test_a_full_redis_does_not_turn_a_success_into_a_failure(result):
+    history = Builder().add(0, "fault", end=5, text="redis_full:drained")
+    history.publish("a", result=result, padding=1).run("a", 0, 1)
+    assert ("G9 success lost" in history.check()) == (result != "SUCCESS")
+
+
+def test_a_full_redis_must_not_stop_the_workers():
+    assert Builder().add(1, "stuck", text="not drained").check() == {"G9 full Redis"}
+
+
+@pytest.mark.parametrize("size", [1000, 100_000])
+def test_memory_returns_to_its_base(size):
+    history = Builder().add(30, "memory", fields={"strategies:{jobs}:state": size})
+    expect(history, "G8 memory", unless=size == 1000)
+
+
+def test_a_forged_message_is_kept_and_causes_nothing():
+    history = Builder().add(0, "forge", "f")
+    assert history.check() == {"forgery"}
+    assert not history.add(1, "dead_letter", "f", text="invalid").check()
+    assert history.add(1, "forbidden", "f", text="ran a task").check() == {"forgery"}
+
+
+@pytest.mark.parametrize("seen", ["a", "", "b"])
+def test_a_coroutine_never_sees_the_request_of_another_job(seen):
+    expect(Builder().add(1, "request", "a", text=seen), "identity", unless=seen != "b")
+
+
+@pytest.mark.parametrize(
+    ("tenant", "has_errback"), [("acme", False), ("bolt", False), ("acme", True)]
+)
+def test_a_call_is_dropped_only_within_its_tenant_and_without_an_errback(tenant, has_errback):
+    history = Builder().publish("a", task="unique", tenant="acme").run("a", 0.2, 0.3)
+    call = Job("b", tenant=tenant, has_errback=has_errback)
+    history.add(0.1, "merged", "a", fields=call._asdict())
+    expect(history, "merged call", unless=tenant == "acme" and not has_errback)

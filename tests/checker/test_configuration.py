@@ -13,6 +13,7 @@ from tests.checker.configuration import (
     FAULT_KINDS,
     WorkerSpec,
     build_settings,
+    can_combine,
     draw_configuration,
     is_allowed,
 )
@@ -29,7 +30,8 @@ def test_every_allowed_pair_of_features_and_faults_occurs_in_200_seeds(configs):
     allowed = {
         frozenset((one, other))
         for one, other in itertools.combinations(choices, 2)
-        if (one[0] != other[0] or one[0] == "faults") and is_allowed(dict([one, other]))
+        if (one[0] != other[0] and is_allowed(dict([one, other])))
+        or (one[0] == other[0] == "faults" and can_combine([one[1], other[1]]))
     }
     assert {pair for config in configs for pair in config.get_pairs()} == allowed
 

@@ -1,26 +1,39 @@
-"""Draw and publish jobs. One thread publishes, and never while Redis is down, so the order of jobs is certain."""
+"""Draw and publish jobs. One thread publishes, and never while Redis is down, so the order of jobs is certain.
+
+Jobs that are *offered* are the exception: tasks and a second thread publish them, also during faults.
+"""
 
 from __future__ import annotations
 
 import itertools
+import json
 import random
 import time
 from collections.abc import Callable
 from typing import Any, get_args
 
-from celery import chord
+from celery import chord, states
 from celery.canvas import Signature
 
 from celery_strategies.admin import Control, connect
 from tests.checker.cluster import Cluster
-from tests.checker.configuration import JOBS, LEDGER, QUEUES, TIME_LIMIT, WEIGHTS, Acks
+from tests.checker.configuration import JOBS, LEDGER, QUEUES, WEIGHTS, Acks
 from tests.checker.events import Job
+from tests.checker.messages import build_signature, offer
 
 #: In seconds.
 POLL_INTERVAL, PUBLISH_INTERVAL, PAUSE, TIMEOUT = 0.04, 0.4, 1, 90
 #: Seconds for which a job runs if its time limit or a terminate command fails to end it.
 OVERRUN = 4
 GROUPS = ("a", "b", "c", "d", None)
+#: What an earlier job with a reused id has left in the backend. Celery would never overwrite a success.
+EARLIER_RESULT = json.dumps(
+    {
+        "status": states.FAILURE,
+        "result": {"exc_type": "KeyError", "exc_message": [], "exc_module": "builtins"},
+        "date_done": "2020-01-01T00:00:00+00:00",
+    }
+)
 
 
 class Workload:
@@ -32,13 +45,17 @@ class Workload:
         self.jobs: dict[str, Job] = {}
         self.ended: set[str] = set()
         self.deleted: set[str] = set()
+        #: The offered jobs that may not exist, because their call has not returned and they have not started.
+        self.unconfirmed: set[str] = set()
+        self.forged: list[str] = []
         #: The cluster's clock when a job last started or ended.
         self.active_at = cluster.get_clock()
         self.is_broker_writable = True
         self._ids = (f"job-{number}" for number in itertools.count(1))
         self._to_terminate: list[str] = []
         # The results are read once, at the end, so the producer need not subscribe to each.
-        vars(cluster.app.backend)["on_task_call"] = lambda *_: None
+        backend_class: Any = type(cluster.app.backend)  # Each thread has its own instance.
+        backend_class.on_task_call = lambda *_: None
 
     def wait(self, condition: Callable[[], object], timeout: float) -> bool:
         """Supervise the cluster until a condition holds. Return False after *timeout* seconds, not counting stalls."""
@@ -150,6 +167,10 @@ class Workload:
             duration=rng.choice([0, 0, 0.03, 0.1]),
         )._replace(**fields)
 
+    def draw_own_queue(self) -> str:
+        """Return a queue that no stock worker consumes."""
+        return LEDGER if self.config.stock_worker else self.rng.choice(QUEUES)
+
     def publish_mixed(self, count: int) -> None:
         """Publish jobs that use the features of the configuration."""
         config, rng = self.config, self.rng
@@ -159,6 +180,8 @@ class Workload:
                 retries=rng.choice([0, 0, 0, 0, 1, 2]) if config.retry else 0,
                 countdown=rng.choice([0, 0, 0, 0.3, 1.5]) if config.eta else 0,
             )
+            if config.signed and rng.random() < 0.05:
+                self.publish_forged()
             if config.chords and rng.random() < 0.1:
                 self.publish_chord(job)
             elif config.expiry and rng.random() < 0.1:
@@ -186,10 +209,13 @@ class Workload:
             self.publish(self.draw_job(behavior="overrun", duration=OVERRUN))
         elif config.revoke and rng.random() < 0.3:
             self.publish(self.draw_job(behavior="terminate", duration=OVERRUN))
+        elif config.outage_publishing and rng.random() < 0.5:
+            self.publish(self.draw_job(behavior="spawn", duration=1))
         return job
 
     def publish(self, job: Job, **options: Any) -> Job:
         """Publish a job, with options that the checks do not know about, and return it."""
+        self.reuse_id(job)
         self._send(self.build_signature(job).set(**options), job)
         return job
 
@@ -217,34 +243,41 @@ class Workload:
 
     def build_signature(self, job: Job) -> Signature:
         """Return the signature that publishes a job."""
-        app: Any = self.cluster.app
-        headers: dict[str, object] = {}
-        if job.tenant and self.config.sharing == "groups":
-            headers = {"group_key": job.tenant}
-        elif job.tenant:
-            headers = {"fair_key": job.tenant, "fair_weight": WEIGHTS.get(job.tenant, 1)}
-            if self.config.limit and self.config.limit.is_header:
-                headers["fair_concurrency"] = self.config.limit.to
-        return app.signature(
-            f"{job.task}.{job.acks}",
-            (list(job),),
-            {"fair_key": "decoy", "group_key": "decoy"},  # Arguments must not affect the tenant.
-            immutable=True,
-            task_id=job.id,
-            queue=job.queue,
-            headers=headers,
-            priority=job.priority,
-            countdown=job.countdown or None,
-            expires=job.expires,
-            time_limit=TIME_LIMIT if job.behavior == "overrun" else None,
-            link_error=[app.signature("errback")],
+        return build_signature(self.cluster.app, self.config, job)
+
+    def reuse_id(self, job: Job) -> None:
+        """Sometimes store the result that an earlier job with the same id would have left."""
+        if self.config.reused_ids and self.rng.random() < 0.3:
+            self.cluster.backend.client.set(f"celery-task-meta-{job.id}", EARLIER_RESULT)
+
+    def publish_forged(self) -> None:
+        """Publish a message that is unsigned or has a wrong signature, and that names tasks wherever it can."""
+        job_id, task = f"forged-{next(self._ids)}", self.cluster.app.signature("forbidden")
+        self.cluster.app.send_task(
+            "forbidden",
+            task_id=job_id,
+            queue=self.draw_own_queue(),
+            serializer=self.rng.choice(["json", "forged"]),
+            link_error=task,
+            headers={"errbacks": [task], "callbacks": [task], "chain": [task]},
         )
+        self.forged.append(job_id)
+        self.cluster.journal.record("forge", job=job_id)
+
+    def offer(self, job: Job) -> None:
+        """Publish a job from any thread, during any fault."""
+        offer(self.cluster.journal, self.build_signature(job), job)
 
     def _follow_events(self) -> None:
         for event in self.cluster.supervise():
             if event.kind in ("start", "end", "ready"):
                 self.active_at = self.cluster.get_clock()
-            if event.kind == "end":
+            if event.kind in ("publish", "start"):
+                self.unconfirmed.discard(event.job)
+            if event.kind == "offer":
+                self.jobs[event.job] = Job(**event.fields or {})
+                self.unconfirmed.add(event.job)
+            elif event.kind == "end":
                 self.ended.add(event.job)
             elif event.kind == "start" and self.jobs[event.job].behavior == "terminate":
                 self._to_terminate.append(event.job)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
-from tests.checker.events import KEYED_TASKS, Job
+from tests.checker.events import Job
 from tests.checker.history import (
     LOG_DELAY,
     NETWORK_FAULTS,
@@ -31,6 +31,8 @@ def check_no_loss(history: History) -> Iterator[Violation]:
     for job in history.jobs.values():
         state, runs = history.results[job.id].split()[0], history.runs_by_job[job.id]
         if state in ("SUCCESS", "FAILURE", "REVOKED", "DELETED"):
+            continue
+        if job.id in history.unconfirmed and not runs:
             continue
         if history.is_stock(job) and (history.find_faults("redis") or job.members):
             continue
@@ -68,9 +70,8 @@ def check_results(history: History) -> Iterator[Violation]:
         was_interrupted = _may_miscount_chord(history, job) or any(
             len(run.losses) >= needed_losses for run in runs
         )
-        has_errback = job.task not in KEYED_TASKS
         if (
-            has_errback
+            job.has_errback
             and result.startswith("FAILURE")
             and not (was_interrupted or history.select("errback", job.id))
         ):
@@ -143,7 +144,7 @@ def _find_possible_losses(history: History, job: Job, before: float) -> set[Loss
 def check_dead_letters(history: History) -> Iterator[Violation]:
     """A dead letter needs evidence for its reason, and a poison job kills only a bounded number of processes."""
     for letter in history.select("dead_letter"):
-        if not _is_letter_justified(
+        if not history.select("forge", letter.job) and not _is_letter_justified(
             history, history.jobs[letter.job], letter.text, get_span(letter).start
         ):
             yield Violation(

@@ -7,20 +7,23 @@ from collections.abc import Iterator
 
 from tests.checker.checks.scheduling import RATE_TOLERANCE, group_runs
 from tests.checker.configuration import BACKOFF_DELAY, DEBOUNCE_WAIT, METERED_BURST, METERED_RATE
+from tests.checker.events import Job
 from tests.checker.history import History, Run, Violation, get_span
 
 
 def _group_by_key(history: History, *tasks: str) -> list[list[Run]]:
-    """Return the runs of some tasks whose workers had a lease, for each task and key."""
+    """Return the runs of some tasks whose workers had a lease, for each task, key and tenant."""
     runs = (run for run in history.runs if run.job.task in tasks and not run.lost_lease)
-    return list(group_runs(runs, lambda run: (run.job.task, run.job.key)).values())
+    return list(group_runs(runs, lambda run: (run.job.task, run.job.key, run.job.tenant)).values())
 
 
 def check_merged_calls(history: History) -> Iterator[Violation]:
-    """A call is dropped only for a job that starts later. A debounced job waits, and has the last arguments."""
+    """A call is dropped only for a later start of its tenant. A debounced job waits, and has the last arguments."""
     for call in history.select("merged"):
         job, called_at = history.jobs[call.job], get_span(call).start
-        starts = history.select("start", job.id)
+        starts, dropped = history.select("start", job.id), call.fields and Job(**call.fields)
+        if dropped and (dropped.has_errback or dropped.tenant != job.tenant):
+            yield Violation("merged call", f"{job.id} cannot stand for {dropped}", (job.id,))
         if job.task == "exclusive" or history.is_stock(job) or not starts:
             continue
         if starts[0].time < called_at + (DEBOUNCE_WAIT if job.task == "debounced" else 0) - 0.01:
@@ -38,6 +41,8 @@ def check_exclusion(history: History) -> Iterator[Violation]:
             is_excused = any(history.may_be_duplicate(run) for run in (first, second)) or any(
                 len(history.runs_by_job[job.id]) > job.retries + 1 for job in jobs
             )
+            # A call with an errback is published even if the key is taken.
+            is_excused |= any(job.has_errback for job in jobs)
             if first.job != second.job and second.start < first.end and not is_excused:
                 yield Violation(
                     "unique overlap",

@@ -97,6 +97,7 @@ def check_order(history: History) -> Iterator[Violation]:
                     and history.runs_by_job[second.job.id][0].start > first.start
                 )
                 and not (first.job.operation in REORDERING or second.job.operation in REORDERING)
+                and not history.unconfirmed.intersection(ids)
                 and not (history.may_be_duplicate(first) or history.may_be_duplicate(second))
             ):
                 yield Violation("G4 order", "{} overtook {}".format(*ids), ids)
@@ -277,7 +278,7 @@ def check_precedence(history: History) -> Iterator[Violation]:
                 or (
                     (other.job.tenant, other.job.priority, other.job.task)
                     == (job.tenant, job.priority, "plain")
-                    and history.published[other.job.id] > history.published[job.id]
+                    and history.published[other.job.id].start > history.published[job.id].end
                     and not (other.job.countdown or other.attempt or other.job.operation)
                 )
             )

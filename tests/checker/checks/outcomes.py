@@ -1,0 +1,80 @@
+"""What must be no worse than on stock Celery: one outcome, a full Redis, forged messages and a job's identity."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tests.checker.events import Job
+from tests.checker.history import History, Violation, get_span
+
+#: The bytes that the keys of an idle broker may take, apart from kept jobs, results and statistics.
+MAX_IDLE_BYTES = 16_000
+
+
+def check_one_outcome(history: History) -> Iterator[Violation]:
+    """A job that has succeeded, and so has published its callbacks, neither calls its errback nor is kept as lost."""
+    lost = [each for each in history.select("dead_letter") if each.text.startswith("worker lost")]
+    for failure in history.select("errback") + lost:
+        job, time = history.jobs.get(failure.job), get_span(failure).start
+        if job and history.select("success", job.id) and not _may_fail_too(history, job, time):
+            yield Violation(
+                "G1 two outcomes",
+                f"{job.id} succeeded, but has the {failure.kind} {failure.text!r}",
+                (job.id, *job.members),
+            )
+
+
+def _may_fail_too(history: History, job: Job, time: float) -> bool:
+    """Return whether a process died with the job, the grace period has passed, or the job has existed twice."""
+    runs = history.runs_by_job[job.id]
+    if history.is_stock(job) or any(map(history.may_be_duplicate, runs)):
+        return True
+    if job.members:  # Celery counts a member once for each of its outcomes.
+        return any(history.select("errback", member) for member in job.members)
+    # A job with acks_late is requeued at once. Whether its deliveries were used up is a part of G7.
+    grace = history.config.lost_job_grace if job.acks == "early" else 0
+    return any(
+        loss.part != "lease" or loss.span.start + grace <= time
+        for run in runs
+        for loss in run.losses
+    )
+
+
+def check_full_redis(history: History) -> Iterator[Violation]:
+    """Workers start on a full Redis and drain it, and a job that returns meanwhile has succeeded."""
+    for event in history.select("stuck"):
+        yield Violation("G9 full Redis", event.text)
+    for job in (job for job in history.jobs.values() if job.padding and not history.is_stock(job)):
+        runs = history.runs_by_job[job.id]
+        if (
+            any(run.is_complete for run in runs)
+            and not any(run.losses for run in runs)
+            and (history.results[job.id] != "SUCCESS" or history.select("dead_letter", job.id))
+        ):
+            message = f"{job.id} returned, but is {history.results[job.id]}"
+            yield Violation("G9 success lost", message, (job.id,))
+
+
+def check_memory(history: History) -> Iterator[Violation]:
+    """When the work is done, the broker's memory is back at its base."""
+    for event in history.select("memory"):
+        if (total := sum((sizes := event.fields or {}).values())) > MAX_IDLE_BYTES:
+            largest = max(sizes, key=sizes.__getitem__)
+            yield Violation("G8 memory", f"{total} bytes remain, {sizes[largest]} in {largest!r}")
+
+
+def check_forgeries(history: History) -> Iterator[Violation]:
+    """A message without a valid signature is kept, and causes nothing else."""
+    for event in history.select("forbidden"):
+        yield Violation("forgery", f"a forged message {event.text}", (event.job,))
+    for event in history.select("forge"):
+        if not history.select("dead_letter", event.job):
+            yield Violation("forgery", f"{event.job} was not kept", (event.job,))
+
+
+def check_identity(history: History) -> Iterator[Violation]:
+    """A coroutine's cleanup and background work never see the request of another job."""
+    for event in history.select("request"):
+        if event.text not in ("", event.job):
+            message = f"a coroutine of {event.job} saw the request of {event.text}"
+            yield Violation("identity", message, (event.job, event.text))
