@@ -304,7 +304,7 @@ class Channel(_KombuChannel):
             super()._put(queue, message, **kwargs)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
-        """Declare a queue. Unless *passive*, the number of messages omits the partitions that are unavailable."""
+        """Declare a queue. Unless *passive*, the number of messages omits partitions that are unavailable or full."""
         if passive or queue not in self.partition_map.by_queue:
             return super().queue_declare(queue, passive, **kwargs)
         # Producers and workers declare their queues on every connect, and must not wait for other partitions.
@@ -312,7 +312,8 @@ class Channel(_KombuChannel):
         size = 0
         for partition in self.partition_map.get_partitions(queue):
             with (
-                suppress(*UNAVAILABLE),
+                # Kombu counts in a transaction, which a full server refuses. A worker must start to drain it.
+                suppress(*UNAVAILABLE, redis.exceptions.OutOfMemoryError),
                 self._send_to(partition, wait=False),
             ):
                 size += super()._size(queue)
