@@ -364,6 +364,22 @@ def test_an_overtaken_job_starts_although_its_tenant_is_passed_over(fleet, clock
     assert [start_some_limited(slot, limit) for _ in range(3)] == ["A", "B", "c"]
 
 
+def test_an_overtaken_job_starts_although_its_tenant_has_filled_the_idle_slots(fleet: Fleet):
+    limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
+    fleet.publish("a*3")
+    assert fleet.fetch(3) == "a1 a2 a3"
+    for name in ("a4", "a5"):
+        throttle_tenants(fleet, slot, limit, "a*1")
+        for rule in (None, LimitRule(0)):
+            fleet.store.override_limit(LimitId.for_task("mail"), rule)
+        assert slot.fetch() is None
+        fleet.publish("c*1")
+        fleet.store.override_limit(LimitId.for_task("mail"), None)
+        assert slot.start(limit) == name
+        assert fetch_tenants(slot, 1) == "c"
+        assert not fleet.client.hexists(KEYS.state("jobs"), "overdue_job:a")
+
+
 def test_the_first_of_several_overtaken_jobs_gets_the_next_slot(fleet: Fleet, clock: Clock):
     limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
     throttle_tenants(fleet, slot, limit, "a*1:0.01 b*1:0.01")

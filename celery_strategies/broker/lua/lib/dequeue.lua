@@ -126,6 +126,7 @@ local function serve_tenant(turn, options, tag)
     local message, reservation = pop_and_charge(turn, subqueue, tag, is_counted)
     if message then
       reservation.share_by_time, reservation.has_header_limits = options.share_by_time, options.has_header_limits
+      reservation.overdue = turn.subqueue and true
       return message, reservation, states
     end
   end

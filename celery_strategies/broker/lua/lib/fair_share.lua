@@ -51,6 +51,11 @@ local function turn_field(priority, tenant)
   return 'turn:' .. priority .. ':' .. tenant
 end
 
+-- Return the field of the queue's state hash with the delivery tag of a tenant's running job that was overdue.
+local function overdue_job_field(tenant)
+  return 'overdue_job:' .. tenant
+end
+
 -- Return what the queue's state hash says about a tenant in a priority, as the tenant's state:
 --   queue, priority, tenant
 --   weight        an operator's override, else the header, else 1. A string, as Redis has it.
@@ -308,9 +313,11 @@ function fair_share.take_turn(queue, priority)
   local state = get_state(queue, priority, (ids.parse_subqueue(subqueue)))
   state.finish_time, state.count, state.subqueue = get_finish_time(state), count_running(state), subqueue
   local is_unblocked = call('ZSCORE', keys.unblocked(queue, priority, state.tenant), subqueue)
-  -- However many limits it waits for, the tenant exceeds its share by one job at most.
-  local is_too_far_over = fair_share.is_passed_over((state.count - 1) / state.weight, (turn.count + 1) / turn.weight)
-  return state.finish_time and is_unblocked and not is_too_far_over and state or turn
+  -- However many limits it waits for, a tenant runs one overdue job at a time. Its load is no criterion, because a
+  -- tenant that fills the slots that the others leave idle is always far over its share.
+  local tag = call('HGET', keys.state(queue), overdue_job_field(state.tenant))
+  local runs_another = tag and running.contains(ids.tenant_limit(queue, state.tenant), state.tenant, tag)
+  return state.finish_time and is_unblocked and not runs_another and state or turn
 end
 
 -- Return a subqueue's score in the index as a string, or false if it is not listed.
@@ -385,6 +392,9 @@ function fair_share.charge(turn, tag)
   if tag then
     running.add(ids.tenant_limit(queue, turn.tenant), turn.tenant, tag)
     reposition_elsewhere(turn)
+    if turn.subqueue then
+      call('HSET', keys.state(queue), overdue_job_field(turn.tenant), tag)
+    end
   end
   return stride
 end
@@ -401,6 +411,9 @@ end
 function fair_share.end_job(reservation)
   local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
   running.remove(ids.tenant_limit(queue, tenant), tenant, reservation.tag)
+  if reservation.overdue then
+    call('HDEL', keys.state(queue), overdue_job_field(tenant))
+  end
   fair_share.update_load(queue, tenant, reservation.priority)
 end
 

@@ -23,6 +23,11 @@ function running.count_tenant(limit_id, tenant)
   return running.count(limit_id .. '\0' .. tenant)
 end
 
+-- Return whether a job counts toward a limit.
+function running.contains(limit_id, tenant, tag)
+  return call('ZSCORE', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag) and true
+end
+
 -- Count a job toward a limit. Returns whether it was not counted before.
 function running.add(limit_id, tenant, tag)
   return call('ZADD', keys.running, '0', limit_id .. '\0' .. tenant .. '\0' .. tag) == 1
