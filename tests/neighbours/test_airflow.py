@@ -51,6 +51,9 @@ def test_the_scheduler_runs_a_dag_on_our_worker(app, redis, start_program, tmp_p
         "AIRFLOW__CELERY__RESULT_BACKEND": redis.url,
         "AIRFLOW__CORE__EXECUTOR": "CeleryExecutor",
         "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
+        # On a busy machine, the API server's first answer and the import of the DAG exceed the defaults.
+        "AIRFLOW__CORE__DAGBAG_IMPORT_TIMEOUT": "300",
+        "AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT": "300",
     }
 
     def airflow(line):
