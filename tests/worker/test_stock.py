@@ -33,16 +33,18 @@ def test_stock_and_strategies_workers_share_a_queue(send, start_worker, log):
 
 
 def test_stock_worker_restores_abandoned_jobs_but_not_running_ones(redis, send, start_worker, log):
-    send("long", "jobs", "late", 8)
+    send("long", "jobs", "late", 600)
     start_worker(**OPTIONS)
     log.wait(1)
-    send("abandoned", "jobs", "late", 60)
+    [running] = redis.client.hkeys("unacked")
+    send("abandoned", "jobs", "late", 600)
     dead = start_worker(stock=True, **OPTIONS)
     log.wait(2)
     dead.crash()
     wait_until_visible(redis)
     start_worker(stock=True, slots=2, **OPTIONS)
-    assert sorted(log.wait(4)) == ["abandoned", "abandoned", "long", "long done"]
+    assert log.wait(3) == ["long", "abandoned", "abandoned"]
+    assert redis.client.hexists("unacked", running), "the same pass has restored the running job"
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
