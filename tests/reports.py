@@ -189,7 +189,7 @@ REPORTS: list[tuple[str, ...]] = [
         "Error replies delay jobs, and lose none.",
         "tests/faults/test_reconnects.py::test_jobs_resume_once_redis_stops_replying_with_an_error",
         "tests/faults/test_redis.py::test_worker_waits_while_redis_loads_its_data",
-        "tests/faults/test_redis.py::test_a_full_redis_is_drained",
+        "tests/faults/test_redis.py::test_a_worker_starts_on_a_full_redis_and_drains_it",
         "tests/faults/test_redis.py::test_a_worker_survives_reconnecting_to_a_server_that_refuses_writes",
         "tests/faults/test_redis.py::test_scripts_are_reloaded_after_script_flush",
     ),
