@@ -381,6 +381,7 @@ class Control:
             queue_limit=None,
             tenant_limits={},
             tenant_default_limit=None,
+            stop_at_failure=False,
         )
         self.store.set_queue_options(queue, options)
         total = 0

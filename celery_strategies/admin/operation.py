@@ -130,9 +130,6 @@ class Operation:
         """Change the selected jobs of all queues in a partition. *last_failures* has the newest failed job of each."""
         for queue in search.queues:
             editor = QueueEditor(search.store, queue, self._count)
-            if last_id := last_failures.get(queue):
-                for batch in search.reader.iter_failed(queue, last_id):
-                    editor.apply(self._plan(search.select(queue, batch)))
             try:
                 self._edit_queued(search, editor, queue)
             except BaseException:
@@ -141,6 +138,10 @@ class Operation:
             finally:
                 with suppress(*REDIS_ERRORS):
                     editor.release_hold()
+            # Last, because removing a failed job may let workers take the jobs that have stopped behind it.
+            if last_id := last_failures.get(queue):
+                for batch in search.reader.iter_failed(queue, last_id):
+                    editor.apply(self._plan(search.select(queue, batch)))
 
     def _edit_queued(self, search: StoreSearch, editor: QueueEditor, queue: str) -> None:
         """Change the selected jobs of a queue that are queued or scheduled, each tenant's in their order."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.formatting import format_count
-from celery_strategies.broker.operations import audit, diagnostics
+from celery_strategies.broker.operations import audit, diagnostics, queries
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import truncate_line
@@ -18,6 +18,8 @@ def repair_indexes(
     store: PartitionStore, *, dry_run: bool = False, actor: Actor | None = None
 ) -> list[str]:
     """Rebuild the subqueue indexes, the wait lists, the job counters and the worker registry from the remaining keys.
+
+    Also resumes the ordered sequences that have stopped at a job which no longer exists.
 
     Args:
         store: A connection from :func:`~celery_strategies.admin.connect`.
@@ -50,6 +52,12 @@ def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:
             store.unblock_tenants(queue)
         if not dry_run and (difference := store.reconcile_size(queue)):
             problems.append(f"{queue}: job counter off by {difference:,}")
+
+    problems += [
+        f"{queue}: {format_count(count, 'sequence')} stopped at a job that is gone"
+        for queue in sorted(queries.get_queue_options(store))
+        if (count := store.resume_orphaned_sequences(queue, dry_run=dry_run))
+    ]
 
     if worker_ids := diagnostics.find_unregistered_workers(store):
         problems.append(f"{format_count(len(worker_ids), 'worker')} missing from the registry")

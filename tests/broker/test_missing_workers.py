@@ -152,3 +152,16 @@ def test_a_sequence_that_stops_at_a_failure_goes_on_after_a_late_success(fleet, 
     assert fleet.fetch() == "."
     register(fleet)
     assert (end(away) or fleet.fetch()) == "a2"
+
+
+def test_a_job_whose_worker_is_missing_again_holds_no_limit(fleet, clock):
+    fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(1)))
+    register(fleet)
+    fleet.publish("a*2")
+    start(fleet)
+    for _ in range(2):
+        register(fleet)
+        fleet.store.reconcile_running()
+        clock.advance(LEASE)
+        recover(fleet)
+    assert fleet.fetch() == "a2"

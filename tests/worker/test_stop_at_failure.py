@@ -7,7 +7,7 @@ import json
 import pytest
 
 from celery_strategies import ImproperlyConfigured
-from celery_strategies.admin import collect_snapshot, connect
+from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
 from celery_strategies.admin.doctor import check_jobs
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.consumer.queues import validate_queue_names
@@ -138,3 +138,39 @@ def test_a_queue_without_an_order_is_refused(app):
     settings = Settings(stop_at_failure=("jobs",))
     with pytest.raises(ImproperlyConfigured, match="queue 'jobs' keeps no order"):
         validate_queue_names(app.amqp.queues.values(), settings, app.connection_for_read())
+
+
+@every_order
+def test_stock_workers_see_a_retry_after_a_rollback(redis, ledger, make_worker, command):
+    worker = make_worker()
+    ledger.book("a2 a3")
+    assert ledger.run(worker) == "a2"
+    worker.stop()
+    command("rollback jobs")
+    command("jobs retry --force")
+    assert redis.client.llen("jobs") == 2
+
+
+@every_order
+def test_repair_resumes_a_sequence_whose_failed_job_has_vanished(
+    redis, ledger, make_worker, command
+):
+    worker = make_worker()
+    ledger.book("a2 a3")
+    assert ledger.run(worker) == "a2"
+    command("repair")
+    assert ledger.run(worker) == ""
+    redis.client.xtrim("strategies:{jobs}:dead", 0, approximate=False)
+    assert "1 sequence stopped at a job that is gone" in command("repair")
+    assert ledger.run(worker) == "a3"
+    assert "stopped" not in command("status")
+
+
+@every_order
+def test_deleting_a_whole_sequence_starts_none_of_its_jobs(app, ledger, make_worker):
+    worker = make_worker()
+    ledger.book("a2 a3 a4")
+    assert ledger.run(worker) == "a2"
+    with connect(app) as store:
+        Jobs(app, store).delete(JobSelector(queue="jobs"), on_progress=lambda _: worker.drain())
+    assert ledger.run(worker) == ""

@@ -20,7 +20,7 @@ local function get_applicable_limits(reservation)
   local queue = reservation.queue
   options_cache[queue] = options_cache[queue] or queues.get_options(queue) or {}
   local options, applicable = options_cache[queue], {}
-  if not options.has_limits then
+  if not options.has_limits or reservation.detached then
     return applicable
   end
   local tenant = ids.parse_subqueue(reservation.subqueue)

@@ -98,6 +98,17 @@ class OperatorStore(Store):
         """Recompute the number of jobs in a queue's subqueues, and return by how much the counter was wrong."""
         return self.run_script("reconcile_size", queue)
 
+    def resume_orphaned_sequences(self, queue: str, *, dry_run: bool) -> int:
+        """Resume the stopped sequences of a queue whose job was deleted from outside, and return their number."""
+        return sum(
+            self.run_script(
+                "resume_if_orphaned", queue, *field.split(b":", 2)[1:], cause, int(dry_run)
+            )
+            or 0
+            for field, cause in dict(self.scan_items("HSCAN", self.keys.state(queue))).items()
+            if field.startswith(b"stopped:")
+        )
+
 
 def open_store(
     connection: Connection,

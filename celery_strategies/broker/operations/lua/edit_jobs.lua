@@ -75,7 +75,7 @@ for i = 3, #ARGV, ARGUMENTS_PER_JOB do
       unique.on_deleted(unique.get_marker(member))
     elseif destination == '' then
       run_now(priority, subqueue, replacement)
-    elseif stopped_tenant then
+    elseif stopped_tenant and (queues.get_options(queue) or {}).stop_at_failure then
       -- As a retry that is due, the job blocks its sequence in all priorities until it is fetched.
       local limit_id = ids.retry_limit(queue, destination_priority, stopped_tenant)
       subqueues.push(queue, destination_priority, ids.throttled_subqueue(stopped_tenant, limit_id), replacement, {})
