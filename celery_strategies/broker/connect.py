@@ -185,13 +185,7 @@ class Broker:
         """Open a redis-py connection with Kombu's address, credentials and certificates."""
         with self.open_channel(timeout) as channel:
             pool = channel.client.connection_pool
-            # Maintenance notifications need RESP3, and the health check would read the reply to another command.
-            options = {
-                name: value
-                for name, value in pool.connection_kwargs.items()
-                if "maint_notifications" not in name
-            }
-            options["health_check_interval"] = 0
+            options = get_bare_options(pool)
             raw: AbstractConnection
             if prefer_resp3:
                 raw = pool.connection_class(
@@ -250,6 +244,17 @@ class Broker:
         if self._get_credentials:
             overrides["userid"], overrides["password"] = self._get_credentials()
         return server.clone(**overrides)
+
+
+def get_bare_options(pool: Any) -> dict[str, Any]:
+    """Return the options of a redis-py pool for a connection that sends no commands of its own."""
+    # Maintenance notifications need RESP3, and the health check would read the reply to another command.
+    options = {
+        name: value
+        for name, value in pool.connection_kwargs.items()
+        if "maint_notifications" not in name
+    }
+    return {**options, "health_check_interval": 0}
 
 
 def get_address(connection: Connection) -> tuple[object, ...]:
