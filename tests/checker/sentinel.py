@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import signal
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from redis import ResponseError
+
 from tests.support.redis_server import RedisServer
+from tests.support.waiting import wait_until
 
 MASTER_NAME = "broker"
 
@@ -45,8 +49,26 @@ class Sentinel:
         )
 
     def fail_over(self) -> None:
-        """Begin a planned failover, during which the old primary goes on accepting writes."""
+        """Begin a planned failover, during which the old primary goes on accepting writes.
+
+        The guarantees assume that a worker reacts before the replica is promoted, 0.2 s later. The checker's proxies
+        can stall for longer than that, so the Sentinel is held until then, for up to a second on an idle machine.
+        """
+        with suppress(
+            ResponseError
+        ):  # Since Redis 7. A Sentinel that is held for long would stop working for 30 s.
+            self._sentinel.execute_command("SENTINEL", "DEBUG", "tilt-trigger", 600_000)
         self._sentinel.execute_command("SENTINEL", "FAILOVER", MASTER_NAME)
+        self._sentinel.ping()  # The announcement has been sent when this returns.
+        self.server.process.send_signal(signal.SIGSTOP)
+        try:
+            with suppress(AssertionError):
+                wait_until(self._is_paused, timeout=1)
+        finally:
+            self.server.process.send_signal(signal.SIGCONT)
+
+    def _is_paused(self) -> bool:
+        return any(each["cmd"] == "client|pause" for each in self._primary.client_list())
 
     def pause_writes(self) -> None:
         """Let the replica catch up. The guarantees assume that Redis keeps what it has accepted."""

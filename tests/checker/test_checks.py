@@ -432,6 +432,15 @@ def test_a_job_has_two_outcomes_only_after_the_grace_period(grace, kind):
     expect(history, "G1 two outcomes", unless=grace < 12)
 
 
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_failed_job_whose_ack_was_lost_with_the_lease_has_an_outcome_for_each_run(is_cut_off):
+    history = Builder().publish("a", acks="late").run("a", 0, 2).add(2, "errback", "a")
+    if is_cut_off:
+        history.cut(1, 7).add(4.2, "log", worker="w2", text="WARNING Worker w1@checker has died.")
+    history.run("a", 5, 6, worker="w2").add(6, "success", "a")
+    assert ("G1 two outcomes" in history.check()) != is_cut_off
+
+
 def test_a_job_that_was_never_lost_has_one_outcome():
     history = Builder().publish("a").run("a", 0, 1).add(1, "success", "a")
     assert not history.check()

@@ -31,7 +31,10 @@ def _may_fail_too(history: History, job: Job, time: float) -> bool:
         return True
     if job.members:  # Celery counts a member once for each of its outcomes.
         return any(history.select("errback", member) for member in job.members)
-    # A job with acks_late is requeued at once. Whether its deliveries were used up is a part of G7.
+    # A job with acks_late is requeued at once, even if it had failed and only its ack was missing. Each run then has
+    # its own outcome. Whether its deliveries were used up is a part of G7.
+    if job.acks != "early" and any(run.losses for run in runs[:-1]):
+        return True
     grace = history.config.lost_job_grace if job.acks == "early" else 0
     return any(
         loss.part != "lease" or loss.span.start + grace <= time
