@@ -274,8 +274,8 @@ def _check_stopped(queue: Queue) -> Iterator[Finding]:
         if queue.has_tenants:
             more = f" and {len(tenants) - 1:,} more" if len(tenants) > 1 else ""
             message += f" for {format_tenant(tenants[0])}{more}"
-        hint = f"Retry or delete the job: celery strategies jobs list --queue {queue.name} --state failed"
-        yield Finding("order", message, hint)
+        hint = f"celery strategies jobs list --queue {queue.name} --state failed"
+        yield Finding("order", f"{message}: retry or delete it", hint)
 
 
 def _normalize_limits(options: QueueOptions) -> object:

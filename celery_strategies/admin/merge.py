@@ -70,7 +70,14 @@ def _concatenate(parts: Sequence[object], name: str) -> list[Any]:
 def _merge_queues(parts: list[Queue]) -> Queue:
     """Add up one queue."""
     tenants = _merge_by_key((part.tenants for part in parts), _merge_tenants).values()
-    lists = ("kombu_lists", "subqueues", "running_jobs", "consumers", "standby")
+    lists = (
+        "kombu_lists",
+        "subqueues",
+        "running_jobs",
+        "consumers",
+        "standby",
+        "stopped_sequences",
+    )
     fields: dict[str, Any] = {name: _concatenate(parts, name) for name in lists}
     return replace(
         parts[0],

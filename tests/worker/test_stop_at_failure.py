@@ -10,6 +10,8 @@ from celery_strategies import ImproperlyConfigured
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
 from celery_strategies.admin.doctor import check_jobs
 from celery_strategies.admin.exporter import MetricsCollector
+from celery_strategies.admin.merge import merge_partitions
+from celery_strategies.admin.snapshot import Partition
 from celery_strategies.consumer.queues import validate_queue_names
 from celery_strategies.settings import Settings
 from tests.support.waiting import sleep
@@ -115,9 +117,23 @@ def test_a_stopped_sequence_is_visible(app, ledger, make_worker, command):
     with connect(app) as store:
         [finding] = [each for each in check_jobs(collect_snapshot(app, store)) if each.is_error]
     assert finding.message.startswith("jobs has stopped at a failed job")
+    assert finding.hint == "celery strategies jobs list --queue jobs --state failed"
     metrics = {each.name: each.samples for each in MetricsCollector(app, 100).collect()}
     assert [each.value for each in metrics["celery_strategies_stopped_sequences"]] == [1]
     assert [each.value for each in metrics["celery_strategies_failed_not_run"]] == [0]
+
+
+def test_a_sequence_that_has_stopped_in_a_former_partition_is_visible(app, ledger, make_worker):
+    worker = make_worker()
+    ledger.book("a1")
+    ledger.run(worker)
+    with connect(app) as store:
+        mapped = Partition("new", None, ("jobs",), collect_snapshot(app, store))
+        ledger.book("a2 a3")
+        ledger.run(worker)
+        former = Partition("old", None, (), collect_snapshot(app, store))
+    stopped = merge_partitions([mapped, former]).queues["jobs"].stopped_sequences
+    assert [each.tenant for each in stopped] == ["a"]
 
 
 def test_the_sequence_waits_for_the_job_of_a_dead_worker(ledger, clock, make_worker, command):
