@@ -138,6 +138,7 @@ def _collect_partition(
         for name in sorted(names)
     }
     task_limits = collector.collect_task_limits()
+    retention = queries.get_retention(store)
     return Snapshot(
         now_ms=collector.now_ms,
         workers=collector.workers,
@@ -148,7 +149,7 @@ def _collect_partition(
         },
         task_limits=task_limits,
         tasks=_build_tasks(collector.worker_records, queues.values(), task_limits),
-        retention=(retention := queries.get_retention(store)),
+        retention=retention,
         failed_budget=queries.get_failed_budget(store, retention),
         tenant_pauses=collector.collect_tenant_pauses(queues.values()),
     )
@@ -233,9 +234,8 @@ def mark_blocked(
         return job_lists
     heads = {get_sequence(each): each.throttled_by for each in subqueues if each.waits_for}
     for each in stopped:
-        heads[each.tenant, None if options.ordered and each.tenant else each.priority] = (
-            each.limit_id
-        )
+        is_group = options.ordered and each.tenant
+        heads[each.tenant, None if is_group else each.priority] = each.limit_id
     heads.pop(None, None)
     return [
         each if each.throttled_by else each._replace(blocked_by=heads.get(get_sequence(each)))
@@ -263,7 +263,7 @@ class _Collector:
         self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
         self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
         self.backlog_by_limit = Counter[LimitId]()
-        self.stopped: set[LimitId] = set()
+        self.stopped_limit_ids: set[LimitId] = set()
         for worker in self.workers:
             for job in worker.running_jobs:
                 self.jobs_by_queue[job.queue].append(job)
@@ -284,6 +284,7 @@ class _Collector:
             kombu_lists=mark_blocked(record.kombu_lists, subqueues, options, stopped)
         )
         subqueues = mark_blocked(subqueues, subqueues, options, stopped)
+        stopping_jobs = sum(each.has_failed for each in stopped)
         self._add_limit_backlogs(name, record.kombu_lists + subqueues)
         [limit] = self._collect_limits([LimitId.for_queue(name)], options)
         counters, intervals = get_usage(self.store, name, self.now_ms, usage_period)
@@ -325,9 +326,7 @@ class _Collector:
                 task: _build_activity(stats, recent.get(task, Stats()), window_seconds)
                 for task, stats in totals.items()
             },
-            failed_not_run=max(
-                0, record.dead_letters - record.evictable - sum(each.has_failed for each in stopped)
-            ),
+            failed_not_run=max(0, record.dead_letters - record.evictable - stopping_jobs),
             stopped_sequences=stopped,
             unique_keys=record.unique_keys,
             failed_dropped=record.evicted,
@@ -342,7 +341,7 @@ class _Collector:
             StoppedSequence(queue, *sequence, has_failed)
             for sequence, has_failed in record.stopped.items()
         ]
-        self.stopped.update(each.limit_id for each in stopped)
+        self.stopped_limit_ids.update(each.limit_id for each in stopped)
         return stopped
 
     def collect_task_limits(self) -> dict[LimitId, Limit]:
@@ -445,9 +444,9 @@ class _Collector:
         """Return the snapshot's description of a limit."""
         # Redis stores the delay as a pause, but no operator can resume it.
         if limit_id.scope == "retry":
-            record = LimitRecord(
-                available_at_ms=INDEFINITELY if limit_id in self.stopped else record.paused_until_ms
-            )
+            is_stopped = limit_id in self.stopped_limit_ids
+            until_ms = INDEFINITELY if is_stopped else record.paused_until_ms
+            record = LimitRecord(available_at_ms=until_ms)
         everywhere_ms = None
         if limit_id.scope == "tenant" and limit_id.name is not None:
             pause = self.overrides.get(LimitId.for_tenant_pause(limit_id.name))

@@ -224,11 +224,8 @@ class MetricsCollector(Collector):
         if queue.latency is not None and queue.latency.is_known:
             yield "latency_seconds", (queue.name,), queue.latency.seconds
         yield "starving", (queue.name,), bool(snapshot.get_starving_behind(queue))
-        yield (
-            "stopped_sequences",
-            (queue.name,),
-            sum(each.has_failed for each in queue.stopped_sequences),
-        )
+        stopped = sum(each.has_failed for each in queue.stopped_sequences)
+        yield "stopped_sequences", (queue.name,), stopped
         yield "failed_not_run", (queue.name,), queue.failed_not_run
         yield "failed_dropped_total", (queue.name,), queue.failed_dropped
         yield "unique_keys", (queue.name,), queue.unique_keys

@@ -23,7 +23,7 @@ TEMPLATES = {
     "clock": "clock",
     "revision": "revision",
     "layout": "layout",
-    "pruned": "running_pruned",
+    "running_pruned": "running_pruned",
     "pruned_v1": "pruned",
     "overrides": "overrides",
     "retention": "retention",

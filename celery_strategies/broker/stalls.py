@@ -34,7 +34,7 @@ class PatientConnection:
 
     def should_wait(self, command: Any) -> bool:
         """Return whether to wait for the reply to a packed command."""
-        # Also for a handshake or a declaration. Kombu fails a publish at the second timeout.
+        # This includes the handshake and the declarations before a publish, which Kombu fails at its second timeout.
         return type(self).is_publishing()
 
     def send_packed_command(self: Any, command: Any, check_health: bool = True) -> None:
@@ -63,7 +63,7 @@ class PatientConnection:
         return super().read_response(*args, **kwargs)  # type: ignore[misc]
 
     def _wait_while_stalled(self: Any) -> None:
-        """Return when a reply arrives."""
+        """Block until a reply arrives. Raise TimeoutError if the server is replaced, or this connection is dead."""
         sent_at, deadline = time.monotonic(), None
         while not self.can_read(self.socket_timeout):
             address, now = self._find_responsive_server(), time.monotonic()

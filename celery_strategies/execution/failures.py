@@ -65,9 +65,8 @@ def drop_tracebacks(*errors: BaseException | None) -> None:
         error = pending.pop()
         if isinstance(error, BaseException) and id(error) not in seen:
             seen.add(id(error))
-            BaseException.with_traceback(
-                error, None
-            )  # A frozen dataclass would refuse an assignment.
+            # An exception that is a frozen dataclass would refuse an assignment to __traceback__.
+            BaseException.with_traceback(error, None)
             # Retry has "exc", and Reject has "reason".
             pending += (
                 error.__cause__,

@@ -11,7 +11,7 @@ import signal
 import threading
 from functools import cache, partial
 
-#: Blocked during a fork. One that a child received before its handlers were reset would be lost.
+#: These are blocked during a fork. A signal that reached the child before the reset of its handlers would be lost.
 _WORKER_SIGNALS = ("SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2")
 _WORKER_PACKAGES = ("celery", "billiard", "celery_strategies")
 
@@ -40,9 +40,8 @@ def _unblock_signals() -> None:
 def _reset_signals() -> None:
     """Restore the default action of each signal that the worker handles."""
     try:
-        signal.set_wakeup_fd(
-            -1
-        )  # The parent's event loop would take the child's signals for its own.
+        # The parent's event loop would take the child's signals for its own.
+        signal.set_wakeup_fd(-1)
         for signum in signal.valid_signals():
             if _is_workers_handler(signal.getsignal(signum)):
                 # Ctrl-C reaches all processes of a terminal, and a warm shutdown must let the job finish.

@@ -107,6 +107,7 @@ def offload_publishing(app: Celery) -> Iterator[None]:
     """
     with ExitStack() as stack:
         stack.enter_context(override_item(vars(app), "send_task", _offload(app, app.send_task)))
+        # chain() returns an instance of its private base class, which defines the method.
         for kind in (canvas.Signature, canvas.group, canvas.chord, *canvas.chain.__bases__):
             method = vars(kind)["apply_async"]
             stack.callback(setattr, kind, "apply_async", method)
@@ -133,8 +134,8 @@ def offload_backends(app: Celery) -> None:
             _offload_backend(own, partial(lambda backend: backend, own))
 
 
-def _offload_backend(backend: Any, get_threads_backend: Callable[[], Any]) -> None:
-    """Wrap the blocking methods of one backend."""
+def _offload_backend(backend: Any, get_backend: Callable[[], Any]) -> None:
+    """Wrap the blocking methods of one backend. In a thread, *get_backend* returns the backend to call instead."""
 
     def call(method: Callable[..., object], name: str, /, *args: object, **kwargs: Any) -> object:
         if not is_in_slot():
@@ -143,7 +144,7 @@ def _offload_backend(backend: Any, get_threads_backend: Callable[[], Any]) -> No
         has_errbacks = any(getattr(request, each, None) for each in ("errbacks", "chord", "chain"))
         return call_off_loop(
             errback_threads if name == "mark_as_failure" and has_errbacks else result_threads,
-            lambda: getattr(get_threads_backend(), name)(*args, **kwargs),
+            lambda: getattr(get_backend(), name)(*args, **kwargs),
         )
 
     for name in BACKEND_METHODS:

@@ -49,7 +49,10 @@ async def publish(*signatures: Signature) -> list[AsyncResult]:
 
 @cache
 def _get_threads(_pid: int) -> ThreadPoolExecutor:
-    """Return the threads that publish for this process. They are few, because each has its own result backend."""
+    """Return the threads that publish for a process. They are few, because each has its own result backend.
+
+    The cache is keyed by the process id, because threads do not survive a fork.
+    """
     return ThreadPoolExecutor(PUBLISHER_THREADS, "Publisher")
 
 

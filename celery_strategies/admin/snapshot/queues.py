@@ -62,7 +62,7 @@ class StoppedSequence:
 
     @property
     def limit_id(self) -> LimitId:
-        """The limit as which the snapshot shows the obstacle."""
+        """The limit that a snapshot shows as blocking the sequence, as it does while a retry is delayed."""
         return LimitId("retry", self.queue, f"{self.priority}:{self.tenant or ''}")
 
 

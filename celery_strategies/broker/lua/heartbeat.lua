@@ -57,7 +57,7 @@ local function clamp_leases()
     local lease_ms = tonumber(call('HGET', keys.worker(id), 'lease_ms')) or 0
     call('ZADD', keys.workers, 'XX', 'LT', now + lease_ms, id)
   end
-  call('DEL', keys.pruned)
+  call('DEL', keys.running_pruned)
 end
 
 -- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat

@@ -7,7 +7,7 @@ local call = require('commands').call
 local keys = require('keys')
 
 local interval_ms, cursor = ARGV[2], ARGV[3]
-if cursor == '0' and interval_ms ~= '0' and not call('SET', keys.pruned, 1, 'NX', 'PX', interval_ms) then
+if cursor == '0' and interval_ms ~= '0' and not call('SET', keys.running_pruned, 1, 'NX', 'PX', interval_ms) then
   return { '0', 0 }
 end
 local limits = require('limits')

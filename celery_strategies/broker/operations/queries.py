@@ -306,7 +306,8 @@ def get_queue(store: Store, queue: str, priorities: Iterable[int], now_ms: int) 
             overrides[SubqueueId.parse(suffix).tenant] = float(state[field])
         elif kind == "stopped":
             priority, _, tenant = suffix.partition(":")
-            stopped[tenant or None, int(priority)] = ":" not in state[field]  # Else a delivery tag.
+            # The value is the entry id of a dead letter, or a delivery tag. Only a tag has colons.
+            stopped[tenant or None, int(priority)] = ":" not in state[field]
     is_locked = abs(now_ms - float(state.get("lock_renewed_at", 0))) < constants.LOCK_TTL_MS
     return QueueRecord(
         kombu_lists=get_kombu_lists(store, queue, priorities),

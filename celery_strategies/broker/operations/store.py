@@ -100,14 +100,13 @@ class OperatorStore(Store):
 
     def resume_orphaned_sequences(self, queue: str, *, dry_run: bool) -> int:
         """Resume the stopped sequences of a queue whose job was deleted from outside, and return their number."""
-        return sum(
-            self.run_script(
-                "resume_if_orphaned", queue, *field.split(b":", 2)[1:], cause, int(dry_run)
-            )
-            or 0
-            for field, cause in dict(self.scan_items("HSCAN", self.keys.state(queue))).items()
-            if field.startswith(b"stopped:")
-        )
+        count = 0
+        for field, cause in dict(self.scan_items("HSCAN", self.keys.state(queue))).items():
+            if field.startswith(b"stopped:"):
+                _, priority, tenant = field.split(b":", 2)
+                arguments = (queue, priority, tenant, cause, int(dry_run))
+                count += self.run_script("resume_if_orphaned", *arguments) or 0
+        return count
 
 
 def open_store(

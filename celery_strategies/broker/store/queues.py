@@ -78,9 +78,8 @@ class QueueOperations(BaseStore):
                 break
             entries += page
             max_bytes -= sum(map(len, page))
-            page_size = min(
-                2 * page_size, PAGE_SIZE
-            )  # The size of the messages is unknown at first.
+            # Pages start small, because the size of the messages is unknown at first.
+            page_size = min(2 * page_size, PAGE_SIZE)
         return [decode_envelope(parse_scheduled_entry(entry)[1]) for entry in entries]
 
     def get_backlog(self, queue: QueueSpec) -> int:

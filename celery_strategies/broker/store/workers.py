@@ -30,7 +30,7 @@ from celery_strategies.broker.store.base import PAGE_SIZE, BaseStore
 class WorkerOperations(BaseStore):
     """The operations on workers, their locks, revokes and events."""
 
-    #: Of the last broadcast message. Only one store of a worker copies them.
+    #: The number of the last broadcast message that was copied. Only one store of a worker copies them.
     _broadcast_number = 0
 
     def heartbeat(
@@ -170,9 +170,8 @@ class WorkerOperations(BaseStore):
     def is_revoked(self, task_id: str) -> bool:
         """Return whether a task id has a revoke that has not expired."""
         member = task_id.encode(errors="replace")
-        return (
-            float(self.connection.execute("ZSCORE", self.keys.revoked, member) or 0) > time.time()
-        )
+        expires_at = self.connection.execute("ZSCORE", self.keys.revoked, member)
+        return float(expires_at or 0) > time.time()
 
     def prune_and_get_revoked(self, ttl: int, max_records: int) -> list[str]:
         """Drop expired and surplus revokes as :meth:`add_revoked` does, and return the task ids of the others."""

@@ -34,9 +34,10 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: The ledgers of all queues share this part of ``maxmemory``, but at least so many bytes. The latter also applies if
-#: the server does not tell its size.
-LEDGER_SHARE, MIN_LEDGER_BYTES = 0.04, 1_000_000
+#: The ledgers of all queues together may take this share of ``maxmemory``.
+LEDGER_SHARE = 0.04
+#: They may always take this much, also if the server does not report its ``maxmemory``.
+MIN_LEDGER_BYTES = 1_000_000
 #: A ledger of this size is stored without a look at the budget, since fewer names would hardly make it smaller.
 SMALL_LEDGER_BYTES = 5000
 #: How many tenants past intervals keep by name, in the order in which a ledger that is too large tries them.
