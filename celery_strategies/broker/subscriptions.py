@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from kombu import Producer
 
-from celery_strategies.broker.declarations import write_even_if_full
+from celery_strategies.broker.full_redis import write_even_if_full
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.errors import unsupported_broker
 

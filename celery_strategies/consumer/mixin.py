@@ -21,7 +21,7 @@ from kombu.mixins import ConsumerMixin
 
 from celery_strategies.broker.connect import validate_broker, validate_layout
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.declarations import allow_declarations_when_full
+from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.models import (
     Failure,
     FailureCause,

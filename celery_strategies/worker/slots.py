@@ -15,7 +15,7 @@ from kombu.asynchronous.timer import Entry
 
 from celery_strategies.broker.connect import close_idle_connections
 from celery_strategies.broker.connection import OutOfMemoryError, ReadOnlyError, ResponseError
-from celery_strategies.broker.declarations import allow_declarations_when_full
+from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.operations.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies.broker.declarations import allow_declarations_when_full
+from celery_strategies.broker.full_redis import allow_declarations_when_full
 
 
 @pytest.mark.parametrize("queue", ["jobs", "unmapped"])

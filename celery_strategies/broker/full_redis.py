@@ -1,6 +1,6 @@
 """Let a worker declare its queues on a full Redis, so that it can start and drain the server.
 
-Kombu's private names here are pinned by ``tests/broker/test_declarations.py``.
+Kombu's private names here are pinned by ``tests/broker/test_full_redis.py``.
 """
 
 from __future__ import annotations

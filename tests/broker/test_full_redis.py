@@ -7,7 +7,7 @@ from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import OperationalError
 from redis.exceptions import ResponseError
 
-from celery_strategies.broker.declarations import allow_declarations_when_full
+from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
 
 QUEUE = Queue("jobs", Exchange("orders", "topic"), "orders.*")
