@@ -94,8 +94,8 @@ nav:
           - Set up monitoring and alerts: how-to/monitoring.md
           - Deploy with Docker: how-to/docker.md
           - Deploy on Kubernetes: how-to/kubernetes.md
-          - Upgrade this package: how-to/upgrade.md
           - Deploy with systemd: how-to/systemd.md
+          - Upgrade this package: how-to/upgrade.md
   - Reference:
       - Settings: reference/settings.md
       - Compatibility with Celery: compatibility.md
