@@ -9,12 +9,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Any, ClassVar
 
 from redis import exceptions
 
 from celery_strategies.broker import upstream
+
+#: An upper bound in seconds. On Linux, it is about 0.2 s more than a round trip.
+FIRST_RETRANSMISSION_DELAY = 1
+#: Nobody subscribes to this channel.
+PROBE_CHANNEL = "strategies:probe"
 
 
 class DefaultTimeout(float):
@@ -74,8 +80,8 @@ class PatientConnection:
                     raise exceptions.TimeoutError("Redis answers only on other connections")
             elif deadline is None:
                 # TCP doubles its delay between retransmissions. After a network cut, an old connection may therefore
-                # stay silent for as long again.
-                deadline = now + (now - sent_at - self.socket_timeout)
+                # stay silent for as long again, plus the first delay.
+                deadline = now + (now - sent_at) + FIRST_RETRANSMISSION_DELAY
 
     def _find_responsive_server(self: Any) -> object:
         """Return the address at which a new connection gets a reply, or None."""
@@ -83,8 +89,10 @@ class PatientConnection:
         probe._is_probe = True
         try:
             probe.connect()
-            probe.send_command("PING")
-            probe.read_response()
+            # A server whose writes are paused, as during a managed upgrade, holds this back but answers a PING.
+            probe.send_command("PUBLISH", PROBE_CHANNEL, "")
+            with suppress(exceptions.ResponseError):  # A refusal is a reply too.
+                probe.read_response()
             return _get_address(probe)
         except exceptions.RedisError:
             return None

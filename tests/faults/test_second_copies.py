@@ -5,15 +5,18 @@ from __future__ import annotations
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
 from redis import Connection, RedisError
 
 from celery_strategies.broker import sentinel as sentinel_module
+from celery_strategies.broker import stalls
 from celery_strategies.broker.connect import Broker, split_failover_list
 from celery_strategies.broker.sentinel import FailoverWatcher, SentinelView
-from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection
+from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection, make_patient
 from celery_strategies.execution import overrides
 from tests.faults.proxy import Proxy
 from tests.support.waiting import wait_until
@@ -71,6 +74,57 @@ def test_a_publish_leaves_a_silent_connection_to_a_server_that_answers(start_red
             proxy.blackhole()
             app.send_task("work", connection=connection)
     assert server.client.llen("celery") == 2
+
+
+def test_a_publish_waits_while_writes_are_paused(start_redis, probes):
+    server = start_redis()
+    app = Celery(broker=server.url, set_as_current=False)
+    with (
+        overrides.override_app(app),
+        ThreadPoolExecutor(1) as threads,
+        app.connection_for_write() as connection,
+    ):
+        app.send_task("work", connection=connection)
+        server.client.client_pause(600_000, all=False)
+        probes.clear()
+        try:
+            sent = threads.submit(app.send_task, "work", connection=connection)
+            wait_until(lambda: len(probes) >= 3, "the timeout has passed three times")
+            assert not any(probes)
+        finally:
+            server.client.client_unpause()
+        sent.result()
+    assert server.client.llen("celery") == 2
+
+
+def test_a_server_that_refuses_the_check_counts_as_answering(start_redis):
+    server = start_redis()
+    server.client.execute_command("ACL", "SETUSER", "default", "-publish")
+    connection = make_patient(Connection)(host="127.0.0.1", port=server.port)
+    assert connection._find_responsive_server() == ("127.0.0.1", server.port)
+
+
+@pytest.mark.parametrize("cut", [4, 7, 14, 28, 55, 110])
+def test_a_publish_waits_for_the_retransmission_after_a_network_cut(monkeypatch, cut):
+    # Linux first retransmits after about 0.2 s, and then doubles the delay.
+    reply_at = next(at for n in count() if (at := 0.21 * (2**n - 1)) > cut)
+
+    class CutConnection(PatientConnection):
+        socket_timeout, now = 5, 0
+
+        def can_read(self, timeout):
+            self.now += timeout + 0.001
+            return self.now >= reply_at
+
+        def _find_responsive_server(self):
+            answers_at = next(at for n in count() if (at := self.now + 2**n - 1) > cut)
+            is_in_time = answers_at < self.now + self.socket_timeout
+            self.now = min(answers_at, self.now + self.socket_timeout)
+            return (None, None) if is_in_time else None
+
+    connection = CutConnection()
+    monkeypatch.setattr(stalls, "time", SimpleNamespace(monotonic=lambda: connection.now))
+    connection._wait_while_stalled()
 
 
 @pytest.fixture
