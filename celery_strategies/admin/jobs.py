@@ -20,7 +20,7 @@ from celery_strategies.admin.search import Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
 from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.operations.audit import Actor
-from celery_strategies.broker.operations.browse import parse_envelope
+from celery_strategies.broker.operations.browse import FailedMessage, parse_envelope
 from celery_strategies.broker.operations.editing import Edit, StoredMessage
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.cluster.stores import PartitionStore
@@ -151,7 +151,7 @@ class Jobs:
         """Move failed jobs to the back of their queues, each for one more attempt under the same id.
 
         Covers only the jobs that had failed when the call began. Skips those that a worker would discard as revoked
-        or expired, and a worker's copies of broadcast jobs.
+        or expired, a worker's copies of broadcast jobs, and jobs that were kept without their arguments.
 
         Args:
             selector: The jobs to retry. Only failed jobs are considered.
@@ -169,6 +169,8 @@ class Jobs:
                 return "revoked" if job.is_revoked else "expired"
             if is_broadcast_queue(job.queue):
                 return "broadcast"
+            if isinstance(message, FailedMessage) and message.is_redacted:
+                return "kept without arguments"
             replacement = rewrite_message(message.raw, sent_at=time.time(), has_failed=True)
             return Edit(message, replacement, job.queue, job.priority or 0)
 

@@ -188,8 +188,8 @@ class Delivery:
                 store.schedule(tag, due_at, placement)
             case BackedOff(message, delay, target):
                 store.back_off(tag, message, delay, target, counted_as)
-            case Failed(error):
-                store.keep_failed(tag, error, counted_as)
+            case Failed(error, with_arguments):
+                store.keep_failed(tag, error, counted_as, with_arguments=with_arguments)
             case DeadLettered(reason, cause, traceback):
                 started = self.started_at is not None
                 store.dead_letter(tag, reason, cause, started=started, traceback=traceback)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import socket
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, cast
@@ -23,9 +24,11 @@ from celery_strategies.broker.connect import validate_broker, validate_layout
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.models import (
+    Disposal,
     Failure,
     FailureCause,
     QueueSpec,
+    RaisedError,
     RequeueReason,
     Reservation,
     is_broadcast_queue,
@@ -36,7 +39,14 @@ from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.delivery import Delivery, get_delivery
-from celery_strategies.consumer.outcomes import DeadLettered, Finished, Lost, Outcome, Requeued
+from celery_strategies.consumer.outcomes import (
+    DeadLettered,
+    Failed,
+    Finished,
+    Lost,
+    Outcome,
+    Requeued,
+)
 from celery_strategies.consumer.queues import (
     resolve_queues,
     validate_queue_names,
@@ -73,7 +83,13 @@ class KombuDelivery(Delivery):
             consumer._receive_callback(self.message)
         except ConnectionLost:
             raise
-        except Exception:
+        except Exception as error:
+            if self.is_acked:
+                self._stop_sequence(
+                    RaisedError(
+                        type(error).__name__, truncate_line(repr(error)), traceback.format_exc()
+                    )
+                )
             self.settle(Finished() if self.is_acked else Requeued(RequeueReason.FAILED))
             self.slot.set_phase(Phase.FINISHED)
             raise
@@ -86,9 +102,26 @@ class KombuDelivery(Delivery):
         self.ack_early()
 
     def reject(self, requeue: bool) -> None:
-        """Requeue or drop the message. A dropped one counts as failed, but is not kept."""
+        """Requeue or drop the message. A dropped one counts as failed, but is kept only to stop its sequence."""
         self._was_rejected = True
-        super().reject(requeue)
+        if (
+            requeue
+            or self.reject_as
+            or not self._stop_sequence(RaisedError("Reject", "rejected by the consumer", ""))
+        ):
+            super().reject(requeue)
+
+    def _stop_sequence(self, error: RaisedError) -> bool:
+        """Keep the message as failed if its ordered sequence stops at a failure, and return whether it does."""
+        reservation = self.reservation
+        if (
+            not reservation.sequence_id
+            or reservation.queue not in self.context.settings.stop_at_failure
+        ):
+            return False
+        self.count_as("failed")
+        self.settle(Failed(error))
+        return True
 
 
 class StrategyConsumerMixin(ConsumerMixin):
@@ -236,7 +269,7 @@ class StrategyConsumerMixin(ConsumerMixin):
             return False
         slot.table.worker.has_unreported_failures = True
         try:
-            delete = self._report_dead_letter(failure)
+            disposal = self._report_dead_letter(failure)
         except Exception:  # The claim expires, and a slot tries again.
             logger.exception(
                 "Cannot report the failure of dead letter %s of queue %s",
@@ -244,7 +277,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                 failure.queue,
             )
         else:
-            slot.call_with_retry(lambda store: store.confirm_failure(failure, delete=delete))
+            slot.call_with_retry(lambda store: store.confirm_failure(failure, disposal))
         return True
 
     # The hooks of the loop, which a Celery worker overrides
@@ -256,9 +289,9 @@ class StrategyConsumerMixin(ConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         """Apply a command from the main process, on behalf of all slots of this process."""
 
-    def _report_dead_letter(self, failure: Failure) -> bool:
-        """Tell a dead letter's callers, if this kind of job has any. Return True to delete the letter."""
-        return False
+    def _report_dead_letter(self, failure: Failure) -> Disposal:
+        """Tell a dead letter's callers, if this kind of job has any. Return what becomes of the letter."""
+        return Disposal.KEEP
 
     def _on_slot_idle(self) -> None:
         """Prepare for the slot's sleep, or its end."""

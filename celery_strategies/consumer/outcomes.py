@@ -70,6 +70,8 @@ class Failed(Outcome):
     """The job has run, and Celery has recorded its failure. The message is kept, so that it can be retried."""
 
     error: RaisedError
+    #: If False, the job is kept only to stop its ordered sequence, and cannot be retried.
+    with_arguments: bool = True
 
 
 @dataclass

@@ -191,7 +191,7 @@ class TaskDelivery(Delivery):
         reason = vars(error).get("reason") if isinstance(error, Reject) else None
         if isinstance(reason, Exception) and (
             REJECT_CAUSE is not FailureCause.REPORTED
-            or should_keep_failed(request.task, self.message.payload)
+            or should_keep_failed(request.task, self.message)
         ):
             text, traceback = truncate_line(repr(reason)), describe_failure(value).traceback
             self.settle(DeadLettered(f"rejected: {text}", REJECT_CAUSE, traceback))
@@ -223,8 +223,8 @@ class TaskDelivery(Delivery):
             self.count_as("retried", self.request.type)
         elif self.is_acked:
             self.count_as("failed", self.request.type)
-            if should_keep_failed(self.request.task, self.message.payload):
-                self.settle(Failed(describe_failure(info, self.raised)))
+            with_arguments = should_keep_failed(self.request.task, self.message)
+            self.settle(Failed(describe_failure(info, self.raised), with_arguments))
 
     def get_error_outcome(self, error: Exception) -> Outcome:
         """Return the outcome after Celery's own code, or the result backend, has raised."""

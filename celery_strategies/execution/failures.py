@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from datetime import timezone
+from typing import Any, Literal
 from uuid import UUID
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
@@ -16,11 +17,13 @@ from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.utils.time import maybe_iso8601
 from celery.worker.request import Request
-from kombu.serialization import prepare_accept_content
+from kombu.serialization import loads, prepare_accept_content
+from kombu.transport.virtual.base import Message
 from kombu.utils.encoding import safe_repr, safe_str
 
 from celery_strategies.broker.constants import OPERATOR_RETRIES_PROPERTY
 from celery_strategies.broker.models import (
+    Disposal,
     Failure,
     FailureCause,
     RaisedError,
@@ -35,6 +38,8 @@ from celery_strategies.upstream import stores_results
 MAX_REASON_LENGTH, MAX_TRACEBACK_LENGTH = 1000, 16_000
 #: Seconds by which the clocks of two workers may differ.
 CLOCK_TOLERANCE = 60
+#: Seconds by which a local time may be behind UTC.
+ZONE_TOLERANCE = 12 * 3600
 #: The fields of a request that name other tasks.
 EMBEDDED_FIELDS = ("callbacks", "errbacks", "chain", "chord")
 
@@ -117,10 +122,10 @@ def record_events(request: Request) -> list[str]:
     return types
 
 
-def should_keep_failed(task: Task, payload: object) -> bool:
+def should_keep_failed(task: Task, message: Message) -> bool:
     """Return whether a job is kept after it has run and failed.
 
-    It is not if its task has ``keep_failed=False``, or if its decoded body, *payload*, has a signature of such a task.
+    It is not if its task has ``keep_failed=False``, or if its verified *message* has a signature of such a task.
     A later step of a chain is one example: its arguments are in the message of each step before it.
     """
     opted_out = {
@@ -128,9 +133,12 @@ def should_keep_failed(task: Task, payload: object) -> bool:
         for name, each in task.app.tasks.copy().items()
         if not getattr(each, "keep_failed", True)
     }
-    return task.name not in opted_out and (
-        not opted_out or opted_out.isdisjoint(_find_task_names(payload))
-    )
+    if not opted_out or task.name in opted_out:
+        return not opted_out
+    # Not message.payload, which the job has used. Older versions of Celery remove the next step from its chain.
+    raw: Any = message
+    payload = loads(raw.body, raw.content_type, raw.content_encoding, accept=raw.accept)
+    return opted_out.isdisjoint(_find_task_names(payload))
 
 
 def _find_task_names(payload: object) -> Iterator[str]:
@@ -145,25 +153,26 @@ def _find_task_names(payload: object) -> Iterator[str]:
                 yield name
 
 
-def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatcher | None) -> bool:
-    """Tell a dead letter's callers that the job has failed.
-
-    Returns:
-        True if the dead letter can be deleted, because the job succeeded just before its worker died, or
-        because it has run and its task has ``keep_failed=False``.
+def report_failure(
+    app: Celery, failure: Failure, event_dispatcher: EventDispatcher | None
+) -> Disposal:
+    """Tell a dead letter's callers that the job has failed, and return what becomes of the letter.
 
     Raises:
         Exception: Whatever the result backend raises, or the broker when an errback is published.
     """
-    request: Any = _build_request(app, failure.message)
-    if request is None:
-        return False
+    if (verified := _read_letter(app, failure.message)) is None:
+        return Disposal.KEEP
+    message, request = verified
     task = app.tasks.get(request.task)
-    payload = [getattr(request, name) for name in ("args", "kwargs", *EMBEDDED_FIELDS)]
-    should_delete = task is not None and failure.started and not should_keep_failed(task, payload)
+    is_sensitive = task is not None and failure.started and not should_keep_failed(task, message)
+    disposal = Disposal.DELETE_ARGUMENTS if is_sensitive else Disposal.KEEP
     backend: Any = (task or app).backend
     state = backend.get_state(request.id) if stores_results(backend) else states.PENDING
-    if state in states.READY_STATES and _has_earlier_result(backend, request.id, failure):
+    owner = (
+        _find_result_owner(backend, request.id, failure) if state in states.READY_STATES else None
+    )
+    if owner == "earlier job":
         state = states.PENDING
     # After an earlier attempt, a stored failure may be that attempt's own, with the errbacks still missing.
     # After an operator's retry, it may be that of the job's previous run.
@@ -174,14 +183,17 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
         and state in states.READY_STATES
     ):
         # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
-        return not request.chord if state == states.SUCCESS else should_delete
+        if state == states.SUCCESS and request.chord:
+            return Disposal.KEEP
+        # If the success may be an earlier job's, an errback could give it a second outcome. An operator decides.
+        return Disposal.DELETE if state == states.SUCCESS and owner == "this job" else disposal
     has_dependents = request.errbacks or request.chord or request.chain
     if (
         failure.cause is FailureCause.NOT_REGISTERED
         and state == states.FAILURE
         and not has_dependents
     ):
-        return False  # Celery has stored this failure itself, but it tells no other task.
+        return Disposal.KEEP  # Celery has stored this failure itself, but it tells no other task.
 
     error = _build_exception(failure, request.task)
     store_result = not task or not request.ignore_result or task.store_errors_even_if_ignored
@@ -202,16 +214,24 @@ def report_failure(app: Celery, failure: Failure, event_dispatcher: EventDispatc
             event_dispatcher.send(
                 "task-failed", uuid=request.id, exception=repr(error), traceback=info.traceback
             )
-    return should_delete
+    return disposal
 
 
-def _has_earlier_result(backend: Any, task_id: str, failure: Failure) -> bool:
-    """Return whether the stored result is from before the job's fetch, and so of an earlier job with the same id."""
+def _find_result_owner(
+    backend: Any, task_id: str, failure: Failure
+) -> Literal["this job", "earlier job"] | None:
+    """Return whose result is stored, since a task id may be reused. Return None if its time does not show that."""
     done_at = maybe_iso8601(backend.get_task_meta(task_id).get("date_done"))
-    # Some backends store a local time without its zone.
-    if failure.fetched_at is None or done_at is None or done_at.tzinfo is None:
-        return False
-    return done_at.timestamp() < failure.fetched_at - CLOCK_TOLERANCE
+    if failure.fetched_at is None or done_at is None:
+        return None
+    tolerance = CLOCK_TOLERANCE
+    if (
+        done_at.tzinfo is None
+    ):  # Celery's own backends mean UTC, but a database may have converted it.
+        done_at, tolerance = done_at.replace(tzinfo=timezone.utc), tolerance + ZONE_TOLERANCE
+    if done_at.timestamp() >= failure.fetched_at:
+        return "this job"
+    return "earlier job" if done_at.timestamp() < failure.fetched_at - tolerance else None
 
 
 def _build_exception(failure: Failure, task_name: str) -> Exception:
@@ -227,8 +247,8 @@ def _build_exception(failure: Failure, task_name: str) -> Exception:
             return StrategiesError(failure.reason)
 
 
-def _build_request(app: Celery, raw_message: bytes) -> Context | None:
-    """Return a job's request, or None unless its body passes :func:`verify_body` and is that of a task."""
+def _read_letter(app: Celery, raw_message: bytes) -> tuple[Message, Any] | None:
+    """Return a job's message and request, or None unless its body passes :func:`verify_body` and is that of a task."""
     try:
         message = build_message(decode_envelope(raw_message), None)
         message.accept = prepare_accept_content(app.conf.accept_content)
@@ -249,4 +269,4 @@ def _build_request(app: Celery, raw_message: bytes) -> Context | None:
     except Exception:  # The message may be malformed in any way, and the dead letter says how.
         return None
     is_task = isinstance(fields.get("id"), (str, UUID)) and isinstance(fields.get("task"), str)
-    return Context(fields) if is_task else None
+    return (message, Context(fields)) if is_task else None

@@ -36,7 +36,14 @@ from kombu.transport.virtual.base import Message
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectionLost
 from celery_strategies.broker.constants import SENT_AT_HEADER
-from celery_strategies.broker.models import Failure, FailureCause, Placement, Reservation, TaskLimit
+from celery_strategies.broker.models import (
+    Disposal,
+    Failure,
+    FailureCause,
+    Placement,
+    Reservation,
+    TaskLimit,
+)
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.delivery import get_delivery
@@ -139,7 +146,7 @@ class TaskConsumer(StrategyConsumerMixin):
     def _apply_command(self, command: ControlCommand) -> None:
         self.runner.apply(command)
 
-    def _report_dead_letter(self, failure: Failure) -> bool:
+    def _report_dead_letter(self, failure: Failure) -> Disposal:
         return report_failure(self.runner.app, failure, self.runner.event_dispatcher)
 
     def _on_slot_idle(self) -> None:

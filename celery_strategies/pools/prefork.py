@@ -287,8 +287,11 @@ class ProcessPool(SlotPool[Child]):
             pass  # Unregistering the worker settles all such jobs, in their order.
         elif not job.request.acknowledged:
             super().on_job_lost(tag)
-        elif job.failure and should_keep_failed(job.request.task, job.request.message.payload):
-            store.keep_failed(tag, job.failure, child.state.stats_entry)
+        elif job.failure:
+            with_arguments = should_keep_failed(job.request.task, job.request.message)
+            store.keep_failed(
+                tag, job.failure, child.state.stats_entry, with_arguments=with_arguments
+            )
         else:
             store.ack(tag, stats_entry=child.state.stats_entry)
 

@@ -88,6 +88,21 @@ def test_messages_can_be_acknowledged_rejected_or_requeued(redis, publish, run_p
     assert is_drained(redis), "nothing is left"
 
 
+@pytest.mark.parametrize(
+    ("action", "no_ack"), [("reject", False), ("ack and fail", False), ("fail", True)]
+)
+@pytest.mark.parametrize("stops", [True, False])
+def test_a_sequence_can_stop_at_a_failed_message(
+    redis, publish, run_program, log, action, no_ack, stops
+):
+    publish("a", "1", action, headers={"group_key": "x"})
+    publish("a", "2", headers={"group_key": "x"})
+    publish("a", "3", action)
+    run_program(group_mode="fifo", stop_at_failure=["a"] * stops, no_ack=no_ack)
+    assert sorted(log.read()) == (["a:1", "a:3"] if stops else ["a:1", "a:2", "a:3"])
+    assert redis.client.xlen("strategies:{a}:dead") == stops
+
+
 def test_tenants_take_turns(publish, run_program, log):
     for number, tenant in enumerate("xxyy"):
         publish("a", str(number), headers={"fair_key": tenant})

@@ -113,7 +113,8 @@ MUTATIONS = {
         "broker/lua/lib/settlement.lua", "release_holds(reservation, true)"
     ),
     "failure-stops-no-sequence": Mutation(
-        "broker/lua/lib/dead_letters.lua", "subqueues.stop_sequence(reservation, entry_id)"
+        "broker/lua/lib/dead_letters.lua",
+        "subqueues.stop_sequence(queue, letter.priority, letter.stops, entry_id)",
     ),
     "slot-skips-early-ack": Mutation(
         "execution/delivery.py",

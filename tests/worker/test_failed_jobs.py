@@ -142,6 +142,22 @@ def test_no_job_is_kept_that_carries_the_arguments_of_a_task_that_opts_out(
     assert redis.client.xlen("strategies:{jobs}:dead") == 1
 
 
+def test_a_job_is_not_kept_if_it_has_dropped_a_step_that_opts_out(app, redis, make_worker):
+    @app.task(shared=False, bind=True)
+    def check(self):
+        self.request.chain.clear()  # Older versions of Celery also remove a step before they publish it.
+        raise ValueError
+
+    @app.task(shared=False, keep_failed=False)
+    def secret(_, password):
+        pass
+
+    (check.s() | secret.s("hunter2")).delay()
+    (check.s() | check.s()).delay()
+    make_worker().drain()
+    assert redis.client.xlen("strategies:{jobs}:dead") == 1
+
+
 def test_a_retry_replaces_the_result_and_continues_a_chain_but_not_a_chord(
     app, jobs, make_worker, log, fixed
 ):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime, timezone
 
 import pytest
 
@@ -11,15 +12,22 @@ from celery_strategies.admin import Jobs, JobSelector, connect
 
 @pytest.mark.parametrize("state", ["SUCCESS", "FAILURE"])
 @pytest.mark.parametrize(
-    ("done_at", "is_earlier"),
+    ("age", "has_zone", "owner"),
     [
-        ("2020-01-01T00:00:00+00:00", True),
-        ("2999-01-01T00:00:00+00:00", False),
-        ("2020-01-01T00:00:00", False),
+        (61, True, "earlier job"),
+        (59, True, "unknown"),
+        (0.01, True, "unknown"),
+        (0, True, "lost job"),
+        (-60, True, "lost job"),
+        (13 * 3600, False, "earlier job"),
+        (11 * 3600, False, "unknown"),
+        (1, False, "unknown"),
+        (0, False, "lost job"),
+        (None, False, "unknown"),
     ],
 )
 def test_a_lost_job_fails_unless_the_stored_result_may_be_its_own(
-    app, redis, make_worker, send, state, done_at, is_earlier
+    app, redis, make_worker, clock, send, state, age, has_zone, owner
 ):
     errbacks = []
 
@@ -28,6 +36,10 @@ def test_a_lost_job_fails_unless_the_stored_result_may_be_its_own(
         errbacks.append(request.id)
 
     result = {"exc_type": "KeyError", "exc_message": [], "exc_module": "builtins"}
+    moment = datetime.fromtimestamp(clock.time() - (age or 0), timezone.utc)
+    done_at = (
+        None if age is None else (moment if has_zone else moment.replace(tzinfo=None)).isoformat()
+    )
     meta = {"status": state, "result": result, "date_done": done_at}
     redis.client.set("celery-task-meta-a", json.dumps(meta))
     send("a", "jobs", "work", 1, task_id="a", link_error=note.s())
@@ -38,5 +50,5 @@ def test_a_lost_job_fails_unless_the_stored_result_may_be_its_own(
     make_worker().drain()
     with connect(app) as store:
         kept = Jobs(app, store).list(JobSelector(states=["failed"])).jobs
-    assert errbacks == ["a"] * is_earlier
-    assert len(kept) == (is_earlier or state == "FAILURE")
+    assert errbacks == ["a"] * (owner == "earlier job")
+    assert len(kept) == (owner != "lost job" or state == "FAILURE")

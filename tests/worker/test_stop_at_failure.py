@@ -190,3 +190,47 @@ def test_deleting_a_whole_sequence_starts_none_of_its_jobs(app, ledger, make_wor
     with connect(app) as store:
         Jobs(app, store).delete(JobSelector(queue="jobs"), on_progress=lambda _: worker.drain())
     assert ledger.run(worker) == ""
+
+
+@every_order
+@pytest.mark.parametrize("how", ["raises", "links", "is lost"])
+def test_a_job_whose_arguments_must_not_be_kept_stops_its_sequence_without_them(
+    app, redis, ledger, clock, make_worker, command, how
+):
+    @app.task(name="secret", shared=False, keep_failed=False)
+    def secret(password, seconds=0):
+        sleep(seconds)
+        raise ValueError(password)
+
+    if how == "links":
+        ledger.book("a2", link=secret.si("hunter2"))
+    else:
+        headers = {"fair_key": "a", "group_key": "a"}
+        secret.apply_async(["hunter2", 60 * (how == "is lost")], task_id="a2", headers=headers)
+    ledger.book("a3")
+    first, worker = make_worker(), make_worker()
+    assert "a3" not in ledger.run(first)
+    first.die()
+    worker.run_for(clock, 35)
+    assert ledger.run(worker) == ""
+    [(_, letter)] = redis.client.xrange("strategies:{jobs}:dead")
+    assert "hunter2" not in str(letter)
+    assert not json.loads(letter["message"])["body"]
+    with connect(app) as store:
+        jobs, selector = Jobs(app, store), JobSelector(ids=["a2"])
+        assert jobs.show("a2").task == ("book" if how == "links" else "secret")
+        assert jobs.retry(selector).skipped == {"kept without arguments": 1}
+        assert ledger.run(worker) == ""
+        assert jobs.delete(selector).changed == 1
+    assert ledger.run(worker) == "a3"
+
+
+def test_a_lost_job_that_has_succeeded_does_not_stop_its_sequence(app, ledger, clock, make_worker):
+    dead, survivor = make_worker(), make_worker()
+    ledger.book("a1", seconds=60)
+    ledger.book("a3")
+    assert ledger.run(dead) == "a1"
+    app.backend.mark_as_done("a1", None)
+    dead.die()
+    survivor.run_for(clock, 35)
+    assert ledger.run(survivor) == "a3"

@@ -1,19 +1,28 @@
 -- End a reservation and keep its message as a dead letter.
 -- ARGV: prefix, delivery tag, reason, cause (FailureCause in `models`), started (0 or 1), then optionally: name of
---   the exception, traceback, stats entry (see stats.py)
--- Returns: {queue, reason}; 1 if a stock worker has restored the message; 0 if the reservation had ended
+--   the exception, traceback, stats entry (see stats.py), may keep the arguments (0 or 1, by default 1). With 0, the
+--   job is kept only if it stops its ordered sequence, and then redacted
+-- Returns: {queue, reason}; 1 if the job is not kept, or a stock worker has restored the message; 0 if the reservation
+--   had ended
 -- Safe to repeat: the second call finds no reservation.
 local dead_letters = require('dead_letters')
 local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
+local stats = require('stats')
+local subqueues = require('subqueues')
 
 local reservation, reason, started = reservations.find(ARGV[2]), ARGV[3], ARGV[5] == '1'
 if not reservation then
   return 0
 end
-local message = reservations.get_message(reservation)
-if message then
+local may_keep = ARGV[9] ~= '0'
+local is_kept = may_keep or subqueues.stops_at_failure(reservation)
+local message = is_kept and reservations.get_message(reservation)
+if not is_kept then
+  reservations.forget_job(reservation)
+  stats.record(reservation.queue, ARGV[8], reservation.subqueue)
+elseif message then
   dead_letters.add(reservation, message, {
     reason = reason,
     cause = ARGV[4],
@@ -21,6 +30,7 @@ if message then
     error = ARGV[6],
     traceback = ARGV[7],
     stats_entry = ARGV[8],
+    is_redacted = not may_keep,
   })
 end
 settlement.release(reservation, started)

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from celery_strategies.broker.models.failures import Failure, FailureCause, RaisedError, Retention
+from celery_strategies.broker.models.failures import (
+    Disposal,
+    Failure,
+    FailureCause,
+    RaisedError,
+    Retention,
+)
 from celery_strategies.broker.models.ids import (
     ALL_PRIORITIES,
     DeliveryTag,
@@ -54,6 +60,7 @@ __all__ = [
     "STARVATION_REMEDY",
     "STARVATION_SECONDS",
     "DeliveryTag",
+    "Disposal",
     "Envelope",
     "Failure",
     "FailureCause",

@@ -21,6 +21,16 @@ class FailureCause(Enum):
     REPORTED = "reported"
 
 
+class Disposal(Enum):
+    """What becomes of a dead letter after Celery's failure path."""
+
+    KEEP = "keep"
+    #: The job has succeeded after all.
+    DELETE = "delete"
+    #: Because of ``keep_failed=False``. A letter stays, without them, only if it has stopped its ordered sequence.
+    DELETE_ARGUMENTS = "delete_arguments"
+
+
 class Failure(NamedTuple):
     """A dead letter that a slot has claimed, to take Celery's failure path for it."""
 

@@ -64,6 +64,8 @@ class FailedMessage(NamedTuple):
     traceback: str
     worker: str
     started: bool
+    #: Whether the message has lost its arguments, because of ``keep_failed=False``.
+    is_redacted: bool = False
 
     @property
     def order(self) -> tuple[int, int]:
@@ -230,6 +232,7 @@ def _parse_dead_letter(queue: str, entry_id: bytes, flat: Sequence[bytes]) -> Fa
         traceback=text.get("traceback", ""),
         worker=text.get("worker", ""),
         started=text.get("started") == "1",
+        is_redacted="redacted" in text,
     )
 
 

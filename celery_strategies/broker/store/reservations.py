@@ -11,6 +11,7 @@ from kombu.utils import json as kombu_json
 
 from celery_strategies.broker.models import (
     DeliveryTag,
+    Disposal,
     Envelope,
     Failure,
     FailureCause,
@@ -221,15 +222,28 @@ class ReservationOperations(BaseStore):
         _log_dead_letter(reply)
         return bool(reply)
 
-    def keep_failed(self, tag: DeliveryTag, error: RaisedError, stats_entry: bytes = b"") -> bool:
-        """End the reservation of a job whose failure Celery has recorded, and keep its message as a dead letter."""
+    def keep_failed(
+        self,
+        tag: DeliveryTag,
+        error: RaisedError,
+        stats_entry: bytes = b"",
+        *,
+        with_arguments: bool = True,
+    ) -> bool:
+        """End the reservation of a job whose failure Celery has recorded, and keep its message as a dead letter.
+
+        Unless *with_arguments* is set, only a job that stops its ordered sequence is kept, and only its name and id.
+        """
         name, reason, traceback = (text.encode(errors="backslashreplace") for text in error)
         arguments = (reason, FailureCause.REPORTED.value, 1, name, traceback, stats_entry)
-        return bool(self.run_script("dead_letter", tag.encode(), *arguments))
+        return bool(self.run_script("dead_letter", tag.encode(), *arguments, int(with_arguments)))
 
     def claim_failure(self, queues: Iterable[str], claim_ms: int) -> Failure | None:
         """Claim a dead letter that has not taken Celery's failure path. Each new claim lasts twice as long."""
-        reply = self.run_script("claim_failure", time.time() * 1000, claim_ms, *queues)
+        now = (
+            time.time()
+        )  # Before the call, so that a slow reply cannot make the fetch seem later than it was.
+        reply = self.run_script("claim_failure", now * 1000, claim_ms, *queues)
         if not reply:
             return None
         queue, entry_id, message, reason, cause, attempt, started, age_ms = reply
@@ -241,12 +255,14 @@ class ReservationOperations(BaseStore):
             FailureCause(cause.decode()),
             attempt,
             started == b"1",
-            None if age_ms is None else time.time() - age_ms / 1000,
+            None
+            if age_ms is None
+            else now - (age_ms + 1) / 1000,  # The script rounds to milliseconds.
         )
 
-    def confirm_failure(self, failure: Failure, *, delete: bool = False) -> None:
+    def confirm_failure(self, failure: Failure, disposal: Disposal = Disposal.KEEP) -> None:
         """Record that a claimed dead letter has taken the failure path, and optionally delete the letter."""
-        self.run_script("confirm_failure", failure.queue, failure.entry_id, int(delete))
+        self.run_script("confirm_failure", failure.queue, failure.entry_id, disposal.value)
 
     def replace_reserved_message(self, tag: DeliveryTag, queue: str, envelope: Envelope) -> None:
         """Overwrite a message in Kombu's ``unacked`` hash, without waiting for a reply.

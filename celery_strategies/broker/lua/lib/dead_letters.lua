@@ -1,13 +1,14 @@
 -- Dead letters: failed jobs, kept with the reason in one stream for each queue.
 --
 -- retention.lua says how many are kept. A letter that has stopped its ordered sequence is never dropped. Its field
--- `stops` has the sequence's tenant.
+-- `stops` has the sequence's tenant. If the job's arguments must not be kept, such a letter is `redacted`.
 local budget = require('budget')
 local call = require('commands').call
 local clock = require('clock')
 local ids = require('ids')
 local keys = require('keys')
 local messages = require('messages')
+local queues = require_lazily('queues')
 local reservations = require('reservations')
 local retention = require('retention')
 local stats = require('stats')
@@ -81,6 +82,38 @@ function dead_letters.remove(queue, entry_id, is_retried)
   return letter, letter and letter.stops and subqueues.resume_sequence(queue, letter.priority, letter.stops, entry_id)
 end
 
+-- Append a letter to a queue's stream, and return its entry id.
+local function append(queue, letter)
+  local fields = {}
+  for name, value in pairs(letter) do
+    table.insert(fields, name)
+    table.insert(fields, value)
+  end
+  return call('XADD', keys.dead(queue), '*', unpack(fields))
+end
+
+-- Reduce a letter to what identifies its job. Even the text of an exception may quote the arguments.
+local function redact(queue, letter)
+  local headers = messages.get_headers(letter.message)
+  local kept = { task = headers.task, id = headers.id or messages.read_correlation_id(letter.message) }
+  local tenant_header = (queues.get_options(queue) or {}).tenant_header
+  if tenant_header and letter.stops ~= ids.NO_TENANT then
+    kept[tenant_header] = letter.stops
+  end
+  letter.message = cjson.encode({ body = '', headers = kept })
+  letter.reason, letter.traceback, letter.redacted = 'kept without its arguments, because of keep_failed=False', '', '1'
+  return letter
+end
+
+-- Remove a letter whose arguments must not be kept. If it has stopped its sequence, a redacted copy takes its place.
+function dead_letters.remove_arguments(queue, entry_id)
+  local letter = dead_letters.get(queue, entry_id)
+  if letter and letter.stops and subqueues.is_stopped_by(queue, letter.priority, letter.stops, entry_id) then
+    subqueues.stop_sequence(queue, letter.priority, letter.stops, append(queue, redact(queue, letter)))
+  end
+  dead_letters.remove(queue, entry_id)
+end
+
 -- Remove a letter, and count it as dropped.
 local function evict(queue, entry_id)
   if dead_letters.remove(queue, entry_id) and call('EXISTS', keys.dead(queue)) == 1 then
@@ -140,7 +173,8 @@ function dead_letters.abandon_reports(queue, batch_size)
 end
 
 -- Append a reserved message to its queue's stream, free its unique key, and count the failure. `failure` has `reason`,
--- `cause` (FailureCause in `models`), `started`, and optionally `error`, `traceback` and `stats_entry` (see stats.py).
+-- `cause` (FailureCause in `models`), `started`, and optionally `error`, `traceback`, `stats_entry` (see stats.py)
+-- and, for a job that stops its sequence, `is_redacted`.
 -- Unless the cause is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua.
 -- The caller must still release the reservation.
 function dead_letters.add(reservation, message, failure)
@@ -159,15 +193,15 @@ function dead_letters.add(reservation, message, failure)
       reservation.subqueue
     ) or nil,
   }
-  local fields = {}
-  for name, value in pairs(letter) do
-    table.insert(fields, name)
-    table.insert(fields, value)
+  if failure.is_redacted then
+    reservations.forget_job(reservation)
+    redact(queue, letter)
+  else
+    unique.finish(reservation, true)
   end
-  unique.finish(reservation, true)
-  local entry_id = call('XADD', keys.dead(queue), '*', unpack(fields))
+  local entry_id = append(queue, letter)
   if letter.stops then
-    subqueues.stop_sequence(reservation, entry_id)
+    subqueues.stop_sequence(queue, letter.priority, letter.stops, entry_id)
   else
     call('ZADD', keys.protected(queue), get_score(entry_id), entry_id)
     retention.record(queue, 0, get_size(letter))

@@ -68,6 +68,12 @@ function messages.get_headers(message)
   return decode(message).headers
 end
 
+-- Return the id in a message's properties, or nil. Task protocol 1 has none in the headers.
+function messages.read_correlation_id(message)
+  local properties = decode(message).properties
+  return type(properties) == 'table' and properties.correlation_id or nil
+end
+
 -- Return the task name in a message's headers, or an empty string.
 function messages.read_task(message)
   local task = decode(message).headers.task

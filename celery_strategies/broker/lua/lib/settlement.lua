@@ -73,7 +73,8 @@ function settlement.detach(reservation)
   release_holds(reservation, true)
   local is_awaited = subqueues.stops_at_failure(reservation) or nil
   if is_awaited then
-    subqueues.stop_sequence(reservation, reservation.tag)
+    local tenant = ids.parse_subqueue(reservation.subqueue)
+    subqueues.stop_sequence(reservation.queue, reservation.priority, tenant, reservation.tag)
   end
   reservations.save({
     tag = reservation.tag,

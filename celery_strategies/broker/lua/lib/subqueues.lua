@@ -69,16 +69,20 @@ function subqueues.stops_at_failure(reservation)
   return reservation.ordered and (queues.get_options(reservation.queue) or {}).stop_at_failure
 end
 
--- Stop the ordered sequence of a reserved job. `cause` is the entry id of the job's dead letter, or while its worker is
--- missing its delivery tag.
-function subqueues.stop_sequence(reservation, cause)
-  local tenant = ids.parse_subqueue(reservation.subqueue)
-  call('HSET', keys.state(reservation.queue), stopped_field(reservation.priority, tenant), cause)
+-- Stop an ordered sequence. `cause` is the entry id of a job's dead letter, or while the job's worker is missing its
+-- delivery tag.
+function subqueues.stop_sequence(queue, priority, tenant, cause)
+  call('HSET', keys.state(queue), stopped_field(priority, tenant), cause)
+end
+
+-- Return whether an ordered sequence is stopped with this `cause`.
+function subqueues.is_stopped_by(queue, priority, tenant, cause)
+  return call('HGET', keys.state(queue), stopped_field(priority, tenant)) == cause
 end
 
 -- Let an ordered sequence go on if it was stopped with this `cause`, and return whether it was.
 function subqueues.resume_sequence(queue, priority, tenant, cause)
-  if call('HGET', keys.state(queue), stopped_field(priority, tenant)) ~= cause then
+  if not subqueues.is_stopped_by(queue, priority, tenant, cause) then
     return false
   end
   call('HDEL', keys.state(queue), stopped_field(priority, tenant))
