@@ -6,6 +6,7 @@ import signal
 from functools import partial
 
 import pytest
+from celery import Celery
 
 from tests.faults.test_kills import get_dead_letter_reasons
 from tests.support.waiting import wait_until
@@ -57,7 +58,7 @@ def test_a_lost_job_that_had_succeeded_does_not_fail_after_a_backend_outage(
     job = app.send_task("hang", link_error=app.signature("errback"))
     log.wait(1)
     worker.end(signal.SIGKILL)
-    backend.client.set(f"celery-task-meta-{job.id}", '{"status": "SUCCESS", "result": null}')
+    Celery(backend=backend.url, set_as_current=False).backend.mark_as_done(job.id, None)
     backend.client.execute_command("ACL", "SETUSER", "default", "-get")
     worker = start(result_backend=backend.url, strategies_stale_after=2)
     worker.wait_for_line("Cannot report the failure of dead letter")
