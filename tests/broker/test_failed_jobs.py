@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import FailureCause, QueueSpec, RaisedError, Retention
+from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.queries import get_failed_budget, get_retention
 from tests.broker.fleet import FAIR, Fleet, get_name
 
@@ -133,16 +134,54 @@ def test_failed_jobs_make_room_for_a_backlog(small_fleet: Fleet):
     assert 0 < get_kept(small_fleet)[1] < 20
 
 
-@pytest.mark.parametrize("started", [False, True], ids=["never started", "not reported"])
-def test_other_dead_letters_are_dropped_only_when_redis_is_nearly_full(small_fleet: Fleet, started):
-    slot, dropped = small_fleet.slot(), []
-    for _ in range(200):
-        small_fleet.publish("a*1")  # Raises if Redis is full.
-        slot.fetch()
-        small_fleet.store.dead_letter(slot.pop_tag(), "x" * 60_000, started=started)
-        dropped.append(small_fleet.client.hget("strategies:{jobs}:state", "evicted"))
-    assert not any(dropped[:50])
-    assert int(dropped[-1]) > 90
+def give_up(fleet: Fleet, size: int, started: bool = False) -> None:
+    """Make a new job a dead letter that has yet to take the failure path."""
+    fleet.publish("a*1")
+    slot = fleet.slot()
+    slot.fetch()
+    assert fleet.store.dead_letter(slot.pop_tag(), "x" * size, started=started)
+
+
+@pytest.mark.parametrize("started", [False, True])
+def test_no_letter_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
+    small_fleet: Fleet, started
+):
+    for _ in range(20):
+        give_up(small_fleet, 60_000, started)
+    small_fleet.client.config_set("maxmemory", 1)
+    small_fleet.store.maintain_queues([QueueSpec("jobs")])
+    claimed = [small_fleet.store.claim_failure(["jobs"], 3_600_000) for _ in range(20)]
+    assert [get_name(each and each.message) for each in claimed] == [f"a{n + 1}" for n in range(20)]
+
+
+@pytest.mark.parametrize("started", [False, True], ids=["never started", "not recorded"])
+def test_other_dead_letters_have_a_budget_of_their_own(small_fleet: Fleet, started):
+    fail(small_fleet, "b*1")
+    for size in (*[60_000] * 20, 700_000):
+        give_up(small_fleet, size, started)
+        failure = small_fleet.store.claim_failure(["jobs"], 3_600_000)
+        if not started:
+            small_fleet.store.confirm_failure(failure)
+    assert get_kept(small_fleet) == (" ".join(["b1", *(f"a{n}" for n in range(11, 21))]), 11)
+    [problem] = small_fleet.client.zrange("strategies:problems", 0, -1)
+    assert "dead letters of queue jobs" in problem
+
+
+def test_an_operator_can_raise_that_budget_until_redis_is_nearly_full(small_fleet: Fleet):
+    small_fleet.store.set_retention(Retention(max_bytes=100_000_000), [])
+    for _ in range(150):
+        give_up(small_fleet, 60_000)  # Raises if Redis is full.
+        small_fleet.store.confirm_failure(small_fleet.store.claim_failure(["jobs"], 1000))
+    assert 20 < len(get_kept(small_fleet)[0].split()) < 110
+
+
+def test_revokes_and_the_audit_log_follow_maxmemory(small_fleet: Fleet):
+    store = small_fleet.store
+    store.add_revoked([f"{number:036}" for number in range(6000)], 3600, 50_000)
+    for number in range(400):
+        audit.add_entry(store, audit.Actor(None, "python"), "revoke", {"task_id": number})
+    assert small_fleet.client.zcard(store.keys.revoked) == 5333
+    assert small_fleet.client.xlen(store.keys.audit_log("revokes")) == 320
 
 
 @pytest.mark.parametrize("is_reported", [True, False])

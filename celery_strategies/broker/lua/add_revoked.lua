@@ -6,8 +6,12 @@
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
+local memory = require('memory')
 
-local ttl, max_records, queue_names = ARGV[2], ARGV[3], cjson.decode(ARGV[4])
+-- A small server keeps fewer records. Running workers still know the others, as in Celery.
+local MEMORY_SHARE, RECORD_BYTES, MIN_RECORDS = 0.1, 150, 1000
+local max_records = memory.count_fitting(MEMORY_SHARE, RECORD_BYTES, MIN_RECORDS, tonumber(ARGV[3]))
+local ttl, queue_names = ARGV[2], cjson.decode(ARGV[4])
 -- An indefinite pause has a timer too.
 local MAX_DELAY_MS = 3650 * clock.DAY_MS
 

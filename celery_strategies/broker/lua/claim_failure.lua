@@ -23,9 +23,11 @@ for i = 4, #ARGV do
       call('PEXPIRE', keys.report_attempts(queue, entry_id), clock.DAY_MS + delay_ms)
       if attempt < MAX_ATTEMPTS then
         call('ZADD', keys.unreported(queue), now + delay_ms, entry_id)
+        -- Not only after a success: while the result backend is down, every job adds a letter.
+        dead_letters.protect(queue, entry_id, letter)
       else
         call('DEL', keys.report_attempts(queue, entry_id))
-        dead_letters.make_evictable(queue, entry_id, letter)
+        dead_letters.on_reported(queue, entry_id, letter)
       end
       local age_ms = letter.fetched_at and clock.now_ms - tonumber(letter.fetched_at) or false
       return { queue, entry_id, letter.message, letter.reason, letter.cause, attempt, letter.started or '0', age_ms }

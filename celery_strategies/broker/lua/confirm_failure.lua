@@ -18,5 +18,5 @@ elseif ARGV[4] == models.Disposal.DELETE_ARGUMENTS then
 end
 local letter = dead_letters.get(queue, entry_id)
 if letter then
-  dead_letters.make_evictable(queue, entry_id, letter)
+  dead_letters.on_reported(queue, entry_id, letter)
 end

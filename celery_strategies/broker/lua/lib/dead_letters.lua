@@ -3,8 +3,8 @@
 -- retention.lua says how many are kept. A letter that has stopped its ordered sequence is never dropped. Its field
 -- `stops` has the sequence's tenant. If the job's arguments must not be kept, such a letter is `redacted`.
 local budget = require('budget')
-local call = require('commands').call
 local clock = require('clock')
+local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')
 local messages = require('messages')
@@ -15,6 +15,8 @@ local stats = require('stats')
 local subqueues = require_lazily('subqueues')
 local unique = require('unique')
 local workers = require('workers')
+
+local call = commands.call
 
 local dead_letters = {}
 
@@ -114,8 +116,11 @@ function dead_letters.remove_arguments(queue, entry_id)
   dead_letters.remove(queue, entry_id)
 end
 
--- Remove a letter, and count it as dropped.
-local function evict(queue, entry_id)
+-- Remove a letter, and count it as dropped. The workers log the loss of a protected one.
+local function evict(queue, entry_id, is_protected)
+  if is_protected then
+    commands.report('Dropping dead letters of queue ' .. queue .. ': raise the memory with `strategies retention`')
+  end
   if dead_letters.remove(queue, entry_id) and call('EXISTS', keys.dead(queue)) == 1 then
     call('HINCRBY', keys.state(queue), 'evicted', 1)
   end
@@ -125,9 +130,9 @@ end
 -- call has no budget left to finish.
 function dead_letters.trim(queue)
   while true do
-    local victim_queue, entry_id = queue, retention.find_outdated(queue)
+    local victim_queue, entry_id, is_protected = queue, retention.find_outdated(queue), false
     if not entry_id then
-      victim_queue, entry_id = retention.find_surplus()
+      victim_queue, entry_id, is_protected = retention.find_surplus()
     end
     if not entry_id then
       return true
@@ -135,18 +140,30 @@ function dead_letters.trim(queue)
       return false
     end
     evictions_left = evictions_left - 1
-    evict(victim_queue, entry_id)
+    evict(victim_queue, entry_id, is_protected)
   end
 end
 
--- Subject a letter to the retention limits if its job has run. The caller must check that the failure is recorded, or
--- never will be.
-function dead_letters.make_evictable(queue, entry_id, letter)
-  if letter.started ~= '1' or letter.stops then
+-- Count a letter as protected. The caller must have passed it to a slot for the failure path, or have given up on that.
+function dead_letters.protect(queue, entry_id, letter)
+  if letter.stops then
     return
   end
   local size = get_size(letter)
-  if retention.is_too_large(size) then
+  if retention.is_too_large(size, true) then
+    evict(queue, entry_id, true)
+  elseif call('ZADD', keys.protected(queue), get_score(entry_id), entry_id) == 1 then
+    retention.record(queue, 0, size)
+    dead_letters.trim(queue)
+  end
+end
+
+-- Note that a letter's failure is recorded, or never will be. If its job has run, the letter becomes evictable.
+function dead_letters.on_reported(queue, entry_id, letter)
+  local size = get_size(letter)
+  if letter.started ~= '1' or letter.stops then
+    dead_letters.protect(queue, entry_id, letter)
+  elseif retention.is_too_large(size) then
     evict(queue, entry_id)
   elseif call('ZADD', keys.evictable(queue), get_score(entry_id), entry_id) == 1 then
     retention.record(queue, size, call('ZREM', keys.protected(queue), entry_id) == 1 and -size or 0)
@@ -163,7 +180,7 @@ function dead_letters.abandon_reports(queue, batch_size)
     local letter = dead_letters.get(queue, entry_id)
     if letter then
       budget.spend(letter.message)
-      dead_letters.make_evictable(queue, entry_id, letter)
+      dead_letters.on_reported(queue, entry_id, letter)
     end
     if not budget.has_remaining() then
       break
@@ -202,12 +219,9 @@ function dead_letters.add(reservation, message, failure)
   local entry_id = append(queue, letter)
   if letter.stops then
     subqueues.stop_sequence(queue, letter.priority, letter.stops, entry_id)
-  else
-    call('ZADD', keys.protected(queue), get_score(entry_id), entry_id)
-    retention.record(queue, 0, get_size(letter))
   end
   if failure.cause == models.FailureCause.REPORTED then
-    dead_letters.make_evictable(queue, entry_id, letter)
+    dead_letters.on_reported(queue, entry_id, letter)
   else
     call('ZADD', keys.unreported(queue), 0, entry_id)
     dead_letters.trim(queue)

@@ -1,18 +1,21 @@
 -- Count the memory that failed jobs take, and choose which one to drop. dead_letters.lua does the dropping.
 --
--- A letter is evictable if its job has run and Celery has recorded the failure. Any other is protected, except
--- one that has stopped an ordered sequence: like the jobs that wait behind it, that is neither counted nor dropped.
+-- A letter is evictable if its job has run and Celery has recorded the failure. Any other is protected. Two kinds are
+-- neither counted nor dropped, because they are work that waits: a letter that no slot has yet claimed for Celery's
+-- failure path, and one that has stopped an ordered sequence.
 --   1. Each queue keeps a number of evictable letters, for some time.
 --   2. The evictable letters of all queues share one budget. The queue that takes the most loses its oldest letter, so
 --      a storm of failures in one queue does not erase the few of another.
---   3. Letters yield to waiting jobs. If Redis is nearly full, evictable letters go until it no longer is. Protected
---      letters go only after those, and only as far as they exceed the budget.
+--   3. Protected letters have a second budget of that size, which an operator can raise but not lower.
+--   4. Letters yield to waiting jobs. If Redis is nearly full, evictable letters go until it no longer is. Protected
+--      letters go only after those, and only as far as they exceed the default budget.
 --
 -- A queue's state hash has the payload bytes of both kinds. For each kind, one sorted set has the estimated memory of
 -- each queue, and under the member TOTAL their sum, negated so that it sorts first.
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
+local memory = require('memory')
 
 local retention = {}
 
@@ -38,16 +41,15 @@ local function get_largest(key)
   return call('ZREVRANGEBYSCORE', key, '+inf', '(0', 'LIMIT', 0, 1)[1]
 end
 
--- Return the limits, which are read once in each call: max_jobs, max_age_ms, max_bytes, and `room`, the memory that all
--- letters may take before Redis is nearly full. get_failed_budget() in queries.py is the twin of max_bytes.
+-- Return the limits, which are read once in each call: max_jobs, max_age_ms, max_bytes, max_protected_bytes, and
+-- `room`, the memory that all letters may take before Redis is nearly full. get_failed_budget() in queries.py is the
+-- twin of max_bytes.
 local function get_limits()
   if limits then
     return limits
   end
   local jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
-  -- Unlike CONFIG, INFO is open on most managed servers. If it is refused, the reply is a table.
-  local info = tostring(redis.pcall('INFO', 'memory'))
-  local used, maxmemory = tonumber(info:match('\nused_memory:(%d+)')), tonumber(info:match('\nmaxmemory:(%d+)'))
+  local used, maxmemory = memory.read()
   local default_bytes, room = maxmemory and constants.MAX_FAILED_BYTES or constants.FALLBACK_FAILED_BYTES, math.huge
   if used and (maxmemory or 0) > 0 then
     local share = math.floor(constants.FAILED_SHARE * maxmemory)
@@ -60,7 +62,7 @@ local function get_limits()
     max_jobs = tonumber(jobs) or constants.RETENTION_MAX_JOBS,
     max_age_ms = 1000 * (tonumber(age) or constants.RETENTION_MAX_AGE),
     max_bytes = tonumber(bytes) or default_bytes,
-    min_protected_bytes = math.max(tonumber(bytes) or 0, default_bytes),
+    max_protected_bytes = math.max(default_bytes, math.min(tonumber(bytes) or 0, room)),
     room = room,
   }
   return limits
@@ -94,9 +96,10 @@ function retention.record(queue, evictable_delta, protected_delta)
   update(queue, 'protected_bytes', keys.protected_bytes, call('ZCARD', keys.protected(queue)), protected_delta)
 end
 
--- Return whether an evictable letter is so large that it would push out all others, and then be dropped itself.
-function retention.is_too_large(payload_bytes)
-  return estimate(payload_bytes, 1) > math.min(get_limits().max_bytes, get_limits().room)
+-- Return whether a letter is so large that it would push out all others of its kind, and then be dropped itself.
+function retention.is_too_large(payload_bytes, is_protected)
+  local max_evictable_bytes = math.min(get_limits().max_bytes, get_limits().room)
+  return estimate(payload_bytes, 1) > (is_protected and get_limits().max_protected_bytes or max_evictable_bytes)
 end
 
 -- Return the id of a queue's oldest evictable letter if the queue has too many, or that letter is too old. Else nil.
@@ -108,8 +111,8 @@ function retention.find_outdated(queue)
   end
 end
 
--- Return the queue and the id of the next letter to drop because of its memory, or nil. The id is empty if the queue's
--- index was deleted from outside.
+-- Return the queue and the id of the next letter to drop because of its memory, and whether it is protected. Else nil.
+-- The id is empty if the queue's index was deleted from outside.
 function retention.find_surplus()
   local evictable, protected = get_total(keys.evictable_bytes), get_total(keys.protected_bytes)
   if evictable + protected == 0 then
@@ -120,9 +123,9 @@ function retention.find_surplus()
   if queue then
     return queue, call('ZRANGE', keys.evictable(queue), 0, 0)[1] or ''
   end
-  queue = protected > math.max(get_limits().min_protected_bytes, room) and get_largest(keys.protected_bytes)
+  queue = protected > get_limits().max_protected_bytes and get_largest(keys.protected_bytes)
   if queue then
-    return queue, call('ZRANGE', keys.protected(queue), 0, 0)[1] or ''
+    return queue, call('ZRANGE', keys.protected(queue), 0, 0)[1] or '', true
   end
 end
 

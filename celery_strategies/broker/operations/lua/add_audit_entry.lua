@@ -4,9 +4,12 @@
 -- Safe to repeat: at worst the log shows the change twice.
 local call = require('commands').call
 local keys = require('keys')
+local memory = require('memory')
 
 local stream, entry, worker_id = ARGV[2], ARGV[3], ARGV[4]
-local MAX_ENTRIES, RECEIPT_TTL_MS = 10000, 60000
+local RECEIPT_TTL_MS = 60000
+-- For each stream.
+local MEMORY_SHARE, ENTRY_BYTES, MIN_ENTRIES, MAX_ENTRIES = 0.02, 500, 100, 10000
 
 -- Return whether this worker has now received the command more often than any other.
 local function is_first_receipt()
@@ -17,5 +20,6 @@ local function is_first_receipt()
 end
 
 if worker_id == '' or is_first_receipt() then
-  return call('XADD', keys.audit_log(stream), 'MAXLEN', MAX_ENTRIES, '*', 'entry', entry)
+  local max_entries = memory.count_fitting(MEMORY_SHARE, ENTRY_BYTES, MIN_ENTRIES, MAX_ENTRIES)
+  return call('XADD', keys.audit_log(stream), 'MAXLEN', max_entries, '*', 'entry', entry)
 end
