@@ -89,7 +89,7 @@ def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishRe
     for (queue, name), messages in batch.items():
         for message in messages:
             key = message.key if isinstance(message, UniqueCall) else None
-            prefix = _choose_prefix(channel, queue, key)
+            prefix = choose_prefix(channel, queue, key)
             number = counts[prefix] // TRANSACTION_SIZE if is_cluster else 0
             parts[prefix, number][queue, name].append(message)
             counts[prefix] += 1
@@ -127,8 +127,21 @@ def _push_part(channel: Any, prefix: str, batch: Batch) -> dict[tuple[str, str],
 
 def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
     """Publish one unique call in one round trip. Raises the errors of redis-py, on which Kombu tries again."""
-    prefix = _choose_prefix(channel, call.queue, call.key)
-    return _parse_result(_run_script(channel, prefix, "publish_unique", *call.get_arguments()))
+    from redis.exceptions import ResponseError
+
+    from celery_strategies.broker.margin import continues_job, rerun_script
+
+    prefix, arguments = choose_prefix(channel, call.queue, call.key), call.get_arguments()
+    try:
+        return _parse_result(_run_script(channel, prefix, "publish_unique", *arguments))
+    except ResponseError as error:
+        if not continues_job.get()():
+            raise
+        keys, client = _get_keys(channel, prefix), get_plain_client(channel, prefix)
+        source = load_script("publish_unique", keys.names).source
+        return _parse_result(
+            rerun_script(error, client, source, 1, keys.nothing, keys.prefix, *arguments)
+        )
 
 
 def release_unique(channel: Any, marker: UniqueMarker) -> None:
@@ -153,7 +166,7 @@ def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
     return client
 
 
-def _choose_prefix(channel: Any, queue: str, unique_key: str | None) -> str:
+def choose_prefix(channel: Any, queue: str, unique_key: str | None) -> str:
     """Return the key prefix for a new job."""
     if hasattr(channel, "choose_key_prefix"):
         return channel.choose_key_prefix(queue, unique_key)

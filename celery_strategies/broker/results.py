@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
 from typing import Any
 
 from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
@@ -30,15 +29,6 @@ def store_first_state(backend: Any, key: bytes, state: bytes | str, ttl: int) ->
         return client.execute_command("EVALSHA", _SHA1, 1, key, state, ttl, MAX_SCRIPT_BYTES)
     except NoScriptError:
         return client.execute_command("EVAL", _SOURCE, 1, key, state, ttl, MAX_SCRIPT_BYTES)
-
-
-def store_when_full(backend: Any, key: bytes, state: bytes | str, ttl: int) -> bool:
-    """Store and publish a small state that a full Redis has refused. Return whether that was possible."""
-    if len(state) <= MAX_SCRIPT_BYTES:
-        with suppress(ResponseError):  # An ACL may forbid scripts, or INFO.
-            source = read_source("backend/store_when_full")
-            return bool(backend.client.execute_command("EVAL", source, 1, key, state, ttl))
-    return False
 
 
 def forbids_scripts(error: ResponseError) -> bool:

@@ -138,10 +138,10 @@ def should_keep_failed(task: Task, message: Message) -> bool:
     # Not message.payload, which the job has used. Older versions of Celery remove the next step from its chain.
     raw: Any = message
     payload = loads(raw.body, raw.content_type, raw.content_encoding, accept=raw.accept)
-    return opted_out.isdisjoint(_find_task_names(payload))
+    return opted_out.isdisjoint(find_task_names(payload))
 
 
-def _find_task_names(payload: object) -> Iterator[str]:
+def find_task_names(payload: object) -> Iterator[str]:
     """Yield the task of each signature in a message's body, however deeply it is nested."""
     pending, seen = [payload], set()
     while pending:

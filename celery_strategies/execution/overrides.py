@@ -14,12 +14,15 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from celery_strategies.broker.declarations import allow_continuations_when_full
+from celery_strategies.broker.margin import continues_job
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.broker.stalls import DefaultTimeout, wait_for_stalls
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.current import get_current_delivery
-from celery_strategies.execution.delivery import find_delivery, note_raised_exception
+from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
+from celery_strategies.execution.failures import find_task_names
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
 from celery_strategies.utils import override_item
 
@@ -52,6 +55,7 @@ def override_app(app: Celery) -> Iterator[None]:
         },
     }
     wait_for_stalls(_is_publishing)
+    allow_continuations_when_full()
     changes: Any = app.conf.changes
     with ExitStack() as stack:
         for name, value in settings.items():
@@ -73,6 +77,18 @@ def override_app(app: Celery) -> Iterator[None]:
 def _is_publishing() -> bool:
     """Return whether the caller may be publishing a job. A job's own code can do so in any way, such as with Kombu."""
     return _is_sending_task.get() or get_current_delivery() is not None
+
+
+def _continues_job(name: str, options: dict[str, Any]) -> bool:
+    """Return whether a task that the caller publishes is a retry, or is named by the message of the current job.
+
+    A job's other calls get no margin on a full Redis: one that publishes in a loop would leave none for the rest.
+    Outside a job, a worker publishes the errbacks of those that it has lost or given up on.
+    """
+    delivery = get_current_delivery()
+    if options.get("retries") or not isinstance(delivery, TaskDelivery):
+        return True
+    return name in find_task_names(delivery.message.payload)
 
 
 def _get_first_key(app: Celery, setting: str) -> str:
@@ -97,9 +113,11 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
     def send_task(name: str, *args: object, **options: Any) -> object:
         """Publish a task, and wait for Redis if it stalls."""
         token = _is_sending_task.set(True)
+        margin_token = continues_job.set(partial(_continues_job, name, options))
         try:
             return celery_send_task(name, *args, **options)
         finally:
+            continues_job.reset(margin_token)
             _is_sending_task.reset(token)
 
     def send_task_persistently(name: str, *args: object, **options: Any) -> object:

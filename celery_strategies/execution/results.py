@@ -1,4 +1,4 @@
-"""Store a small result in one round trip, and also if Redis is full.
+"""Store a small result in one round trip, and any result if Redis is full.
 
 Celery's Redis backend first reads the old state, and then writes.
 
@@ -8,7 +8,6 @@ Celery's private names here are pinned by ``tests/pools/test_results.py``.
 from __future__ import annotations
 
 import sys
-from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -16,13 +15,9 @@ from celery import states
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
-from celery_strategies.broker.connection import ResponseError, is_out_of_memory
-from celery_strategies.broker.results import (
-    MAX_SCRIPT_BYTES,
-    forbids_scripts,
-    store_first_state,
-    store_when_full,
-)
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.margin import stop_using_margin, use_margin
+from celery_strategies.broker.results import MAX_SCRIPT_BYTES, forbids_scripts, store_first_state
 
 logger = get_logger(__name__)
 
@@ -35,38 +30,32 @@ def patch_store_result(backend: Any) -> Any:
     module = sys.modules.get("celery.backends.redis")
     if module and isinstance(backend, module.RedisBackend) and _is_stock(backend._store_result):
         vars(backend)["_store_result"] = partial(_store_result, backend)
-        if _is_stock(backend._set):
-            vars(backend)["_set"] = partial(_set, backend)
+        if _is_stock(backend._create_client):
+            vars(backend)["_create_client"] = partial(_create_client, backend)
+            if client := vars(backend).get("client"):
+                use_margin(client)
     return backend
 
 
 def unpatch_store_result(backend: Any) -> None:
     """Undo :func:`patch_store_result`."""
-    for name, function in (("_store_result", _store_result), ("_set", _set)):
+    for name, function in (("_store_result", _store_result), ("_create_client", _create_client)):
         if getattr(vars(backend).get(name), "func", None) is function:
             vars(backend).pop(name, None)
+    stop_using_margin(vars(backend).get("client"))
 
 
 def _is_stock(method: object) -> bool:
-    """Return whether a method is Celery's own, or :func:`_set`."""
+    """Return whether a method is Celery's own."""
     # A wrapper may copy __module__, but not the globals. The proxies of wrapt forward everything, and add this.
     if hasattr(method, "__wrapped__"):
         return False
-    if isinstance(method, partial):
-        return method.func is _set and _is_stock(type(method.args[0])._set)
     return getattr(method, "__globals__", {}).get("__name__", "").startswith("celery.backends.")
 
 
-def _set(backend: Any, key: bytes, value: bytes | str, expires: object = None) -> None:
-    """Write a value as the backend's own method does. A job that drains a full Redis must not fail for that."""
-    try:
-        # Older versions of Celery have no such argument.
-        type(backend)._set(backend, key, value, *(() if expires is None else (expires,)))
-    except ResponseError as error:
-        ttl: Any = backend.expires if expires is None else expires
-        seconds = int(ttl.total_seconds() if isinstance(ttl, timedelta) else ttl or 0)
-        if not (is_out_of_memory(error) and store_when_full(backend, key, value, seconds)):
-            raise
+def _create_client(backend: Any, **params: object) -> object:
+    """Create a client as the backend's own method does. A job that drains a full Redis must not fail for that."""
+    return use_margin(type(backend)._create_client(backend, **params))
 
 
 def _store_result(

@@ -125,7 +125,7 @@ def test_a_large_state_does_not_pass_through_a_script(app, start_redis):
 
 
 @pytest.mark.parametrize("expires", [1000, None])
-def test_a_full_redis_takes_small_results_within_a_margin(app, start_redis, expires):
+def test_a_full_redis_takes_results_within_a_margin(app, start_redis, expires):
     app.conf.result_expires = expires
     server = start_redis()
     backend = patch_store_result(RedisBackend(app=app, url=server.url))
@@ -136,8 +136,10 @@ def test_a_full_redis_takes_small_results_within_a_margin(app, start_redis, expi
         backend.store_result(state, result, state)
         assert backend.get_state(state) == state
         assert (server.client.ttl(f"celery-task-meta-{state}") > 0) == bool(expires)
+    backend.mark_as_done("large", "x" * 100_000)
+    assert len(backend.get_result("large")) == 100_000
     with pytest.raises(ResponseError, match="maxmemory"):
-        backend.mark_as_done("large", "x" * 100_000)
+        backend.mark_as_done("huge", "x" * 17_000_000)
     server.client.config_set("maxmemory", used // 2)
     with pytest.raises(ResponseError, match="maxmemory"):
         backend.mark_as_done("small", 1)
