@@ -78,7 +78,7 @@ class MarginClient:
     def pipeline(self, *args: Any, **kwargs: Any) -> Any:
         """Return a pipeline."""
         pipeline = super().pipeline(*args, **kwargs)  # type: ignore[misc]
-        pipeline.__class__ = _extend(type(pipeline), MarginPipeline)
+        pipeline.__class__ = _extend(pipeline.__class__, MarginPipeline)
         pipeline.margin_client = self
         return pipeline
 
@@ -119,7 +119,7 @@ def _extend(base: type, mixin: type) -> type:
 def use_margin(client: Any) -> Any:
     """Make a redis-py client a :class:`MarginClient`, and return it."""
     if not isinstance(client, MarginClient):
-        client.__class__ = _extend(type(client), MarginClient)
+        client.__class__ = _extend(client.__class__, MarginClient)
     return client
 
 

@@ -14,7 +14,7 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.declarations import allow_continuations_when_full
+from celery_strategies.broker.full_redis import allow_continuations_when_full
 from celery_strategies.broker.margin import continues_job
 from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.broker.stalls import DefaultTimeout, wait_for_stalls

@@ -80,7 +80,7 @@ def add_entry(
 
 
 def iter_audit_log(store: Store) -> Iterator[AuditEntry]:
-    """Iterate over the audit log, which keeps the latest 10,000 changes and the latest 10,000 revokes.
+    """Iterate over the audit log, which keeps up to 10,000 changes and 10,000 revokes.
 
     Args:
         store: A connection from [`connect`][celery_strategies.admin.connect].

@@ -160,7 +160,7 @@ class WorkerOperations(BaseStore):
         Args:
             task_ids: The tasks.
             ttl: Seconds for which to keep a record.
-            max_records: Beyond this number, the records that expire first are dropped.
+            max_records: Beyond this number, or fewer on a small server, the records that expire first are dropped.
             queues: The *ttl* begins when the last job that is now scheduled in these queues is due.
         """
         for start in range(0, len(task_ids), PAGE_SIZE):

@@ -119,7 +119,7 @@ end
 -- Remove a letter, and count it as dropped. The workers log the loss of a protected one.
 local function evict(queue, entry_id, is_protected)
   if is_protected then
-    commands.report('Dropping dead letters of queue ' .. queue .. ': raise the memory with `strategies retention`')
+    commands.report('Dropping dead letters of queue ' .. queue .. '. See `celery strategies retention`')
   end
   if dead_letters.remove(queue, entry_id) and call('EXISTS', keys.dead(queue)) == 1 then
     call('HINCRBY', keys.state(queue), 'evicted', 1)
