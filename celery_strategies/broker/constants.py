@@ -41,8 +41,6 @@ INHERITED_HEADER = "fair_inherited"
 UNRESOLVED_HEADER = "fair_unresolved"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
-#: The message property that keeps jobs together in a queue that is spread over several partitions of a cluster.
-PARTITION_KEY_PROPERTY = "partition_key"
 #: The last field of a unique or debounced job's envelope. See ``UniqueMarker``.
 MARKER_FIELD = "unique"
 #: The last byte but one of a message with that field, whose value is a string. Any other message ends with two braces.

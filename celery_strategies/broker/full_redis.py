@@ -14,10 +14,9 @@ from kombu.transport.redis import Channel
 from kombu.utils.json import dumps
 
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
-from celery_strategies.broker.constants import PARTITION_KEY_PROPERTY
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.margin import continues_job, rerun_commands
-from celery_strategies.broker.publish import choose_prefix, get_plain_client
+from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.broker.scripts import read_source
 
 
@@ -109,8 +108,8 @@ def _call(
 
 def _put(error: ResponseError, channel: Any, queue: str, message: dict[str, Any]) -> None:
     """Publish a message within the margin, or raise *error* again."""
-    key = message["properties"].get(PARTITION_KEY_PROPERTY)
-    prefix = choose_prefix(channel, queue, str(key) if key else None)
+    with channel.conn_or_acquire() as refused_client:  # A cluster's channel has several prefixes.
+        prefix = getattr(refused_client, "global_keyprefix", "")
     name = channel._q_for_pri(queue, channel._get_message_priority(message, reverse=False))
     client, nothing = get_plain_client(channel, prefix), Keys(KombuNames(prefix)).nothing
     rerun_commands(error, client, nothing, [("LPUSH", prefix + name, dumps(message))])

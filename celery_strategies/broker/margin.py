@@ -7,12 +7,14 @@ such as its retry or the next step of its chain. If Redis refused those writes, 
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
+from redis import Redis
 from redis.exceptions import ResponseError
 
 from celery_strategies.broker.connection import is_out_of_memory
@@ -24,6 +26,7 @@ MAX_BYTES = 16_000_000
 #: Set while a worker publishes a task. Returns whether that continues a job, and so may use the margin.
 continues_job: ContextVar[Callable[[], bool]] = ContextVar("continues_job", default=lambda: False)
 
+_ENTER_MARGIN = read_source("backend/enter_margin")
 #: The sources of the scripts that result backends have registered, by their digest.
 _sources: dict[str, str] = {}
 
@@ -43,7 +46,7 @@ def rerun_script(error: ResponseError, client: Any, source: str, *arguments: obj
     size = sum(len(each) for each in arguments if isinstance(each, str | bytes))
     if is_out_of_memory(error) and size <= MAX_BYTES:
         with suppress(ResponseError):  # An ACL may also forbid scripts, or INFO.
-            return client.eval(read_source("backend/enter_margin") + source, *arguments)
+            return client.eval(_ENTER_MARGIN + source, *arguments)
     raise error
 
 
@@ -58,44 +61,41 @@ def rerun_commands(
 class MarginClient:
     """A mixin for a redis-py client, whose commands, transactions and registered scripts then use the margin."""
 
-    def register_script(self, script: str) -> Any:
+    def register_script(self, script: str | bytes) -> Any:
         """Register a script, and remember its source."""
-        registered = super().register_script(script)  # type: ignore[misc]
-        _sources[registered.sha] = script
-        return registered
+        source = script if isinstance(script, str) else script.decode(errors="replace")
+        _sources[hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()] = source
+        return super().register_script(script)  # type: ignore[misc]
 
     def execute_command(self, *words: Any, **options: Any) -> Any:
         """Run a command, and return its reply."""
         try:
             return super().execute_command(*words, **options)  # type: ignore[misc]
         except ResponseError as error:
-            if words[0] == "EVALSHA" and words[1] in _sources:
-                return rerun_script(error, self, _sources[words[1]], *words[2:])
-            if words[0] in ("EVAL", "EVALSHA"):
+            if words[0] not in ("EVAL", "EVALSHA"):
+                return _rerun_stack(error, self, [(words, options)])[0]
+            source = words[1] if words[0] == "EVAL" else _sources.get(words[1])
+            if not isinstance(source, str) or source.startswith(_ENTER_MARGIN):
                 raise
-            return _rerun_stack(error, self, [(words, options)])[0]
+            return rerun_script(error, self, source, *words[2:])
 
     def pipeline(self, *args: Any, **kwargs: Any) -> Any:
         """Return a pipeline."""
         pipeline = super().pipeline(*args, **kwargs)  # type: ignore[misc]
-        pipeline.__class__ = _extend(pipeline.__class__, MarginPipeline)
-        pipeline.margin_client = self
+        pipeline.execute = partial(self._execute_pipeline, pipeline, pipeline.execute)
         return pipeline
 
-
-class MarginPipeline:
-    """A mixin for the pipelines of a :class:`MarginClient`."""
-
-    def execute(self: Any, *args: Any, **kwargs: Any) -> Any:
-        """Run the commands, and return their replies."""
+    def _execute_pipeline(self, pipeline: Any, execute: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call a pipeline's own method *execute*, and return the replies."""
         # A full Redis refuses all of a transaction, but only the writes of another pipeline.
-        stack = self.command_stack if self.transaction and not self.watching else None
+        is_repeatable = pipeline.transaction and not pipeline.watching
+        stack = list(pipeline.command_stack) if is_repeatable else None
         try:
-            return super().execute(*args, **kwargs)  # type: ignore[misc]
+            return execute(*args, **kwargs)
         except ResponseError as error:
             if not stack:
                 raise
-            return _rerun_stack(error, self.margin_client, stack)
+            return _rerun_stack(error, self, stack)
 
 
 def _rerun_stack(error: ResponseError, client: Any, stack: Sequence[Any]) -> list[Any]:
@@ -111,15 +111,15 @@ def _rerun_stack(error: ResponseError, client: Any, stack: Sequence[Any]) -> lis
 
 
 @cache
-def _extend(base: type, mixin: type) -> type:
-    """Return a subclass of *base* with a mixin."""
-    return type(base.__name__, (mixin, base), {})
+def _extend(base: type) -> type:
+    """Return a subclass of *base* with :class:`MarginClient`."""
+    return type(base.__name__, (MarginClient, base), {})
 
 
 def use_margin(client: Any) -> Any:
-    """Make a redis-py client a :class:`MarginClient`, and return it."""
-    if not isinstance(client, MarginClient):
-        client.__class__ = _extend(client.__class__, MarginClient)
+    """Make a redis-py client a :class:`MarginClient`. Return any client."""
+    if isinstance(client, Redis) and not isinstance(client, MarginClient):
+        client.__class__ = _extend(client.__class__)
     return client
 
 

@@ -89,7 +89,7 @@ def push_messages(channel: Any, batch: Batch) -> dict[tuple[str, str], PublishRe
     for (queue, name), messages in batch.items():
         for message in messages:
             key = message.key if isinstance(message, UniqueCall) else None
-            prefix = choose_prefix(channel, queue, key)
+            prefix = _choose_prefix(channel, queue, key)
             number = counts[prefix] // TRANSACTION_SIZE if is_cluster else 0
             parts[prefix, number][queue, name].append(message)
             counts[prefix] += 1
@@ -131,7 +131,7 @@ def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
 
     from celery_strategies.broker.margin import continues_job, rerun_script
 
-    prefix, arguments = choose_prefix(channel, call.queue, call.key), call.get_arguments()
+    prefix, arguments = _choose_prefix(channel, call.queue, call.key), call.get_arguments()
     try:
         return _parse_result(_run_script(channel, prefix, "publish_unique", *arguments))
     except ResponseError as error:
@@ -166,7 +166,7 @@ def get_plain_client(channel: Any, prefix: str | None = None) -> Any:
     return client
 
 
-def choose_prefix(channel: Any, queue: str, unique_key: str | None) -> str:
+def _choose_prefix(channel: Any, queue: str, unique_key: str | None) -> str:
     """Return the key prefix for a new job."""
     if hasattr(channel, "choose_key_prefix"):
         return channel.choose_key_prefix(queue, unique_key)

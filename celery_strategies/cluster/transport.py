@@ -24,7 +24,6 @@ from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
-from celery_strategies.broker.constants import PARTITION_KEY_PROPERTY
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection, make_patient
 from celery_strategies.cluster import routes
@@ -43,6 +42,7 @@ from celery_strategies.cluster.partitions import (
     get_partition,
 )
 from celery_strategies.errors import ImproperlyConfigured
+from celery_strategies.publishing.tenant import PARTITION_KEY_PROPERTY
 
 logger = logging.getLogger(__name__)
 

@@ -13,6 +13,7 @@ from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
+from kombu.serialization import loads
 
 from celery_strategies.broker.full_redis import allow_continuations_when_full
 from celery_strategies.broker.margin import continues_job
@@ -80,7 +81,7 @@ def _is_publishing() -> bool:
 
 
 def _continues_job(name: str, options: dict[str, Any]) -> bool:
-    """Return whether a task that the caller publishes is a retry, or is named by the message of the current job.
+    """Return whether a task that the caller publishes is a retry, or a callback or next step of the current job.
 
     A job's other calls get no margin on a full Redis: one that publishes in a loop would leave none for the rest.
     Outside a job, a worker publishes the errbacks of those that it has lost or given up on.
@@ -88,7 +89,11 @@ def _continues_job(name: str, options: dict[str, Any]) -> bool:
     delivery = get_current_delivery()
     if options.get("retries") or not isinstance(delivery, TaskDelivery):
         return True
-    return name in find_task_names(delivery.message.payload)
+    # Decoded again, because some versions of Celery have removed the next step from the chain by now.
+    message: Any = delivery.message
+    body = loads(message.body, message.content_type, message.content_encoding, message.accept)
+    embedded = body if isinstance(body, dict) else body[2:]
+    return name == "celery.chord_unlock" or name in find_task_names(embedded)
 
 
 def _get_first_key(app: Celery, setting: str) -> str:

@@ -30,10 +30,8 @@ def patch_store_result(backend: Any) -> Any:
     module = sys.modules.get("celery.backends.redis")
     if module and isinstance(backend, module.RedisBackend) and _is_stock(backend._store_result):
         vars(backend)["_store_result"] = partial(_store_result, backend)
-        if _is_stock(backend._create_client):
-            vars(backend)["_create_client"] = partial(_create_client, backend)
-            if client := vars(backend).get("client"):
-                use_margin(client)
+        vars(backend).setdefault("_create_client", partial(_create_client, backend))
+        use_margin(vars(backend).get("client"))
     return backend
 
 

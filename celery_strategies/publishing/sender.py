@@ -12,13 +12,10 @@ from celery import Celery
 from kombu import Producer, Queue
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.broker.constants import (
-    PARTITION_KEY_PROPERTY,
-    SENT_AT_HEADER,
-    SENT_AT_PROPERTY,
-)
+from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
 from celery_strategies.publishing.errbacks import add_errback_headers
 from celery_strategies.publishing.tenant import (
+    PARTITION_KEY_PROPERTY,
     Publication,
     get_header_specs,
     resolve_headers,

@@ -32,6 +32,8 @@ from celery_strategies.settings import Settings, parse_concurrency, validate_nam
 from celery_strategies.upstream import task_stack
 
 Headers: TypeAlias = dict[str, object]
+#: The message property that keeps jobs together in a queue that is spread over several partitions of a cluster.
+PARTITION_KEY_PROPERTY = "partition_key"
 
 
 #: The settings whose resolvers are running in this context, to detect recursion.

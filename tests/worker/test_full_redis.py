@@ -44,8 +44,8 @@ def calls(app: Celery) -> list[object]:
         retry_once(self)
 
     @app.task(name="fan out", shared=False)
-    def fan_out():
-        for task in (note.si("refused"), retry_unique.si()):
+    def fan_out(signature):
+        for task in (note.si("refused"), retry_unique.si()):  # Even if an argument names the task.
             with pytest.raises(Exception, match="maxmemory"):
                 task.delay()
         calls.append("done")
@@ -70,7 +70,7 @@ def fill(server) -> None:
         (lambda task: task("retry"), [0, 1]),
         (lambda task: task("unique retry"), [0, 1]),
         (lambda task: task("missing").on_error(task("note", [1], immutable=True)), [1]),
-        (lambda task: task("fan out"), ["done"]),
+        (lambda task: task("fan out", [task("note")]), ["done"]),
     ],
     ids=["chain", "callbacks", "group", "chord", "retry", "unique", "dead letter", "own calls"],
 )

@@ -15,6 +15,6 @@ do
   if used > maxmemory + math.min(MARGIN_SHARE * maxmemory, MAX_MARGIN_BYTES) then
     return redis.error_reply('MARGIN used up')
   end
-  -- See lib/prelude.lua. This key never exists, and an ACL that allows KEYS[1] by its prefix allows it too.
-  redis.call('DEL', KEYS[1] .. '\0')
+  -- Redis checks maxmemory only at a script's first write: see lib/prelude.lua. This one changes no key of any type.
+  redis.pcall('LTRIM', KEYS[1], 0, -1)
 end
