@@ -135,10 +135,12 @@ def should_keep_failed(task: Task, message: Message) -> bool:
     }
     if not opted_out or task.name in opted_out:
         return not opted_out
-    # Not message.payload, which the job has used. Older versions of Celery remove the next step from its chain.
-    raw: Any = message
-    payload = loads(raw.body, raw.content_type, raw.content_encoding, accept=raw.accept)
-    return opted_out.isdisjoint(find_task_names(payload))
+    return opted_out.isdisjoint(find_task_names(decode_again(message)))
+
+
+def decode_again(message: Any) -> Any:
+    """Return a message's body as it was sent. Older versions of Celery remove the next step from ``payload``."""
+    return loads(message.body, message.content_type, message.content_encoding, message.accept)
 
 
 def find_task_names(payload: object) -> Iterator[str]:

@@ -13,7 +13,6 @@ from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
-from kombu.serialization import loads
 
 from celery_strategies.broker.full_redis import allow_continuations_when_full
 from celery_strategies.broker.margin import continues_job
@@ -23,7 +22,7 @@ from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
-from celery_strategies.execution.failures import find_task_names
+from celery_strategies.execution.failures import decode_again, find_task_names
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
 from celery_strategies.utils import override_item
 
@@ -89,9 +88,7 @@ def _continues_job(name: str, options: dict[str, Any]) -> bool:
     delivery = get_current_delivery()
     if options.get("retries") or not isinstance(delivery, TaskDelivery):
         return True
-    # Decoded again, because some versions of Celery have removed the next step from the chain by now.
-    message: Any = delivery.message
-    body = loads(message.body, message.content_type, message.content_encoding, message.accept)
+    body = decode_again(delivery.message)
     embedded = body if isinstance(body, dict) else body[2:]
     return name == "celery.chord_unlock" or name in find_task_names(embedded)
 
