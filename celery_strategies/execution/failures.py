@@ -185,8 +185,8 @@ def report_failure(
         and state in states.READY_STATES
     ):
         # A chord may not have counted the result yet. Retrying the dead letter then completes the chord.
-        if state == states.SUCCESS and request.chord:
-            return Disposal.KEEP
+        if request.chord:
+            return disposal
         # If the success may be an earlier job's, an errback could give it a second outcome. An operator decides.
         return Disposal.DELETE if state == states.SUCCESS and owner == "this job" else disposal
     has_dependents = request.errbacks or request.chord or request.chain

@@ -6,10 +6,13 @@ import time
 
 from celery import signals
 from celery.exceptions import WorkerShutdown, WorkerTerminate
+from celery.platforms import EX_FAILURE
 from celery.worker import state
 from kombu.asynchronous import Hub
 
 from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.models import RequeueReason
+from celery_strategies.consumer.outcomes import Finished, Outcome, Requeued
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
 from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
 from celery_strategies.execution.runner import TaskConsumer
@@ -19,18 +22,37 @@ from celery_strategies.pools.base import SlotPool
 TIME_SLICE = 0.05
 
 
+class _Interrupted(WorkerTerminate):
+    """Raised in the running job by the signal handler of a cold shutdown."""
+
+
 class SoloDelivery(TaskDelivery):
     """A job in the main thread, where it can end the worker, as in Celery's solo pool."""
 
+    _is_interrupted = False
+
     def execute(self, trace: Trace) -> TraceResult | None:
-        """Call the tracer. If the job asks for a shutdown, begin that once the job is settled."""
+        """Call the tracer. If the job asks for a shutdown, begin that once the job is settled.
+
+        Return None if a cold shutdown has interrupted the job.
+        """
         try:
             return trace()
+        except _Interrupted:
+            self._is_interrupted = True
+            state.task_ready(self.request)
+            return None
         except (WorkerShutdown, WorkerTerminate) as error:
             self.slot.table.worker.stopping = True
             if state.should_stop is None and state.should_terminate is None:
                 state.should_stop = error.code or 0
             raise
+
+    def get_default_outcome(self) -> Outcome:
+        """Requeue a job that a cold shutdown has interrupted. Redis keeps it as failed instead if it was acked."""
+        if self._is_interrupted and not self.has_retried:
+            return Requeued(RequeueReason.INTERRUPTED)
+        return Finished() if self._is_interrupted else super().get_default_outcome()
 
 
 class SoloPool(SlotPool[TaskConsumer]):
@@ -72,6 +94,12 @@ class SoloPool(SlotPool[TaskConsumer]):
         except REDIS_ERRORS as error:
             self.slot.on_redis_error(error)
             self.hub.call_later(RETRY_DELAY, self.context.slot_wakeup.notify)
+
+    def terminate_job(self, pid: int, signum: int | None = None) -> None:
+        """Interrupt the running job. Only a signal handler can call this, since the job blocks remote control."""
+        self.on_close()
+        state.should_terminate = EX_FAILURE
+        raise _Interrupted(EX_FAILURE)
 
     def on_stop(self) -> None:
         """Stop the slot, and unregister the worker."""

@@ -7,6 +7,7 @@ import signal
 from itertools import groupby
 
 import pytest
+from celery import VERSION
 
 from tests.faults.conftest import get_worker_keys, wait_until_done
 from tests.support.waiting import wait_until
@@ -74,6 +75,15 @@ def test_shutdown_requeues_interrupted_late_ack_jobs(
     worker, slots = start_busy_worker(pool, "late", 4, worker_soft_shutdown_timeout=seconds)
     worker.end(signal.SIGQUIT)
     assert len(log.read()) == slots
+    assert not get_worker_keys(redis)
+    assert redis.client.llen("jobs") == 6
+
+
+@pytest.mark.skipif(VERSION < (5, 5), reason="a cold shutdown waits for the job")
+def test_a_cold_shutdown_requeues_the_late_ack_job_of_a_solo_worker(redis, start_busy_worker, log):
+    worker, _ = start_busy_worker("solo", "late", 600)
+    worker.end(signal.SIGQUIT)
+    assert log.read() == ["a"]
     assert not get_worker_keys(redis)
     assert redis.client.llen("jobs") == 6
 

@@ -142,6 +142,22 @@ def test_no_job_is_kept_that_carries_the_arguments_of_a_task_that_opts_out(
     assert redis.client.xlen("strategies:{jobs}:dead") == 1
 
 
+def test_a_lost_member_of_a_chord_that_opts_out_is_not_kept_although_it_has_succeeded(
+    app, redis, clock, make_worker
+):
+    @app.task(shared=False, keep_failed=False, ignore_result=False)
+    def secret(password):
+        sleep(60)
+
+    chord([secret.s("hunter2").set(task_id="a"), secret.s("")], secret.s()).delay()
+    first, second = make_worker(strategies_lost_job_grace=1), make_worker(slots=2)
+    first.drain()
+    app.backend.mark_as_done("a", None)
+    first.die()
+    second.run_for(clock, 12)
+    assert not redis.client.xlen("strategies:{jobs}:dead")
+
+
 def test_a_job_is_not_kept_if_it_has_dropped_a_step_that_opts_out(app, redis, make_worker):
     @app.task(shared=False, bind=True)
     def check(self):
