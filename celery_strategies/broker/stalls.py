@@ -3,6 +3,8 @@
 Kombu resends a publish that has timed out. But a server that has stalled, for example during a slow command, still runs
 the first one when it resumes. A publish therefore waits for its reply, as it does without a timeout. It gives up only
 if the server has been replaced, or answers on a new connection while the old one stays silent.
+
+The same applies to opening a connection for a publish, which would otherwise fail where stock Celery waits.
 """
 
 from __future__ import annotations
@@ -10,7 +12,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from typing import Any, ClassVar
 
 from redis import exceptions
@@ -19,6 +20,8 @@ from celery_strategies.broker import upstream
 
 #: An upper bound in seconds. On Linux, it is about 0.2 s more than a round trip.
 FIRST_RETRANSMISSION_DELAY = 1
+#: Seconds for which Linux tries to connect to a silent host if no timeout is set.
+CONNECT_TIMEOUT = 127
 #: Nobody subscribes to this channel.
 PROBE_CHANNEL = "strategies:probe"
 
@@ -42,6 +45,30 @@ class PatientConnection:
         """Return whether to wait for the reply to a packed command."""
         # This includes the handshake and the declarations before a publish, which Kombu fails at its second timeout.
         return type(self).is_publishing()
+
+    def should_keep_connecting(self) -> bool:
+        """Return whether to repeat an attempt to connect that has timed out."""
+        # Without a timeout of its own, redis-py applies ``socket_timeout``.
+        has_own_timeout = self._probe_params.get("socket_connect_timeout")
+        return not (self._is_probe or has_own_timeout) and type(self).is_publishing()
+
+    def connect(self: Any) -> None:
+        """Connect unless connected. Each attempt looks up the server again, so that a failover is noticed."""
+        tried_at = time.monotonic()
+        deadline = tried_at + CONNECT_TIMEOUT
+        while True:
+            try:
+                return super().connect()  # type: ignore[misc]
+            except (exceptions.TimeoutError, exceptions.ConnectionError):
+                # By its duration, because Sentinels that time out cause a ConnectionError.
+                now = time.monotonic()
+                if (
+                    not self.should_keep_connecting()
+                    or now > deadline
+                    or now - tried_at < 0.9 * self.socket_timeout
+                ):
+                    raise
+                tried_at = now
 
     def send_packed_command(self: Any, command: Any, check_health: bool = True) -> None:
         """Send a command. A stalled server may take long to read a large one."""
@@ -105,9 +132,9 @@ def _get_address(connection: Any) -> object:
     return getattr(connection, "host", None), getattr(connection, "port", None)
 
 
-@cache
 def make_patient(connection_class: type, mixin: type = PatientConnection) -> type:
     """Return a subclass of a redis-py connection class that waits for a stalled server."""
+    # Not cached. Kombu creates a class for each channel, which refers to that channel.
     return type(connection_class.__name__, (mixin, connection_class), {})
 
 

@@ -27,14 +27,13 @@ def get_socket(connection: AbstractConnection) -> Any:
 
 @cache
 def patch_connection_params(change: Callable[[dict[str, Any]], None]) -> None:
-    """Let a function modify the arguments of each pool over which a Kombu channel sends commands and awaits replies."""
+    """Let a function modify the arguments of each pool of a Kombu channel."""
     channel_class: Any = Channel
     get_params = channel_class._connparams
 
     def get_changed_params(channel: Channel, asynchronous: bool = False) -> dict[str, Any]:
         params = get_params(channel, asynchronous)
-        if not asynchronous:
-            change(params)
+        change(params)
         return params
 
     channel_class._connparams = get_changed_params

@@ -104,6 +104,10 @@ class _PatientClusterConnection(PatientConnection):
             return False
         return bool(self._PUBLISHING_COMMAND.search(command[0], 0, 64))
 
+    def should_keep_connecting(self) -> bool:
+        """Return False. The client repeats a call for ``failover_timeout``."""
+        return False
+
     def _find_responsive_server(self: Any) -> object:
         """Ask the other nodes first whether the primary has been replaced."""
         self.cluster.report_failure(self.address)

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 from redis import Connection, RedisError
+from redis import ConnectionError as RedisConnectionError
 
 from celery_strategies.broker import sentinel as sentinel_module
 from celery_strategies.broker import stalls
@@ -74,6 +75,54 @@ def test_a_publish_leaves_a_silent_connection_to_a_server_that_answers(start_red
             proxy.blackhole()
             app.send_task("work", connection=connection)
     assert server.client.llen("celery") == 2
+
+
+def test_the_first_publish_of_a_connection_waits_for_a_stalled_server(start_redis, probes):
+    server = start_redis()
+    app = Celery(broker=server.url, set_as_current=False)
+    with (
+        overrides.override_app(app),
+        ThreadPoolExecutor(1) as threads,
+        app.connection_for_write() as connection,
+    ):
+        server.process.send_signal(signal.SIGSTOP)
+        try:
+            sent = threads.submit(app.send_task, "work", connection=connection, retry=False)
+            wait_until(
+                lambda: sent.done() or len(probes) >= 3, "the timeout has passed three times"
+            )
+        finally:
+            server.process.send_signal(signal.SIGCONT)
+        sent.result()
+    assert probes[:3] == [None] * 3
+    assert server.client.llen("celery") == 1
+
+
+@pytest.mark.parametrize(
+    ("is_publishing", "options", "seconds", "attempts"),
+    [
+        (True, {}, 5, 26),
+        (True, {}, 0, 1),
+        (True, {"socket_connect_timeout": 5}, 5, 1),
+        (False, {}, 5, 1),
+    ],
+    ids=["silent", "refused", "the app's own timeout", "not publishing"],
+)
+def test_a_publish_tries_to_connect_for_as_long_as_without_a_timeout(
+    monkeypatch, is_publishing, options, seconds, attempts
+):
+    durations = []
+
+    class Unreachable(Connection):
+        def connect(self):
+            durations.append(seconds)
+            raise RedisConnectionError
+
+    monkeypatch.setattr(stalls, "time", SimpleNamespace(monotonic=lambda: sum(durations)))
+    monkeypatch.setattr(PatientConnection, "is_publishing", lambda: is_publishing)
+    with pytest.raises(RedisConnectionError):
+        make_patient(Unreachable)(socket_timeout=DefaultTimeout(5), **options).connect()
+    assert len(durations) == attempts
 
 
 def test_a_publish_waits_while_writes_are_paused(start_redis, probes):
