@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -20,7 +21,7 @@ from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.broker.stalls import DefaultTimeout, wait_for_stalls
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
-from celery_strategies.execution.current import get_current_delivery
+from celery_strategies.execution.current import get_current_delivery, running_deliveries
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import decode_again, find_task_names
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
@@ -76,7 +77,12 @@ def override_app(app: Celery) -> Iterator[None]:
 
 def _is_publishing() -> bool:
     """Return whether the caller may be publishing a job. A job's own code can do so in any way, such as with Kombu."""
-    return _is_sending_task.get() or get_current_delivery() is not None
+    if _is_sending_task.get() or get_current_delivery() is not None:
+        return True
+    # A thread that a job has started does not know the job. Celery's own loop, and its greenlets, use the main thread.
+    return (
+        bool(running_deliveries) and threading.get_native_id() != threading.main_thread().native_id
+    )
 
 
 def _continues_job(name: str, options: dict[str, Any]) -> bool:

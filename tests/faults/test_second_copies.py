@@ -6,6 +6,7 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import count
+from threading import Event
 from types import SimpleNamespace
 
 import pytest
@@ -19,6 +20,7 @@ from celery_strategies.broker.connect import Broker, split_failover_list
 from celery_strategies.broker.sentinel import FailoverWatcher, SentinelView
 from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection, make_patient
 from celery_strategies.execution import overrides
+from celery_strategies.execution.current import call_as_current
 from tests.faults.proxy import Proxy
 from tests.support.waiting import wait_until
 
@@ -123,6 +125,20 @@ def test_a_publish_tries_to_connect_for_as_long_as_without_a_timeout(
     with pytest.raises(RedisConnectionError):
         make_patient(Unreachable)(socket_timeout=DefaultTimeout(5), **options).connect()
     assert len(durations) == attempts
+
+
+def test_a_thread_that_a_job_may_have_started_waits_but_the_main_thread_does_not():
+    is_publishing = overrides._is_publishing
+    started, finished = Event(), Event()
+    with ThreadPoolExecutor(2) as threads:
+        assert not threads.submit(is_publishing).result()
+        threads.submit(call_as_current, object(), lambda: started.set() or finished.wait())
+        try:
+            started.wait()
+            assert threads.submit(is_publishing).result()
+            assert not is_publishing()
+        finally:
+            finished.set()
 
 
 def test_a_publish_waits_while_writes_are_paused(start_redis, probes):
