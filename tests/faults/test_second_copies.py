@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import count
-from threading import Event
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from celery import Celery
@@ -20,7 +21,7 @@ from celery_strategies.broker.connect import Broker, split_failover_list
 from celery_strategies.broker.sentinel import FailoverWatcher, SentinelView
 from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection, make_patient
 from celery_strategies.execution import overrides
-from celery_strategies.execution.current import call_as_current
+from celery_strategies.execution.current import call_as_current, running_deliveries
 from tests.faults.proxy import Proxy
 from tests.support.waiting import wait_until
 
@@ -127,10 +128,14 @@ def test_a_publish_tries_to_connect_for_as_long_as_without_a_timeout(
     assert len(durations) == attempts
 
 
-def test_a_thread_that_a_job_may_have_started_waits_but_the_main_thread_does_not():
+def test_a_thread_that_a_job_may_have_started_waits_but_the_main_thread_does_not(monkeypatch):
+    # Pytest may run this test in another thread than the main one.
+    main = threading.current_thread()
+    view = SimpleNamespace(get_native_id=threading.get_native_id, main_thread=lambda: main)
+    monkeypatch.setattr(overrides, "threading", view)
     is_publishing = overrides._is_publishing
-    started, finished = Event(), Event()
-    with ThreadPoolExecutor(2) as threads:
+    started, finished = threading.Event(), threading.Event()
+    with patch.dict(running_deliveries, clear=True), ThreadPoolExecutor(2) as threads:
         assert not threads.submit(is_publishing).result()
         threads.submit(call_as_current, object(), lambda: started.set() or finished.wait())
         try:
