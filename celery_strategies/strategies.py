@@ -79,6 +79,24 @@ def call_custom_strategy(strategy: CustomStrategy, queues: Sequence[str]) -> lis
     raise invalid_setting("strategies_strategy", get_strategy_name(strategy), rule)
 
 
+def describe_order(
+    strategy: str | CustomStrategy, queues: Sequence[str], *, priority_across_queues: bool
+) -> str:
+    """Return the order of a worker's fetches in words, such as ``from mail, sms in turn, and by priority only...``."""
+    names = ", ".join(queues)
+    phrases = {
+        "priority": f"the first of {names} that has a job",
+        "round_robin": f"{names} in turn",
+        "max_len": f"the longest of {names}",
+        "min_len": f"the shortest of {names}",
+    }
+    name = get_strategy_name(strategy)
+    choice = phrases.get(name, f"{names} in the order of {name}")
+    if priority_across_queues:
+        return f"the job with the highest priority in any queue, and among equals from {choice}"
+    return f"from {choice}, and by priority only within that queue"
+
+
 def get_strategy_name(strategy: str | CustomStrategy) -> str:
     """Return the name under which commands show a strategy, such as ``max_len`` or ``proj.weighted``."""
     if isinstance(strategy, str):

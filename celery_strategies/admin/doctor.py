@@ -15,6 +15,7 @@ from celery_strategies.admin.connection import connect
 from celery_strategies.admin.crowding import check_crowding
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration, format_tenant
+from celery_strategies.admin.order import check_order
 from celery_strategies.admin.partitions import check_partition_health, check_partition_placement
 from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
@@ -72,6 +73,7 @@ def run_checks(app: Celery) -> Iterator[Finding]:
                 for partition in snapshot.partitions.values():
                     yield from _check_partition_server(app, store, partition, names)
             yield from _check_priorities(app, settings, snapshot)
+            yield from check_order(app, settings, snapshot)
             for queue in snapshot.queues.values():
                 yield from _check_queue(settings, queue)
             yield from check_jobs(snapshot)

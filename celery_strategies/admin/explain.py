@@ -230,19 +230,39 @@ class _Explainer:
         for worker in self.queue.consumers:
             preferred = [
                 f"{queue.name} ({format_count(queue.counts.backlog)})"
-                for queue in map(self.snapshot.get_queue, worker.queues)
+                for queue in self._get_rivals(worker)
                 if _is_preferred(worker, queue, self.queue)
-                and self._has_fetchable_job(queue)
-                and queue.lock_holder in (None, worker.name)
+                and (
+                    not worker.priority_across_queues
+                    or self._count_jobs_above(queue, self.job_list.priority + 1)
+                )
             ]
             if preferred:
                 yield f"{worker.name} ({worker.strategy}) fetches from {_format_names(preferred)} first"
 
     def check_priority(self) -> Iterator[str]:
-        """Report fetchable jobs of a higher priority in the same queue."""
-        lists = [other for other in self.queue.kombu_lists if not other.blocked_by] + self.eligible
-        if count := sum(other.length for other in lists if other.priority < self.job_list.priority):
-            yield f"{self.queue.name} has {format_count(count, 'higher-priority job')}"
+        """Report fetchable jobs of a higher priority: in the same queue, and in others if priorities count across."""
+        queues = {self.queue.name: self.queue}
+        for worker in self.queue.consumers:
+            if worker.priority_across_queues:
+                queues.update((queue.name, queue) for queue in self._get_rivals(worker))
+        for name, queue in queues.items():
+            if count := self._count_jobs_above(queue, self.job_list.priority):
+                yield f"{name} has {format_count(count, 'higher-priority job')}"
+
+    def _get_rivals(self, worker: Worker) -> list[Queue]:
+        """Return the queues from which a worker could fetch a job now."""
+        return [
+            queue
+            for queue in map(self.snapshot.get_queue, worker.queues)
+            if self._has_fetchable_job(queue) and queue.lock_holder in (None, worker.name)
+        ]
+
+    def _count_jobs_above(self, queue: Queue, priority: int) -> int:
+        """Return the number of a queue's fetchable jobs that are more urgent than a priority."""
+        lists = [each for each in queue.kombu_lists if not each.blocked_by]
+        lists += self._get_eligible_subqueues(queue)
+        return sum(each.length for each in lists if each.priority < priority)
 
     def check_fair_share(self) -> Iterator[str]:
         """Report the tenants that hold fewer slots for their weight, and else those whose turn comes first."""

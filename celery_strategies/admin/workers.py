@@ -67,6 +67,7 @@ def build_worker(record: WorkerRecord) -> Worker:
         queues=info.queues,
         running_jobs=jobs,
         is_stuck=info.stuck,
+        priority_across_queues=info.priority_across_queues,
     )
 
 

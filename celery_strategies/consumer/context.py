@@ -87,6 +87,7 @@ class WorkerContext(SlotContext):
             started_at=time.time(),
             pool=pool,
             strategy=get_strategy_name(settings.strategy),
+            priority_across_queues=settings.priority_across_queues,
             consumer_priority=settings.consumer_priority,
             stale_after=settings.stale_after,
             lost_job_grace=settings.lost_job_grace,

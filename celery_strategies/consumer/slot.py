@@ -75,6 +75,7 @@ class Slot:
                 self.index,
                 queues,
                 strategy,
+                priority_across_queues=self.context.info.priority_across_queues,
                 ack=self.pending_ack,
                 call_number=self.state.call_number,
                 stats_entry=self.state.stats_entry,

@@ -80,6 +80,11 @@ def read_settings(conf: Mapping[str, object]) -> tuple[Settings, list[Improperly
     return Settings(**values), errors
 
 
+def find_configured(conf: Mapping[str, object]) -> set[str]:
+    """Return the fields of ``Settings`` to which a configuration gives a valid value, even if it is the default."""
+    return set(_collect_entries(conf)[0])
+
+
 def _parse_rank(option: str) -> tuple[str, int]:
     """Parse a ``--rank QUEUE=N`` option. The queue name may itself contain ``=``."""
     match = re.fullmatch(r"(.+)=([+-]?[0-9]{1,15})", option)

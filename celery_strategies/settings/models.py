@@ -23,6 +23,7 @@ CONSUMER_ATTRIBUTES = (
     "heartbeat_interval",
     "lost_job_grace",
     "partition",
+    "priority_across_queues",
     "stop_at_failure",
 )
 
@@ -119,6 +120,7 @@ class Settings:
         ranks: Rank by queue name, lowest first.
         priority_levels: Number of priority levels, for all queues or by queue name.
         default_priority: Priority of jobs that are published without one.
+        priority_across_queues: Whether a job's priority counts before the strategy.
         pool: The execution pool.
         polling_interval: Seconds between polls if ``CLIENT TRACKING`` is unavailable.
         single_active_consumer: Queues whose jobs run one at a time, in order.
@@ -148,6 +150,7 @@ class Settings:
     ranks: Mapping[str, int] = field(default_factory=dict)
     priority_levels: int | Mapping[str, int] | None = None
     default_priority: int | None = None
+    priority_across_queues: bool = False
     pool: PoolName = "prefork"
     polling_interval: float = 0.1
     single_active_consumer: tuple[str, ...] = ()

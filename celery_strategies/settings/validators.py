@@ -293,6 +293,7 @@ VALIDATORS: dict[str, Validator] = {
     "ranks": partial(_validate_integer_per_queue, minimum=-(10**15), maximum=10**15),
     "priority_levels": _validate_priority_levels,
     "default_priority": partial(_validate_integer, minimum=0, maximum=MAX_PRIORITY_LEVELS - 1),
+    "priority_across_queues": _validate_boolean,
     "pool": partial(_validate_choice, choices=tuple(POOLS)),
     "polling_interval": partial(_validate_seconds, minimum=0.001, maximum=60),
     "single_active_consumer": _validate_queue_names,

@@ -15,6 +15,7 @@ from celery_strategies.cluster.pauses import copy_pauses
 from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import resolve_queues
+from celery_strategies.strategies import describe_order
 
 logger = get_logger(__name__)
 
@@ -60,6 +61,7 @@ class QueueDeclarer(Consumer):
         validate_placement(lists, context.settings, context.broker.servers[0])
         copy_pauses(context.broker.servers[0])
         queues = resolve_queues(lists, context.settings, self.channel.priority_steps)
+        self._log_order([queue.name for queue in queues])
         copies = get_broadcast_queue(context.worker_id)
         # First, because a stock worker receives a broadcast ahead of its queues. Copies outlive their subscription.
         if subscriptions or copies in context.queues:
@@ -68,6 +70,14 @@ class QueueDeclarer(Consumer):
         for queue in subscriptions:
             if queue.name not in self._active_tags:
                 self._basic_consume(queue, no_ack=True)
+
+    def _log_order(self, names: list[str]) -> None:
+        """Log how a worker that starts with several queues chooses among them, since stock Celery's way differs."""
+        settings = self.context.settings
+        if len(names) > 1 and not self.context.queues:
+            across = settings.priority_across_queues
+            order = describe_order(settings.strategy, names, priority_across_queues=across)
+            logger.info("Fetching %s", order)
 
     def _receive_callback(self, message: Any) -> None:
         """Copy a broadcast message to this worker's broadcast queue."""

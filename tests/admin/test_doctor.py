@@ -40,7 +40,7 @@ def test_a_queue_without_consumers_is_reported(doctor, send, start_worker):
     start_worker("stock", stock=True)
     send("a", "stock")
     send("a", "mistyped")
-    assert doctor() == {"consumers": "no worker consumes mistyped"}
+    assert doctor()["consumers"] == "no worker consumes mistyped"
 
 
 def test_an_unconsumed_priority_is_reported(doctor, send, fake_worker, redis):

@@ -74,11 +74,19 @@ class Slot:
         self.store, self.worker, self.index, self.strategy = store, worker, index, strategy
         self.queues: Sequence[QueueSpec] = tuple(QueueSpec(name, ALL_PRIORITIES) for name in queues)
         self.held: Reservation | None = None
+        self.priority_across_queues = False
 
     def fetch(self) -> str | None:
         """Return the name of the next message, or None."""
         ack = self.held.tag if self.held else None
-        self.held = self.store.fetch(self.worker, self.index, self.queues, self.strategy, ack=ack)
+        self.held = self.store.fetch(
+            self.worker,
+            self.index,
+            self.queues,
+            self.strategy,
+            priority_across_queues=self.priority_across_queues,
+            ack=ack,
+        )
         return get_name(self.held.message) if self.held else None
 
     def pop_tag(self) -> DeliveryTag:

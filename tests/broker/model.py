@@ -403,8 +403,11 @@ class Model:
         first = queues.index(last_queue) + 1 if strategy == "round_robin" and last_queue else 0
         return queues[first:] + queues[:first]
 
-    def get_candidates(self, worker_id: str, queues: list[str], *, is_standby: bool) -> list[Job]:
+    def get_candidates(
+        self, worker_id: str, queues: list[str], *, is_standby: bool, priority_across_queues: bool
+    ) -> list[Job]:
         """Return the jobs of which a worker's fetch must return one."""
+        by_queue = []
         for queue in queues:
             lock = self.locks[queue]
             is_locked = lock.owner not in (None, worker_id)
@@ -412,8 +415,10 @@ class Model:
             if self.options[queue].single_active and (is_standby or is_locked):
                 continue
             if runnable := self.get_runnable(queue):
-                return runnable
-        return []
+                by_queue.append(runnable)
+        if priority_across_queues:
+            by_queue.sort(key=lambda jobs: jobs[0].priority)
+        return by_queue[0] if by_queue else []
 
     def reserve(self, job: Job, worker_id: str, fencing_token: int | None) -> None:
         """Record a fetch, and check its fencing token."""

@@ -63,6 +63,7 @@ class Worker:
     id: str
     strategy: Strategy = "priority"
     is_standby: bool = False
+    priority_across_queues: bool = False
     #: What the worker reports. It may fetch with more slots, as while its pool shrinks.
     slots: int = 2
     #: By slot.
@@ -172,7 +173,13 @@ class Simulation:
             ack = previous.reservation.tag
         for _ in range(self.random.choice([1] * 8 + [2, 3])):  # Only the last reply arrives.
             arguments = (worker.id, slot, self.queues, worker.strategy)
-            call = partial(self.store.fetch, *arguments, ack=ack, call_number=next(self.numbers))
+            call = partial(
+                self.store.fetch,
+                *arguments,
+                priority_across_queues=worker.priority_across_queues,
+                ack=ack,
+                call_number=next(self.numbers),
+            )
             if slot in worker.last_fetches:
                 worker.old_fetches.append(worker.last_fetches[slot])
             worker.last_fetches[slot], reservation = call, call()
@@ -181,7 +188,12 @@ class Simulation:
 
         self.header_limits.read()
         queues = model.order_queues(worker.strategy, worker.last_queue)
-        candidates = model.get_candidates(worker.id, queues, is_standby=worker.is_standby)
+        candidates = model.get_candidates(
+            worker.id,
+            queues,
+            is_standby=worker.is_standby,
+            priority_across_queues=worker.priority_across_queues,
+        )
         backoff_ms = STANDBY_BACKOFF_MS if worker.is_standby else 0
         may_back_off = model.now < worker.last_fetch_at + backoff_ms
         worker.last_fetch_at = model.now
@@ -540,7 +552,12 @@ class Simulation:
             self._end_grace_period(worker, detached)
         assert self.store.unregister(worker.id) is None
         # The replacement registers with the next heartbeats.
-        replacement = Worker(f"w{next(self.numbers)}", worker.strategy, worker.is_standby)
+        replacement = Worker(
+            f"w{next(self.numbers)}",
+            worker.strategy,
+            worker.is_standby,
+            worker.priority_across_queues,
+        )
         self.workers[self.workers.index(worker)] = replacement
 
     def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:

@@ -123,6 +123,8 @@ class RandomRun(Simulation):
         options = {f"q{n}": draw_options(random) for n in range(random.choice([1, 1, 2, 3]))}
         first = Worker("first", random.choice(STRATEGIES))
         second = Worker("second", random.choice(STRATEGIES), is_standby=random.random() < 0.2)
+        for worker in (first, second):
+            worker.priority_across_queues = random.random() < 0.4
         super().__init__(store, random, options, [first, second])
         self.tenants = draw_subset(random, TENANTS, 4)
         self.priorities = draw_subset(random, PRIORITIES, 3)
@@ -361,8 +363,8 @@ class RandomRun(Simulation):
             # The scripts may put a Celery retry at the front of its sequence.
             job.crashes, job.is_migrated = 0, job.is_retry
             self.unreported.pop(job.name, None)
-            if job.stops_sequence:
-                job.stops_sequence = False
+            was_stopping, job.stops_sequence = job.stops_sequence, False
+            if was_stopping and self.model.options[queue].stop_at_failure:
                 self.model.throttle(
                     job, LimitId("retry", queue, f"{job.priority}:{job.tenant or ''}")
                 )

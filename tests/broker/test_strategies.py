@@ -109,3 +109,58 @@ def test_a_slot_reads_only_the_priorities_of_its_steps(fleet: Fleet) -> None:
     slot = fleet.slot()
     slot.queues = [QueueSpec("jobs", (0, 3, 6, 9))]
     assert [slot.fetch(), slot.fetch()] == ["a1", None]
+
+
+def drain_across_queues(fleet: Fleet, queues: str, strategy: str = "priority") -> str:
+    slot = fleet.slot(queues, strategy)
+    slot.priority_across_queues = True
+    return " ".join(iter(slot.fetch, None))
+
+
+@pytest.mark.parametrize("tenants", [False, True], ids=["plain", "by tenant"])
+@pytest.mark.parametrize(
+    ("strategy", "expected"),
+    [
+        ("priority", "u1 m1 m2 m3 h1 h2 l1"),
+        ("round_robin", "u1 m1 h1 m2 h2 m3 l1"),
+        ("max_len", "u1 m1 m2 m3 h1 h2 l1"),
+        ("min_len", "u1 h1 h2 m1 m2 m3 l1"),
+    ],
+)
+def test_across_queues_the_strategy_chooses_only_among_equal_priorities(
+    fleet: Fleet, strategy: str, expected: str, tenants: bool
+) -> None:
+    if tenants:
+        for queue in ("mail", "hooks"):
+            fleet.store.set_queue_options(queue, FAIR)
+    fleet.publish("l*1", "mail", 9)
+    fleet.publish("m*3", "mail", 3)
+    fleet.publish("h*2", "hooks", 3)
+    fleet.publish("u*1", "hooks", 0)
+    assert drain_across_queues(fleet, "mail hooks", strategy) == expected
+
+
+def test_across_queues_an_urgent_job_that_must_wait_promotes_no_other_job_of_its_queue(
+    fleet: Fleet,
+) -> None:
+    fleet.store.set_queue_options("mail", replace(FAIR, tenant_limits={"u": LimitRule(1)}))
+    fleet.publish("u*2", "mail", 0)
+    fleet.publish("l*1", "mail", 9)
+    fleet.publish("h*1", "hooks", 3)
+    assert fleet.fetch(1, "mail") == "u1"
+    assert drain_across_queues(fleet, "mail hooks") == "h1 l1"
+
+
+def test_across_queues_no_lower_priority_overtakes_the_tenants_that_a_fetch_has_not_reached(
+    fleet: Fleet,
+) -> None:
+    fleet.store.set_queue_options("mail", FAIR)
+    paused = [f"p{number:03}" for number in range(150)]
+    fleet.publish(" ".join(f"{name}*1" for name in [*paused, "u"]), "mail", 0)
+    fleet.classify("mail")
+    for name in paused:
+        fleet.store.pause("mail", name, 2e12)
+    fleet.publish("h*1", "hooks", 3)
+    slot = fleet.slot("mail hooks")
+    slot.priority_across_queues = True
+    assert [slot.fetch() for _ in range(3)] == [None, "u1", "h1"]

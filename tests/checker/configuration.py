@@ -102,6 +102,7 @@ class Configuration:
     lease: float = 3
     lost_job_grace: float = 0
     priorities: bool = False
+    priority_across_queues: bool = False
     single_active: bool = False
     standby: bool = False
     key_prefix: bool = False
@@ -289,6 +290,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_stale_after": worker.lease,
         "strategies_consumer_priority": -1 if worker.standby else 0,
         "strategies_priority_levels": 3 if config.priorities else None,
+        "strategies_priority_across_queues": config.priority_across_queues,
         "strategies_max_deliveries": MAX_DELIVERIES,
         "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
         "strategies_lost_job_grace": config.lost_job_grace,

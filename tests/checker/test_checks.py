@@ -191,6 +191,14 @@ def test_a_standby_takes_the_lock_only_without_the_primary():
     assert not history.kill(0.5, "main").check()
 
 
+@pytest.mark.parametrize("across_queues", [False, True])
+def test_a_lower_priority_of_another_queue_overtakes_unless_priorities_count_across(across_queues):
+    history = Builder(priority_across_queues=across_queues)
+    history.publish("a", priority=1, countdown=1).run("a", 2.4, 3)
+    history.run_many(6, 1.6, 0.01, priority=2, queue=LEDGER)
+    expect(history, "G4 precedence", unless=not across_queues)
+
+
 @pytest.mark.parametrize("priority", [0, 1, 2])
 def test_only_a_higher_priority_overtakes_a_due_job(priority):
     history = Builder().publish("a", priority=1, countdown=1).run("a", 2.4, 3)

@@ -152,6 +152,8 @@ class Worker:
     running_jobs: list[RunningJob]
     #: Whether the event loop of the asyncio pool has been blocked for a minute.
     is_stuck: bool = False
+    #: Whether a job's priority counts before the strategy.
+    priority_across_queues: bool = False
 
 
 def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId]) -> JobState:

@@ -1,7 +1,8 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
---   job (optional; see stats.py), then for each queue in rank order: name, priorities (digits, such as '0369')
+--   job (optional; see stats.py), 1 if priorities count across queues, then for each queue in rank order: name,
+--   priorities (digits, such as '0369')
 -- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks, 1 if any task id is
 --   revoked}, or nil if no job may run
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
@@ -17,8 +18,8 @@ local reservations = require('reservations')
 
 local call = commands.call
 
-local worker_id, slot, acked_tag, strategy, call_number, stats_entry = unpack(ARGV, 2, 7)
-local FIRST_QUEUE_ARGUMENT = 8
+local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues = unpack(ARGV, 2, 8)
+local FIRST_QUEUE_ARGUMENT = 9
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
@@ -133,24 +134,52 @@ local function is_known_empty(position)
   return is_group_empty[first]
 end
 
--- Pop the next job of the queue at a position, highest priority first. Returns the message and a partial reservation,
--- or nil if no job of the queue may run.
-local function pop_queue(position)
-  local queue, digits = queue_names[position], priorities[position]
+-- Pop the next job of the queue at a position, highest priority first. Only the priorities with the indexes `first` to
+-- `last` are tried. Returns the message and a partial reservation, or nil if no such job may run.
+local function pop_queue(position, first, last)
+  local queue, digits, offset = queue_names[position], priorities[position], first_key[position] - 1
   if is_standing_by(queue) or is_known_empty(position) then
     return nil
   elseif encoded_options[position] then
-    local lists = { unpack(KEYS, first_key[position], first_key[position + 1] - 1) }
+    local lists = { unpack(KEYS, offset + first, offset + last) }
     local options = commands.decode(encoded_options[position], keys.queues) -- A heartbeat rewrites invalid options.
     if not options then
       return nil
     end
-    return require('dequeue').pop(worker_id, tag, queue, digits, lists, options)
+    return require('dequeue').pop(worker_id, tag, queue, digits:sub(first, last), lists, options)
   end
-  for i = 1, #digits do
-    local message = commands.call_list('RPOP', KEYS[first_key[position] + i - 1])
+  for i = first, last do
+    local message = commands.call_list('RPOP', KEYS[offset + i])
     if message then
       return message, { priority = digits:sub(i, i) }
+    end
+  end
+end
+
+-- Pop a job from the first queue in `order` that has one which may run. Returns its position and what pop_queue() does.
+local function pop_by_queue(order)
+  for _, position in ipairs(order) do
+    local message, reservation = pop_queue(position, 1, #priorities[position])
+    if message then
+      return position, message, reservation
+    end
+  end
+end
+
+-- Like pop_by_queue(), but try each priority in all queues before the next one, as Kombu's BRPOP does.
+local function pop_by_priority(order)
+  for priority in ('0123456789'):gmatch('%d') do
+    for _, position in ipairs(order) do
+      local index = not is_known_empty(position) and priorities[position]:find(priority, 1, true)
+      local subqueues = index and keys.subqueues(queue_names[position], priority)
+      if index and redis.call('EXISTS', KEYS[first_key[position] + index - 1], subqueues) > 0 then
+        local message, reservation = pop_queue(position, index, index)
+        if message then
+          return position, message, reservation
+        elseif is_loaded('dequeue') and require('dequeue').has_given_up then
+          return nil -- The workers are woken. No lower priority may overtake the tenants that were not reached.
+        end
+      end
     end
   end
 end
@@ -168,27 +197,27 @@ local function get_length(position)
   return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
 end
 
--- Reserve a job from the first queue, in strategy order, that has one which may run. Returns the reply, or nil. Also
--- stores the call number and the round robin position, and acquires the lock of a single-active queue.
+-- Reserve the next job that may run. Returns the reply, or nil. Also stores the call number and the round robin
+-- position, and acquires the lock of a single-active queue.
 local function reserve_next()
-  for _, position in ipairs(order_queues(#queue_names, tonumber(last_position) or 0, get_length)) do
-    local message, reservation = pop_queue(position)
-    if message then
-      reservation.queue, reservation.tag = queue_names[position], tag
-      if message:byte(-2) == constants.MARKER_BYTE then
-        message = require('unique').on_reserved(reservation, message)
-      end
-      reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
-      call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number)
-      if position ~= tonumber(last_position) then
-        call('HSET', worker_key, 'round_robin', position)
-      end
-      if reservation.fencing_token then
-        require('locks').acquire(worker_id, reservation)
-      end
-      return build_reply(reservation, message)
-    end
+  local pop = across_queues == '1' and pop_by_priority or pop_by_queue
+  local position, message, reservation = pop(order_queues(#queue_names, tonumber(last_position) or 0, get_length))
+  if not position then
+    return nil
   end
+  reservation.queue, reservation.tag = queue_names[position], tag
+  if message:byte(-2) == constants.MARKER_BYTE then
+    message = require('unique').on_reserved(reservation, message)
+  end
+  reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
+  call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number)
+  if position ~= tonumber(last_position) then
+    call('HSET', worker_key, 'round_robin', position)
+  end
+  if reservation.fencing_token then
+    require('locks').acquire(worker_id, reservation)
+  end
+  return build_reply(reservation, message)
 end
 
 local reply = reserve_next()

@@ -45,6 +45,8 @@ class WorkerInfo:
     stopping: bool = False
     #: Whether the event loop of the asyncio pool has long been blocked.
     stuck: bool = False
+    #: Whether a job's priority counts before the strategy.
+    priority_across_queues: bool = False
 
     def encode(self) -> str:
         """Return the description as JSON."""

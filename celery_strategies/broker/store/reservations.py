@@ -41,6 +41,7 @@ class ReservationOperations(BaseStore):
         queues: Sequence[QueueSpec],
         strategy: Strategy = "priority",
         *,
+        priority_across_queues: bool = False,
         ack: DeliveryTag | None = None,
         call_number: int = 0,
         stats_entry: bytes = b"",
@@ -52,6 +53,7 @@ class ReservationOperations(BaseStore):
             slot: The index of the slot within the worker.
             queues: The queues to fetch from, in rank order.
             strategy: How to choose among the queues.
+            priority_across_queues: Whether the strategy chooses only among the queues with the most urgent job.
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
             stats_entry: How the acked job has ended, from ``stats.encode_stats_entry``.
@@ -62,7 +64,8 @@ class ReservationOperations(BaseStore):
         lists, queue_arguments = encode_queues(self.keys.names, tuple(queues))
         acked = ack.encode() if ack else None
         arguments = (worker_id, slot, acked, strategy, call_number, stats_entry)
-        reply = self.run_script("fetch", *arguments, *queue_arguments, keys=lists)
+        across_queues = int(priority_across_queues)
+        reply = self.run_script("fetch", *arguments, across_queues, *queue_arguments, keys=lists)
         if not reply:
             return None
         tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes = reply

@@ -264,6 +264,8 @@ def find_queued_spans(history: History) -> Iterator[Wait]:
 def check_precedence(history: History) -> Iterator[Violation]:
     """A queued, due or requeued job goes before lower priorities, and before the later jobs of its tenant."""
     limit = history.config.limit
+    # A queue's limit holds back all of its jobs, while those of other queues go on.
+    across_queues = history.config.priority_across_queues and not (limit and limit.scope == "queue")
     for run, span in find_queued_spans(history):
         job = run.job
         if limit and limit.scope != "queue" and get_limit_key(history, job) is not None:
@@ -272,12 +274,12 @@ def check_precedence(history: History) -> Iterator[Violation]:
             other.job.id
             for other in history.runs
             if span.contains(other.start)
-            and other.job.queue == job.queue
+            and (across_queues or other.job.queue == job.queue)
             and (
                 other.job.priority > job.priority
                 or (
-                    (other.job.tenant, other.job.priority, other.job.task)
-                    == (job.tenant, job.priority, "plain")
+                    (other.job.queue, other.job.tenant, other.job.priority, other.job.task)
+                    == (job.queue, job.tenant, job.priority, "plain")
                     and history.published[other.job.id].start > history.published[job.id].end
                     and not (other.job.countdown or other.attempt or other.job.operation)
                 )

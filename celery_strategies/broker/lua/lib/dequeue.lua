@@ -12,7 +12,10 @@ local wait_lists = require_lazily('wait_lists')
 
 local call = commands.call
 
-local dequeue = {}
+local dequeue = {
+  -- Whether this call has left a priority before it had tried all of its tenants.
+  has_given_up = false,
+}
 
 -- A fetch classifies a small backlog completely. It leaves most of a large one to the sidecar.
 local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
@@ -189,6 +192,7 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     local priority = priorities:sub(i, i)
     local message, reservation, states = pop_eligible(queue, priority, options, tag)
     if not message and blocks_left <= 0 and fair_share.has_eligible(queue, priority) then
+      dequeue.has_given_up = true
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
     local reads_list = not message and has_new and not options.tenant_header
