@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
-import celery
 import kombu
 from celery import Celery
 
@@ -18,7 +17,8 @@ from celery_strategies.admin.formatting import format_count, format_duration, fo
 from celery_strategies.admin.order import check_order
 from celery_strategies.admin.partitions import check_partition_health, check_partition_placement
 from celery_strategies.admin.repair import repair_store
-from celery_strategies.admin.snapshot import Partition, Queue, Snapshot
+from celery_strategies.admin.snapshot import Partition, Queue, Snapshot, Worker
+from celery_strategies.admin.versions import check_versions
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
 from celery_strategies.broker.operations import diagnostics
@@ -30,15 +30,10 @@ from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_settings
 from celery_strategies.worker.differences import find_differences
 
-#: The package, the first version without the bug, and the bug. Stock workers have these bugs too.
-KNOWN_BUGS = (
-    (
-        celery,
-        (5, 5),
-        "has no soft shutdown, and can stop answering remote control after a reconnect",
-    ),
-    (kombu, (5, 7), "does not notice a silent remote control connection, so revokes can be missed"),
-)
+#: About how many connections a worker has besides those of its slots, and the most that a pool's slots share.
+WORKER_CONNECTIONS = 8
+MAX_SLOT_CONNECTIONS = {"threads": 32, "gevent": 32, "eventlet": 32, "asyncio": 8}
+MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers with more slots each"
 
 
 def run_checks(app: Celery) -> Iterator[Finding]:
@@ -54,13 +49,14 @@ def run_checks(app: Celery) -> Iterator[Finding]:
     yield from _check_app(app, settings, errors)
     for difference in find_differences(app, settings):
         yield Finding("compatibility", *difference, is_error=False)
-    yield from _check_versions()
+    yield from check_versions()
     try:
         with connect(app) as store:
             if store.partitions.map is None:
                 yield from _check_store(store)
             snapshot = collect_snapshot(app, store)
             if store.partitions.map is None:
+                yield from _check_connections(store, snapshot.workers)
                 yield from _check_consumers(app, snapshot)
             else:
                 yield from check_partition_placement(app, settings, store.partitions.map, snapshot)
@@ -78,7 +74,9 @@ def run_checks(app: Celery) -> Iterator[Finding]:
                 yield from _check_queue(settings, queue)
             yield from check_jobs(snapshot)
     except (StrategiesError, ImproperlyConfigured) as error:
-        yield Finding("broker", str(error), "check broker_url and the server")
+        is_crowded = "max number of clients" in str(error)
+        hint = MAX_CLIENTS_HINT if is_crowded else "check broker_url and the server"
+        yield Finding("broker", str(error), hint)
 
 
 def _check_app(
@@ -99,19 +97,6 @@ def _check_app(
         yield Finding("settings", invalid.message, "correct the strategy")
 
 
-def _check_versions() -> Iterator[Finding]:
-    """Recommend newer versions of Celery and Kombu, where the installed ones have a bug that affects workers."""
-    for package, fixed_in, problem in KNOWN_BUGS:
-        if package.VERSION[:2] < fixed_in:
-            name, version = package.__name__, ".".join(map(str, fixed_in))
-            yield Finding(
-                "versions",
-                f"{name} {package.__version__} {problem}",
-                f"upgrade to {name} {version}",
-                is_error=False,
-            )
-
-
 def _check_store(store: PartitionStore) -> Iterator[Finding]:
     """Check the server, the permissions and the keys of a single server, or of one partition."""
     yield from _check_server(store)
@@ -126,7 +111,8 @@ def _check_partition_server(
     """Run the checks of a single server on a partition, unless it is unreachable."""
     if partition.snapshot is None:
         return
-    findings = list(_check_store(store.partitions.get(partition.name)))
+    own_store = store.partitions.get(partition.name)
+    findings = [*_check_store(own_store), *_check_connections(own_store, partition.workers)]
     # Stock workers read only the default partition. check_partition_health() reports a partition without any worker.
     if partition.name == DEFAULT_PARTITION or partition.workers:
         queues = {name: partition.snapshot.queues[name] for name in partition.queues}
@@ -149,6 +135,22 @@ def _check_server(store: PartitionStore) -> Iterator[Finding]:
         yield Finding("memory", message, "set it to noeviction", is_error=info.has_memory_limit)
     if info.persistence_failed:
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
+
+
+def _check_connections(store: PartitionStore, workers: Iterable[Worker]) -> Iterator[Finding]:
+    """Warn if the server has too few connections left for a deploy that starts new workers before the old ones stop."""
+    info = diagnostics.get_server_info(store)
+    needed = sum(
+        WORKER_CONNECTIONS + min(each.slots, MAX_SLOT_CONNECTIONS.get(each.pool or "", each.slots))
+        for each in workers
+        if each.is_alive
+    )
+    if info.max_clients and max(info.clients, needed) + needed > info.max_clients:
+        message = (
+            f"Redis has {info.clients:,} connections, and maxclients is {info.max_clients:,}. The workers need about "
+            f"{needed:,}, and as many again while a deploy replaces them"
+        )
+        yield Finding("connections", message, MAX_CLIENTS_HINT, is_error=False)
 
 
 def _check_permissions(store: PartitionStore) -> Iterator[Finding]:
@@ -242,7 +244,7 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
 
 
 def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the tenants that crowd out others, the queues that starve or have stopped, and those with failed jobs.
+    """Report the tenants that crowd out others, the queues that starve or have stopped, and failures and retries.
 
     Args:
         snapshot: A recent snapshot.
@@ -267,6 +269,13 @@ def check_jobs(snapshot: Snapshot) -> Iterator[Finding]:
                 message += f", and the retention has dropped {queue.failed_dropped:,} more"
             hint = f"celery strategies jobs errors --queue {queue.name}"
             yield Finding("failed jobs", message, hint, is_error=False)
+    for task in snapshot.tasks.values():
+        if task.only_retries:
+            message = (
+                f"{task.name} keeps being retried, and none of its jobs has ended in five minutes"
+            )
+            hint = f"celery strategies jobs list --task {task.name}"
+            yield Finding("retries", message, hint, is_error=False)
 
 
 def _check_stopped(queue: Queue) -> Iterator[Finding]:

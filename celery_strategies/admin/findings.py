@@ -24,6 +24,8 @@ Check = Literal[
     "crowding",
     "failed jobs",
     "order",
+    "connections",
+    "retries",
 ]
 
 

@@ -11,6 +11,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from celery_strategies.broker.constants import (
     DUE_AT_PROPERTY,
+    LAST_ERROR_PROPERTY,
     MAX_WEIGHT,
     MIN_WEIGHT,
     OPERATOR_RETRIES_PROPERTY,
@@ -37,6 +38,8 @@ class MessageSummary(NamedTuple):
     #: When the delay of a debounced call, or of a back-off, ends.
     due_at_ms: int | None
     headers: dict[str, Any]
+    #: The exception for which a worker has published this retry.
+    last_error: str | None
 
     def get_tenant(self, header: str | None) -> str | None:
         """Return the tenant or group in a header, as ``read_headers`` in ``lua/lib/messages.lua`` does."""
@@ -80,6 +83,7 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
         sent_at_ms=sent_at_ms,
         due_at_ms=due_at_ms,
         headers=headers,
+        last_error=str(error) if (error := properties.get(LAST_ERROR_PROPERTY)) else None,
     )
 
 
@@ -124,6 +128,7 @@ def rewrite_message(
             properties.pop(DUE_AT_PROPERTY, None)
             properties.pop(BACKOFF_SINCE_PROPERTY, None)
         if has_failed:
+            properties.pop(LAST_ERROR_PROPERTY, None)  # The failure came after it.
             properties[OPERATOR_RETRIES_PROPERTY] = (
                 _get_count(properties, OPERATOR_RETRIES_PROPERTY) + 1
             )

@@ -63,6 +63,8 @@ class Job:
         unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
         merged_calls: How many later calls were merged into the job.
         partition: On a cluster, the partition that has the job.
+        last_error: For a retry, the exception that has caused it, such as `"Timeout: no reply"`. Only workers with
+            `-P strategies` record it.
     """
 
     id: str
@@ -87,6 +89,7 @@ class Job:
     unique: UniqueMode | None = None
     merged_calls: int = 0
     partition: str | None = None
+    last_error: str | None = None
 
     @property
     def since_ms(self) -> int | None:

@@ -348,6 +348,7 @@ class StoreSearch:
             arguments=summary.arguments,
             sent_at_ms=summary.sent_at_ms,
             expires_ms=summary.expires_ms,
+            last_error=None if isinstance(message, FailedMessage) else summary.last_error,
             stored=message,
             partition=self.store.partition,
             **fields,

@@ -28,7 +28,7 @@ RUNTIME_BOUNDS = (
     *(60, 120, 300, 600, 1800, 3600, math.inf),
 )
 
-OutcomeKind: TypeAlias = Literal["succeeded", "failed", "retried", "backoff"]
+OutcomeKind: TypeAlias = Literal["succeeded", "expected", "failed", "retried", "backoff"]
 
 
 def encode_stats_entry(kind: OutcomeKind, task: str, runtime: float) -> bytes:
@@ -43,7 +43,8 @@ class Stats:
 
     Attributes:
         succeeded: Attempts that returned, or raised ``Ignore``.
-        failed: Attempts after which the job was not retried, and jobs that no worker could run.
+        expected: Attempts that raised an exception which the task lists in ``throws``.
+        failed: Other attempts after which the job was not retried, and jobs that no worker could run.
         retried: Attempts that published a retry.
         backoff: Attempts that raised ``Backoff``, and were put back.
         merged: Calls of unique or debounced tasks for which an earlier job stands. These are not attempts.
@@ -53,6 +54,7 @@ class Stats:
     """
 
     succeeded: int = 0
+    expected: int = 0
     failed: int = 0
     retried: int = 0
     backoff: int = 0
@@ -66,6 +68,7 @@ class Stats:
         total = cls()
         for part in parts:
             total.succeeded += part.succeeded
+            total.expected += part.expected
             total.failed += part.failed
             total.retried += part.retried
             total.backoff += part.backoff
@@ -77,13 +80,17 @@ class Stats:
     @property
     def attempts(self) -> int:
         """The number of attempts that have ended."""
-        return self.succeeded + self.failed + self.retried + self.backoff
+        return self.finished + self.retried + self.backoff
+
+    @property
+    def finished(self) -> int:
+        """The number of attempts with which a job has ended."""
+        return self.succeeded + self.expected + self.failed
 
     @property
     def failure_rate(self) -> float | None:
-        """The failed jobs as a fraction of those that succeeded or failed. None if there are neither."""
-        finished = self.succeeded + self.failed
-        return self.failed / finished if finished else None
+        """The failed jobs as a fraction of those that have ended. None if none has."""
+        return self.failed / self.finished if self.finished else None
 
     @property
     def mean_runtime(self) -> float | None:

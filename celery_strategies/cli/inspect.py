@@ -278,7 +278,7 @@ def tasks(context: CLIContext, max_rows: int, as_json: bool) -> None:
 def _serialize_task(task: Task) -> dict[str, object]:
     """Return a task as JSON data."""
     pause = {"paused": task.paused, "paused_until_ms": task.paused_until_ms}
-    return {**_serialize_activity(task.activity), **pause}
+    return {**_serialize_activity(task.activity), **pause, "only_retries": task.only_retries}
 
 
 def _serialize_activity(activity: Activity) -> dict[str, object]:
@@ -302,6 +302,8 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
         recent, note = task.activity.recent or Stats(), None
         if task.paused_until_ms:
             note = f"{format_pause(task.paused_until_ms)}, {format_count(task.paused)} set aside"
+        elif task.only_retries:
+            note = f"only retries ({recent.retried:,})"
         rows.append(
             (
                 format_task(task.name),

@@ -174,6 +174,9 @@ def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
         note = f"{'revoked' if job.is_revoked else 'expired'}: will not run"
     elif job.eta_ms and job.eta_ms > now_ms:
         note = f"due in {format_duration((job.eta_ms - now_ms) / 1000)}"
+    if job.last_error and job.state is not JobState.RUNNING:
+        cause = f"attempt {job.attempts} raised {job.last_error}"
+        note = f"{note}; {cause}" if note else cause
     return job.id, job.task or UNKNOWN, job.queue, job.tenant, job.state.value, age, note
 
 
@@ -204,6 +207,7 @@ def show(context: CLIContext, task_id: str, as_json: bool) -> None:
         "tenant": job.tenant,
         "priority": job.priority,
         "attempts": job.attempts,
+        "last error": job.last_error,
         "worker": job.worker,
         "published": job.sent_at_ms and format_time(job.sent_at_ms),
         "eta": job.eta_ms and format_time(job.eta_ms),

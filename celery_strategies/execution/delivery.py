@@ -50,6 +50,7 @@ from celery_strategies.execution.failures import (
     capture_exception,
     describe_failure,
     drop_tracebacks,
+    is_expected,
     record_events,
     should_keep_failed,
     unwrap_exception,
@@ -197,6 +198,8 @@ class TaskDelivery(Delivery):
             self.settle(DeadLettered(f"rejected: {text}", REJECT_CAUSE, traceback))
         elif is_retry or error is None or isinstance(error, Ignore):
             self.count_as("retried" if is_retry else "succeeded", request.type)
+        elif is_expected(request.task, self.raised or error):
+            self.count_as("expected", request.type)
         else:
             self.record_failure(value)
 

@@ -13,7 +13,7 @@ from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import Celery, Task, signals, states
 from celery.app.task import Context
 from celery.events.dispatcher import EventDispatcher
-from celery.exceptions import InvalidTaskError, NotRegistered, WorkerLostError
+from celery.exceptions import InvalidTaskError, NotRegistered, Reject, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.utils.time import maybe_iso8601
 from celery.worker.request import Request
@@ -30,7 +30,7 @@ from celery_strategies.broker.models import (
     decode_envelope,
 )
 from celery_strategies.consumer.delivery import build_message
-from celery_strategies.errors import StrategiesError
+from celery_strategies.errors import StrategiesError, truncate_line
 from celery_strategies.execution.requests import to_protocol_2, verify_body
 from celery_strategies.upstream import stores_results
 
@@ -120,6 +120,21 @@ def record_events(request: Request) -> list[str]:
 
     vars(request)["send_event"] = record_and_send
     return types
+
+
+def is_expected(task: Task, error: BaseException) -> bool:
+    """Return whether a task lists an exception in ``throws``. Celery logs those as outcomes, and not as errors."""
+    # Celery asks first whether the exception is a Reject, which it is also if a retry could not be published.
+    return bool(task.throws) and isinstance(error, task.throws) and not isinstance(error, Reject)
+
+
+def describe_retry(task: Task, error: BaseException) -> str:
+    """Return the line that a retry carries about its cause. It has no message if the task's failures are private."""
+    name = type(error).__name__
+    if getattr(task, "keep_failed", True):
+        with suppress(Exception):  # From the exception's own __str__.
+            return truncate_line(f"{name}: {error}".removesuffix(": "))
+    return name
 
 
 def should_keep_failed(task: Task, message: Message) -> bool:

@@ -15,6 +15,7 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from celery_strategies.broker.constants import LAST_ERROR_PROPERTY
 from celery_strategies.broker.full_redis import allow_continuations_when_full
 from celery_strategies.broker.margin import continues_job
 from celery_strategies.broker.models import with_sequence_header
@@ -23,7 +24,7 @@ from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.current import get_current_delivery, running_deliveries
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
-from celery_strategies.execution.failures import decode_again, find_task_names
+from celery_strategies.execution.failures import decode_again, describe_retry, find_task_names
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
 from celery_strategies.utils import override_item
 
@@ -108,6 +109,16 @@ def _get_first_key(app: Celery, setting: str) -> str:
     return key.upper() if namespace.isupper() else key.lower()
 
 
+def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a job's retry, with the job's ordered sequence and the exception that has caused it."""
+    # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
+    sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
+    options = {**options, "headers": with_sequence_header(options.get("headers"), sequence_id)}
+    if (cause := upstream.find_retry_cause()) is not None:
+        options[LAST_ERROR_PROPERTY] = describe_retry(delivery.request.task, cause)
+    return options
+
+
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
     """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry.
 
@@ -154,9 +165,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
         if delivery is None:
             return send_task_persistently(name, *args, **options)
-        # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
-        sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
-        options["headers"] = with_sequence_header(options.get("headers"), sequence_id)
+        options = _annotate_retry(delivery, name, options)
         publish = partial(send_task_persistently, name, *args, **options)
         if defer_retry(partial(delivery.publish_retry, publish)):
             return None  # Task.retry() ignores the result.

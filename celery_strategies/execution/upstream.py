@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -24,6 +25,19 @@ from celery.worker.request import Request
 from kombu.utils import functional
 
 from celery_strategies.upstream import task_stack
+
+
+def find_retry_cause() -> BaseException | None:
+    """Return the *exc* of the ``Task.retry()`` call that is publishing, or else the exception that is being handled.
+
+    Celery announces the exception only after the retry has been published, so it is read from the call's frame.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_name == "retry" and frame.f_globals.get("__name__") == Task.__module__:
+            if isinstance(cause := frame.f_locals.get("exc"), BaseException):
+                return cause
+            break
+    return sys.exc_info()[1]
 
 
 def get_function_attribute(task: Task) -> str:

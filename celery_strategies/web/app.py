@@ -41,7 +41,8 @@ def create_app(
     Args:
         app: The Celery app whose broker the dashboard shows.
         authenticator: Called with every request. Returns the user name, or None to reject the request.
-        history_path: The SQLite file for the charts. It is created if missing.
+        history_path: The SQLite file for the charts. It is created if missing. If it cannot be written, the history
+            is kept in memory, and the pages say so.
         read_only: Reject all actions that change queues.
         show_arguments: Show task arguments, which may contain sensitive data.
 
@@ -50,7 +51,6 @@ def create_app(
 
     Raises:
         ImproperlyConfigured: The authenticator is not callable.
-        StrategiesError: The history file cannot be opened.
 
     Example:
         ```python

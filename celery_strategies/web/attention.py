@@ -50,6 +50,7 @@ def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[
         *_check_queues(snapshot),
         *_check_workers(snapshot),
         *_check_failures(snapshot, failures),
+        *_check_retries(snapshot),
         *_check_backoffs(snapshot),
         *_check_pauses(snapshot),
     ]
@@ -142,6 +143,14 @@ def _check_failures(snapshot: Snapshot, groups: Sequence[FailureGroup]) -> Itera
             dropped = format_count(queue.failed_dropped, "failed job")
             message = f"The retention has dropped {dropped} of {queue.name}"
             yield Problem("dropped", "warning", message, build_url("failures", queue=queue.name))
+
+
+def _check_retries(snapshot: Snapshot) -> Iterator[Problem]:
+    """Report the tasks whose jobs are retried and never end. They would otherwise show no failure at all."""
+    for task in snapshot.tasks.values():
+        if task.only_retries:
+            message = f"{task.name} keeps being retried, and none of its jobs ends"
+            yield Problem("retrying", "warning", message, build_url("jobs", task=task.name))
 
 
 def _check_backoffs(snapshot: Snapshot) -> Iterator[Problem]:

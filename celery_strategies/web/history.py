@@ -6,13 +6,16 @@ Times are Unix timestamps in seconds.
 from __future__ import annotations
 
 import json
+import logging
 import sqlite3
+import threading
+import weakref
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
-from celery_strategies.errors import StrategiesError
+logger = logging.getLogger(__name__)
 
 
 class Period(NamedTuple):
@@ -155,33 +158,59 @@ class Point(NamedTuple):
 class History:
     """The database. Every call opens its own connection, so threads and processes can share an instance.
 
+    If the file cannot be opened for writing, as in a read-only container, the history is kept in memory instead.
+
     Args:
         path: The SQLite file. It is created if missing.
-
-    Raises:
-        StrategiesError: The file cannot be opened.
     """
 
     def __init__(self, path: str) -> None:
         self.path = path
+        #: Why the history is kept in memory, or None while it is in the file.
+        self.file_error: str | None = None
+        self._memory = sqlite3.connect(":memory:", check_same_thread=False)
+        weakref.finalize(self, self._memory.close)
+        self._memory_lock = threading.RLock()
         self._last_cleanup = 0
         #: The peaks include the rates of the finest points before this time.
         self._rates_until = 0
         self.create_tables(SCHEMA + FILL_WEEK)
 
     def create_tables(self, script: str) -> None:
-        """Run an SQL script that sets up the file. Raise StrategiesError if that fails."""
+        """Run an SQL script that sets up the database."""
+        self._memory.executescript(script)
         try:
             with self.open_transaction() as database:
                 database.execute("PRAGMA journal_mode = WAL")
                 database.executescript(script)
         except sqlite3.Error as error:
-            raise StrategiesError(f"cannot open the history file {self.path}: {error}") from None
+            self._leave_file(error)
+
+    def _leave_file(self, error: sqlite3.Error) -> None:
+        """Keep the history in memory from now on."""
+        self.file_error = f"{self.path}: {error}"
+        logger.warning(
+            "Cannot write the history file %s. The charts start empty at each restart",
+            self.file_error,
+        )
+
+    def _connect(self) -> sqlite3.Connection | None:
+        """Return a new connection to the file, or None if the history is in memory."""
+        if self.file_error is None:
+            try:
+                return sqlite3.connect(self.path, timeout=10)
+            except sqlite3.Error as error:
+                self._leave_file(error)
+        return None
 
     @contextmanager
     def open_transaction(self) -> Iterator[sqlite3.Connection]:
         """Connect for a ``with`` block, whose changes are committed together."""
-        with closing(sqlite3.connect(self.path, timeout=10)) as database, database:
+        if (database := self._connect()) is None:
+            with self._memory_lock, self._memory:
+                yield self._memory
+            return
+        with closing(database), database:
             # Losing a few seconds of history in a crash is acceptable.
             database.execute("PRAGMA synchronous = OFF")
             yield database

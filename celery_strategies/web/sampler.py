@@ -91,6 +91,8 @@ class Sampler:
         partitions = self._snapshot.partitions.values() if self._snapshot else ()
         if names := ", ".join(each.name for each in partitions if each.snapshot is None):
             return f"The figures lack these partitions, which are unreachable: {names}."
+        if error := self.history.file_error:
+            return f"The history cannot be written to {error}. It is kept in memory until the dashboard stops."
         return self._history_error
 
     def refresh(self, timeout: float) -> None:

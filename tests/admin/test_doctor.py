@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
+import celery
+import kombu
 import pytest
 
+from celery_strategies.admin import versions
 from celery_strategies.broker.models import QueueOptions
 
 
@@ -149,3 +153,44 @@ def test_a_missing_rollback_is_reported(doctor, send, log, make_worker, start_wo
     assert doctor() == {"consumers": "only stock workers consume jobs, and they cannot see 1 job"}
     command("rollback jobs")
     assert doctor(exit_code=0) == {}
+
+
+@pytest.mark.parametrize(
+    ("pin", "expected"),
+    [
+        ("celery>=5.3", ["upgrade to celery 5.5", "upgrade to celery 5.7"]),
+        ("celery==5.4.*", []),
+        ("Celery[redis]~=5.5.2", ["upgrade to celery 5.5"]),
+        ("kombu<5.7", ["upgrade to celery 5.5"]),
+        ('celery<5; extra == "old"', ["upgrade to celery 5.5", "upgrade to celery 5.7"]),
+        ("celery (((", ["upgrade to celery 5.5", "upgrade to celery 5.7"]),
+    ],
+)
+def test_no_version_is_recommended_that_an_installed_package_forbids(monkeypatch, pin, expected):
+    installed = [
+        SimpleNamespace(name="shop", requires=[pin]),
+        SimpleNamespace(name="celery", requires=["kombu<5.5"]),
+    ]
+    monkeypatch.setattr(versions.metadata, "distributions", lambda: installed)
+    for package in (celery, kombu):
+        monkeypatch.setattr(package, "VERSION", (5, 4, 0))
+    assert [finding.hint for finding in versions.check_versions()] == expected
+
+
+@pytest.mark.parametrize(("max_clients", "is_reported"), [(50, True), (100, False)])
+def test_a_fleet_that_leaves_no_connections_for_a_deploy_is_reported(
+    doctor, app, start_redis, make_worker, max_clients, is_reported
+):
+    app.conf.broker_url = start_redis("--maxclients", str(max_clients)).url
+    make_worker(slots=20).drain()
+    message = doctor(0).get("connections", "")
+    assert ("maxclients is 50. The workers need about 28" in message) == is_reported
+    assert bool(message) == is_reported
+
+
+def test_a_server_without_a_free_connection_is_reported(app, start_redis, command):
+    server = start_redis()
+    server.client.config_set("maxclients", 1)
+    app.conf.broker_url = server.url
+    [finding] = json.loads(command("doctor --json", 1))
+    assert finding["hint"].startswith("raise maxclients")

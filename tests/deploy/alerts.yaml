@@ -65,6 +65,10 @@ tests:
       - { series: 'celery_strategies_attempts_total{task="sync", outcome="retried"}', values: 0+900x60 }
       - { series: 'celery_strategies_attempts_total{task="mail", outcome="failed"}', values: 0+1x60 }
       - { series: 'celery_strategies_attempts_total{task="mail", outcome="succeeded"}', values: 0+30x60 }
+      - { series: 'celery_strategies_attempts_total{task="cart", outcome="failed"}', values: 0+1x60 }
+      - { series: 'celery_strategies_attempts_total{task="cart", outcome="expected"}', values: 0+30x60 }
+      - { series: 'celery_strategies_attempts_total{task="hook", outcome="retried"}', values: 0+5x60 }
+      - { series: 'celery_strategies_attempts_total{task="hook", outcome="succeeded"}', values: 7x60 }
     alert_rule_test:
       - eval_time: 3m
         alertname: CeleryHighLatency
@@ -81,6 +85,11 @@ tests:
         exp_alerts:
           - exp_labels: { task: sync }
             exp_annotations: { summary: 25% of the jobs of sync fail. }
+      - eval_time: 20m
+        alertname: CeleryTaskOnlyRetries
+        exp_alerts:
+          - exp_labels: { task: hook }
+            exp_annotations: { summary: "hook keeps being retried, and none of its jobs ends." }
       - eval_time: 20m
         alertname: CeleryFailedJobsDropped
         exp_alerts:

@@ -81,8 +81,8 @@ def build_client(
     clients = []
 
     def build(authenticator: Any = lambda _: "ann", **options: Any) -> DashboardClient:
-        path = str(tmp_path / "history.db")
-        flask_app = create_app(app, authenticator=authenticator, history_path=path, **options)
+        options.setdefault("history_path", str(tmp_path / "history.db"))
+        flask_app = create_app(app, authenticator=authenticator, **options)
         clients.append(DashboardClient(flask_app))
         return clients[-1]
 

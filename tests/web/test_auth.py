@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
+from unittest.mock import Mock
 
 import pytest
 
 from celery_strategies.admin import iter_audit_log
+from celery_strategies.web.sampler import Sampler
 from tests.support.waiting import wait_until
 
 PAUSE = "control?action=pause&queue=jobs"
@@ -160,9 +162,10 @@ def test_listening_publicly_requires_authentication(command):
 
 def test_a_password_allows_listening_publicly(command, monkeypatch, tmp_path):
     monkeypatch.setenv("CELERY_WEB_PASSWORD", "secret")
-    # Tests must not open a public port, so the invalid history path stops the command after the access check.
-    output = command(f"web --host 0.0.0.0 --history {tmp_path}", exit_code=1)
-    assert output.startswith("Error: cannot open the history file")
+    # Tests must not open a public port.
+    monkeypatch.setattr("waitress.create_server", Mock())
+    monkeypatch.setattr(Sampler, "start", Mock())
+    assert command(f"web --host 0.0.0.0 --history {tmp_path / 'db'}").startswith("http://0.0.0.0:")
 
 
 def test_the_dashboard_can_be_mounted_under_a_path(open_page, start_dashboard):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -122,3 +123,22 @@ def test_tenants_that_come_and_go_do_not_fill_the_file(history):
             counts = database.execute(f"SELECT count(*) FROM {table} GROUP BY resolution, time")
             assert max(counts) == (MAX_TENANTS,)
     assert len(history.get_points(Subject("jobs", "acme"), PERIODS["10 min"], START)) == 13
+
+
+@pytest.mark.parametrize("fault", ["no folder", "not a database", "folder removed"])
+def test_a_dashboard_that_cannot_write_its_history_keeps_it_in_memory(
+    build_client, send, tmp_path, fault
+):
+    path = tmp_path / "data" / "history.db"
+    if fault != "no folder":
+        path.parent.mkdir()
+    if fault == "not a database":
+        path.write_text("Some other file. " * 100)
+    send("a")
+    client = build_client(history_path=str(path))
+    if fault == "folder removed":
+        shutil.rmtree(path.parent)
+    for page in ("", "queue?name=jobs", "tenants"):
+        assert f"The history cannot be written to {path}" in client.read(page)
+    now = client.dashboard.sampler.get_snapshot().now_ms // 1000
+    assert client.dashboard.history.get_points(JOBS, PERIODS["10 min"], now)[0].waiting == 1

@@ -122,7 +122,7 @@ def test_doctor_judges_the_order_by_the_running_workers_and_the_waiting_jobs(
 def test_explain_follows_the_order_of_the_worker(app, make_worker, send, command, across_queues):
     app.conf.strategies_priority_across_queues = across_queues
     make_worker("mail,hooks")
-    low = send("low", queue="mail", priority=9)
-    urgent = send("urgent", queue="hooks", priority=0)
-    assert ("hooks has 1 higher-priority job" in command(f"explain {low.id}")) == across_queues
-    assert ("fetches from mail" in command(f"explain {urgent.id}")) != across_queues
+    send("low", queue="mail", priority=9, task_id="low")
+    send("urgent", queue="hooks", priority=0, task_id="urgent")
+    assert ("hooks has 1 higher-priority job" in command("explain low")) == across_queues
+    assert ("fetches from mail" in command("explain urgent")) != across_queues

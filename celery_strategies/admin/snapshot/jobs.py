@@ -14,6 +14,9 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.stats import Stats
 
+#: More than the three retries that Celery allows a job by default.
+MIN_FLAGGED_RETRIES = 4
+
 
 class JobState(str, Enum):
     """The state of an unfinished job. Each job is in exactly one."""
@@ -76,7 +79,7 @@ class Activity:
 
     @property
     def failure_rate(self) -> float | None:
-        """The recent failed jobs as a fraction of those that succeeded or failed. None if there are neither."""
+        """The recent failed jobs as a fraction of those that have ended. None if none has."""
         return self.recent.failure_rate if self.recent else None
 
 
@@ -90,6 +93,16 @@ class Task:
     paused_until_ms: int | None
     #: The jobs that workers have set aside because of a pause.
     paused: int
+
+    @property
+    def only_retries(self) -> bool:
+        """Whether the task has recently been retried often, and none of its jobs has ended.
+
+        Celery's ``chord_unlock`` is exempt, because retrying is how it waits for a chord.
+        """
+        recent = self.activity.recent or Stats()
+        is_retrying = recent.retried >= MIN_FLAGGED_RETRIES and not recent.finished
+        return is_retrying and self.name != "celery.chord_unlock"
 
 
 @dataclass(frozen=True)

@@ -27,10 +27,13 @@ class ServerInfo(NamedTuple):
     #: Whether the last RDB save or AOF write failed.
     persistence_failed: bool
     append_only: bool
+    #: The open connections, and the most that the server accepts. That is 0 if it does not tell.
+    clients: int
+    max_clients: int
 
 
 def get_server_info(store: Store) -> ServerInfo:
-    """Return the server's version, role, eviction settings and persistence status."""
+    """Return the server's version, role, eviction settings, persistence status and connections."""
     lines = store.connection.execute("INFO").decode().splitlines()
     info = dict(line.split(":", 1) for line in lines if ":" in line)
     primary = f"{info.get('master_host')}:{info.get('master_port')}"
@@ -42,6 +45,8 @@ def get_server_info(store: Store) -> ServerInfo:
         has_memory_limit=info.get("maxmemory") != "0",
         persistence_failed="err" in statuses,
         append_only=info.get("aof_enabled") != "0",
+        clients=int(info.get("connected_clients", 0)),
+        max_clients=int(info.get("maxclients", 0)),
     )
 
 
