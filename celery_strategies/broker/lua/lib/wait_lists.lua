@@ -213,6 +213,10 @@ function wait_lists.postpone_timer(limit_id, queue)
     return false
   end
   local priority, subqueue = ids.parse_waiter(waiter)
+  local next_waiter = call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0')[1]
+  if next_waiter and ids.parse_waiter(next_waiter) < priority then
+    return false -- A more urgent job has begun to wait since.
+  end
   local tenant = ids.parse_subqueue(subqueue)
   -- At most one timer is thus postponed for a tenant, however many limits it waits for.
   local is_first = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1] == subqueue
