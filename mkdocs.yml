@@ -56,6 +56,7 @@ validation:
 nav:
   - Home: index.md
   - Tutorial: tutorial.md
+  - Comparison: comparison.md
   - How-to guides:
       - Getting started:
           - Enable and configure the package: how-to/configure.md

@@ -22,6 +22,7 @@ from celery_strategies.admin.versions import check_versions
 from celery_strategies.broker.connection import OutOfMemoryError, ResponseError
 from celery_strategies.broker.models import STARVATION_REMEDY, QueueOptions
 from celery_strategies.broker.operations import diagnostics
+from celery_strategies.broker.pool import MAX_POOL_SIZE
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore
@@ -32,7 +33,10 @@ from celery_strategies.worker.differences import find_differences
 
 #: About how many connections a worker has besides those of its slots, and the most that a pool's slots share.
 WORKER_CONNECTIONS = 8
-MAX_SLOT_CONNECTIONS = {"threads": 32, "gevent": 32, "eventlet": 32, "asyncio": 8}
+MAX_SLOT_CONNECTIONS = {
+    **dict.fromkeys(("threads", "gevent", "eventlet"), MAX_POOL_SIZE),
+    "asyncio": 8,
+}
 MAX_CLIENTS_HINT = "raise maxclients, or run fewer workers with more slots each"
 
 
