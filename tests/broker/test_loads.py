@@ -327,13 +327,16 @@ def test_a_tenant_whose_turns_go_to_due_jobs_holds_up_nobody(fleet: Fleet, clock
 def test_an_unblocked_waiter_does_not_hold_up_a_more_urgent_one(fleet: Fleet, clock: Clock):
     cheap, slot = TaskLimit("mail", LimitRule(None, 1000, burst=3), cost=1), fleet.slot()
     throttle_tenants(fleet, slot, cheap, "urgent*2")
-    fleet.publish("low*1 other*1", priority=9)
+    fleet.publish("a*1 b*1 c*1 d*1 e*1", priority=9)
     assert slot.start(cheap) is None
     fleet.store.override_limit(LimitId.for_task("mail"), None)
     assert slot.start(cheap) == "urgent1"
-    assert slot.fetch() == "urgent2"  # The burst has room for more, so low1 is unblocked.
+    assert (
+        slot.fetch() == "urgent2"
+    )  # The burst has room for more, so waiters of priority 9 are unblocked.
     assert not fleet.store.acquire_limits(slot.pop_tag(), [cheap._replace(cost=9)])
-    clock.advance(60)
+    fleet.store.promote_scheduled(["jobs"])
+    clock.advance(3)
     fleet.store.promote_scheduled(["jobs"])
     assert slot.fetch() == "urgent2"
 
