@@ -84,6 +84,7 @@ nav:
           - Pause a queue, tenant or task: how-to/pause.md
       - Integrations:
           - Run async def tasks: how-to/async.md
+          - Read queue state from your code: how-to/queue-state.md
           - Publish tasks from FastAPI: how-to/fastapi.md
           - Integrate with Django: how-to/django.md
           - Publish and subscribe to topics: how-to/topics.md

@@ -24,6 +24,8 @@ from celery_strategies.publishing.unique import debounce, unique
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
+    from celery_strategies.admin.snapshot import JobState
+    from celery_strategies.admin.state import Backlog, QueueState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.execution.backoff import Backoff
     from celery_strategies.execution.coroutines import lifespan
@@ -31,11 +33,14 @@ if TYPE_CHECKING:
 
 __all__ = (
     "NO_TENANT",
+    "Backlog",
     "Backoff",
     "FairShareError",
     "ImproperlyConfigured",
+    "JobState",
     "LimitError",
     "Publication",
+    "QueueState",
     "StrategiesError",
     "StrategyConsumerMixin",
     "Tenant",
@@ -50,8 +55,11 @@ __all__ = (
     "unique",
 )
 
-#: Worker-side names and their modules, imported on first use to keep producers lightweight.
+#: Names that most producers do not need, and their modules. They are imported on first use.
 _LAZY_IMPORTS = {
+    "Backlog": "celery_strategies.admin.state",
+    "JobState": "celery_strategies.admin.snapshot",
+    "QueueState": "celery_strategies.admin.state",
     "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "lifespan": "celery_strategies.execution.coroutines",

@@ -35,8 +35,18 @@ def connect(app: Celery) -> Iterator[PartitionStore]:
     validate_broker(connection)
     store = open_partitions(connection, REPLY_TIMEOUT).default
     try:
-        validate_server(store)
-        yield store
+        with describe_errors(app, store):
+            validate_server(store)
+            yield store
+    finally:
+        store.partitions.close()
+
+
+@contextmanager
+def describe_errors(app: Celery, store: PartitionStore) -> Iterator[None]:
+    """Turn the Redis errors of a ``with`` block into a StrategiesError that says what to check."""
+    try:
+        yield
     except ConnectionLost as error:
         cause = truncate_line(str(error)).rstrip(".")
         raise StrategiesError(
@@ -45,8 +55,6 @@ def connect(app: Celery) -> Iterator[PartitionStore]:
     except ResponseError as error:
         cause = store.describe_error(error, map(QueueSpec, app.amqp.queues))
         raise StrategiesError(f"Redis refused a command: {cause}") from None
-    finally:
-        store.partitions.close()
 
 
 def import_task_names(app: Celery) -> set[str]:

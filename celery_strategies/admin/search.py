@@ -311,7 +311,7 @@ class StoreSearch:
         """Return the state of the jobs in a list."""
         return get_queued_state(queue, job_list, self.paused)
 
-    def _get_tenant_header(self, queue: str) -> str | None:
+    def get_tenant_header(self, queue: str) -> str | None:
         """Return the header that names a job's tenant, according to the queue's workers or else to the app."""
         if queue not in self._tenant_headers:
             configured = build_queue_options(Queue(queue), read_settings(self.app.conf)[0])
@@ -344,7 +344,7 @@ class StoreSearch:
             id=summary.task_id or DERIVED_ID_PREFIX + get_fingerprint(message.raw)[:12],
             task=summary.task,
             queue=queue,
-            tenant=summary.get_tenant(self._get_tenant_header(queue)),
+            tenant=summary.get_tenant(self.get_tenant_header(queue)),
             arguments=summary.arguments,
             sent_at_ms=summary.sent_at_ms,
             expires_ms=summary.expires_ms,

@@ -143,7 +143,14 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         tag, stats_entry = reservation.tag, encode_stats_entry(kind, "proj:work", runtime)
     web1.store.ack(tag, stats_entry=stats_entry)
     task = json.loads(command("tasks --json"))["proj:work"]
-    assert task["totals"] == {"succeeded": 3, "failed": 1, "retried": 1, "backoff": 0, "merged": 0}
+    assert task["totals"] == {
+        "succeeded": 3,
+        "expected": 0,
+        "failed": 1,
+        "retried": 1,
+        "backoff": 0,
+        "merged": 0,
+    }
     assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 2.5)
     assert task["throughput"] > 0
     assert " 25.0 %  " in command("status")

@@ -27,6 +27,7 @@ from celery_strategies.broker.models import (
     UniqueMarker,
     WorkerInfo,
 )
+from celery_strategies.broker.operations.lookup import count_backlog
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.strategies import Strategy
 from tests.broker.fleet import build_message, get_name
@@ -102,6 +103,7 @@ class Simulation:
         self.unreported: dict[str, int] = {}
         #: The snapshot after the last empty fetch, for each queue whose workers have not been woken since.
         self._asleep: dict[str, Snapshot] = {}
+        self._backlogs = itertools.cycle(itertools.product(options, "abc"))
         #: The worker whose fetch has found no job since the last check.
         self._idle_worker: Worker | None = None
         #: By queue and tenant: every weight that it has had.
@@ -594,6 +596,23 @@ class Simulation:
         self.header_limits.check(snapshot)
         self._check_wakeups(snapshot)
         self._check_loads(snapshot)
+        self._check_backlog(snapshot)
+
+    def _check_backlog(self, snapshot: Snapshot) -> None:
+        """Check the counts of one queue, and of one of its tenants. Both take turns, to keep the test fast."""
+        queue, tenant = next(self._backlogs)
+        keys, queued, scheduled = self.store.keys, [], []
+        for name, key in snapshot.messages:
+            job = self.model.jobs[name]
+            if job.queue == queue and job.state is State.SCHEDULED:
+                scheduled.append(job.tenant)
+            elif job.queue == queue and job.state is State.QUEUED:
+                subqueue = keys.parse_jobs(key)
+                queued.append(subqueue[2].tenant if subqueue else job.tenant_header)
+        count = partial(count_backlog, self.store, queue, PRIORITIES, tenant_header="fair_key")
+        assert count(None) == (len(queued), len(scheduled), 0), f"wrong backlog of {queue}"
+        expected = (queued.count(tenant), scheduled.count(tenant), 0)
+        assert count(tenant) == expected, f"{tenant} in {queue} has {count(tenant)}, not {expected}"
 
     def _check_loads(self, snapshot: Snapshot) -> None:
         """Check that each eligible tenant is listed once, with the number of its running jobs."""

@@ -46,7 +46,10 @@ local function build_reply(reservation, message)
     sequence_id = ids.sequence(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
   end
   local paused_tasks, has_revokes = {}, 0
-  if redis.call('EXISTS', keys.paused_tasks, keys.revoked) > 0 then
+  if redis.call('EXISTS', keys.paused_tasks, keys.revoked, keys.lookups) > 0 then
+    if message then
+      require('lookups').note_move(message, reservation.queue, reservation.subqueue, 'running')
+    end
     paused_tasks, has_revokes = call('ZRANGE', keys.paused_tasks, '0', '-1'), math.min(1, call('ZCARD', keys.revoked))
   end
   local queue = reservation.queue

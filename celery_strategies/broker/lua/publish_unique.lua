@@ -116,11 +116,9 @@ if request.mode == 'debounce' and request.kind == 'call' then
   local due_at = request.now_ms + request.delay_ms
   call('HSET', hash, 'generation', generation)
   call('HSET', hash, 'due_at', due_at, 'deadline', request.max_wait_ms and request.now_ms + request.max_wait_ms or '')
-  scheduled.add(
-    { queue = queue, priority = request.priority, tag = request.token },
-    build_message(request.token, request.id),
-    due_at
-  )
+  local first = build_message(request.token, request.id)
+  local tenant = require('messages').read_headers(first, queues.get_options(queue) or {})
+  scheduled.add({ queue = queue, priority = request.priority, subqueue = tenant, tag = request.token }, first, due_at)
   queues.wake_workers(queue) -- An idle worker then plans the promotion.
   return { request.id, '' }
 end

@@ -149,6 +149,42 @@ class MessageReader:
             overlap = min(offset, self._batch_size // 10)
             offset -= overlap
 
+    def scan_list(self, job_list: JobList) -> Iterator[list[QueuedMessage]]:
+        """Yield batches of a list's messages from its back to its front, possibly with repetitions.
+
+        Unlike :meth:`iter_list`, this misses no message that stays, however many others join the front. Counted from
+        the back, a position changes only when a message is published, and then moves toward those not yet read.
+        """
+        start = 0
+        while True:
+            size = self._batch_size
+            length, batch = execute_batched(
+                self.store,
+                [("LLEN", job_list.key), ("LRANGE", job_list.key, start, start + size - 1)],
+            )
+            self._adapt(batch)
+            yield [
+                QueuedMessage(raw, job_list, max(0, length - 1 - index))
+                for index, raw in enumerate(batch, start)
+            ]
+            if len(batch) < size:
+                return
+            start += size
+
+    def scan_scheduled(self, queue: str) -> Iterator[list[ScheduledMessage]]:
+        """Yield batches of a queue's scheduled messages in any order, missing none that stays."""
+        key, cursor = self.store.keys.scheduled(queue), b"0"
+        while True:
+            cursor, flat = self._execute("ZSCAN", key, cursor, "COUNT", self._batch_size)
+            self._adapt(flat[::2])
+            yield [
+                ScheduledMessage(raw, priority, float(score), member)
+                for member, score in _pairs(flat)
+                for priority, raw in [parse_scheduled_entry(member)]
+            ]
+            if cursor == b"0":
+                return
+
     def iter_scheduled(self, queue: str) -> Iterator[list[ScheduledMessage]]:
         """Yield batches of a queue's scheduled messages, earliest first. The caller may remove them meanwhile."""
         key, last = self.store.keys.scheduled(queue), b""

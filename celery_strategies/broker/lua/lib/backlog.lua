@@ -11,7 +11,7 @@ local backlog = {}
 -- subqueues. Returns the number of messages deleted. Subqueues of all priorities count toward the batch.
 function backlog.delete_batch(queue, priorities, batch_size)
   local remaining, deleted = batch_size, call('ZCARD', keys.scheduled(queue))
-  call('UNLINK', keys.scheduled(queue))
+  call('UNLINK', keys.scheduled(queue), keys.scheduled_counts(queue))
   for priority = 0, constants.LAST_PRIORITY do
     local list, index = keys.kombu_list(queue, priority), keys.subqueues(queue, priority)
     local length = priorities:find(priority) and commands.call_list('LLEN', list)

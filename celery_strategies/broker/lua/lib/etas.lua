@@ -7,6 +7,7 @@ local budget = require('budget')
 local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')
+local lookups = require('lookups')
 local messages = require('messages')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
@@ -67,10 +68,11 @@ function etas.schedule_following(reservation, now_ms)
     budget.spend(message)
     -- The number keeps equal ETAs in their order.
     scheduled.add(
-      { queue = queue, priority = priority, tag = ('%s+%03d'):format(reservation.tag, number) },
+      { queue = queue, priority = priority, subqueue = subqueue, tag = ('%s+%03d'):format(reservation.tag, number) },
       message,
       eta_ms
     )
+    lookups.note_move(message, queue, subqueue, 'scheduled')
     redis.call('LTRIM', list, 0, -2)
     subqueues.adjust_size(queue, subqueue and -1 or 0)
   end

@@ -74,6 +74,17 @@ function messages.read_correlation_id(message)
   return type(properties) == 'table' and properties.correlation_id or nil
 end
 
+-- Return a message's task id as Python's str() would, or nil. A caller may have passed a number or a UUID as the id.
+function messages.read_id(message)
+  local envelope = decode(message)
+  local id = envelope.headers.id or type(envelope.properties) == 'table' and envelope.properties.correlation_id
+  local hex = type(id) == 'table' and type(id.__value__) == 'table' and id.__value__.hex
+  if type(hex) == 'string' then
+    return table.concat({ hex:match('^(........)(....)(....)(....)(.*)$') }, '-')
+  end
+  return type(id) == 'number' and string.format('%.0f', id) or type(id) == 'string' and id or nil
+end
+
 -- Return the task name in a message's headers, or an empty string.
 function messages.read_task(message)
   local task = decode(message).headers.task

@@ -20,6 +20,11 @@ local function throttled_field(priority, tenant)
   return 'throttled:' .. priority .. ':' .. tenant
 end
 
+-- Return the field of the queue's state hash that counts the jobs in a tenant's throttled subqueues.
+local function throttled_jobs_field(priority, tenant)
+  return 'throttled_jobs:' .. priority .. ':' .. tenant
+end
+
 -- Return the field of the queue's state hash that is set while an ordered sequence is stopped. See stop_sequence().
 local function stopped_field(priority, tenant)
   return 'stopped:' .. priority .. ':' .. tenant
@@ -109,10 +114,22 @@ function subqueues.get_length(queue, priority, subqueue)
   return call('LLEN', due) + call('LLEN', scanned) + call('LLEN', jobs)
 end
 
--- Add `delta` to the number of jobs in all subqueues of a queue.
-function subqueues.adjust_size(queue, delta)
-  if delta ~= 0 then
-    call('HINCRBY', keys.state(queue), 'size', delta)
+-- Return the number of a tenant's jobs in all of its subqueues of a priority.
+function subqueues.count_tenant(queue, priority, tenant)
+  local throttled = tonumber(call('HGET', keys.state(queue), throttled_jobs_field(priority, tenant))) or 0
+  return subqueues.get_length(queue, priority, tenant) + math.max(0, throttled)
+end
+
+-- Add `delta` to the number of jobs in all subqueues of a queue. If the jobs may be those of a throttled subqueue, the
+-- caller must name it and its priority.
+function subqueues.adjust_size(queue, delta, priority, subqueue)
+  if delta == 0 then
+    return
+  end
+  call('HINCRBY', keys.state(queue), 'size', delta)
+  local tenant, throttled_by = ids.parse_subqueue(subqueue)
+  if throttled_by and call('HINCRBY', keys.state(queue), throttled_jobs_field(priority, tenant), delta) <= 0 then
+    call('HDEL', keys.state(queue), throttled_jobs_field(priority, tenant))
   end
 end
 
@@ -139,7 +156,7 @@ function subqueues.push(queue, priority, subqueue, message, placement)
     or placement.front and subqueues.get_front_list(queue, priority, subqueue)
     or keys.jobs(queue, priority, subqueue)
   call(placement.front and 'RPUSH' or 'LPUSH', list, message)
-  subqueues.adjust_size(queue, 1)
+  subqueues.adjust_size(queue, 1, priority, subqueue)
   queues.enable_subqueues(queue)
   fair_share.record_weight(queue, priority, ids.parse_subqueue(subqueue), placement.weight, true)
   subqueues.register(queue, priority, subqueue)
@@ -163,7 +180,7 @@ function subqueues.pop(queue, priority, subqueue)
   local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
   local due_message = call('RPOP', due)
   local message = due_message or call('RPOP', scanned) or call('RPOP', jobs)
-  subqueues.adjust_size(queue, message and '-1' or 0) -- Redis takes a string much faster than a number.
+  subqueues.adjust_size(queue, message and '-1' or 0, priority, subqueue) -- Redis takes a string faster than a number.
   return message, due_message and true or nil
 end
 
@@ -188,7 +205,7 @@ function subqueues.remove_throttled(queue, priority, subqueue)
     limits.count_subqueues(throttled_by, -1)
   end
   if was_listed and call('HINCRBY', keys.state(queue), field, -1) <= 0 then
-    call('HDEL', keys.state(queue), field)
+    call('HDEL', keys.state(queue), field, throttled_jobs_field(priority, tenant))
     unblock_sequences(queue, tenant)
   end
 end
@@ -204,7 +221,7 @@ function subqueues.delete(queue, priority, subqueue)
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local deleted = subqueues.get_length(queue, priority, subqueue)
   call('UNLINK', subqueues.get_lists(queue, priority, subqueue))
-  subqueues.adjust_size(queue, -deleted)
+  subqueues.adjust_size(queue, -deleted, priority, subqueue)
   for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), throttled_by }) do
     wait_lists.remove(limit_id, queue, priority, subqueue)
     limits.mark_changed(limit_id)

@@ -7,6 +7,7 @@ local budget = require('budget')
 local commands = require('commands')
 local ids = require('ids')
 local limits = require('limits')
+local lookups = require('lookups')
 local queues = require('queues')
 local scans = require('scans')
 local subqueues = require('subqueues')
@@ -19,6 +20,7 @@ if not scans.acquire(queue, token) then
 elseif source == 'kombu' and (queues.get_options(queue) or {}).tenant_header then
   return 'has tenants'
 end
+lookups.note_edit()
 local list, scanned = scans.get_lists(queue, source, priority, subqueue)
 if not commands.call_list('LPOS', list, last_message, 'RANK', -1, 'MAXLEN', constants.SCAN_BATCH_SIZE) then
   return 'done'

@@ -10,8 +10,10 @@ local dead_letters = require('dead_letters')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
+local lookups = require('lookups')
 local messages = require('messages')
 local queues = require('queues')
+local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
@@ -33,13 +35,13 @@ local function remove(source, priority, subqueue, member, is_replaced)
     local letter, has_stopped = dead_letters.remove(queue, member, is_replaced)
     return letter ~= nil, has_stopped and letter.stops
   elseif source == 'scheduled' then
-    return call('ZREM', keys.scheduled(queue), member) == 1
+    return scheduled.remove(queue, member)
   elseif source == 'kombu' then
     return remove_from_list(keys.kombu_list(queue, priority), member)
   end
   local due, scanned, jobs = subqueues.get_lists(queue, priority, subqueue)
   local is_removed = remove_from_list(({ due = due, scanned = scanned, jobs = jobs })[source], member)
-  subqueues.adjust_size(queue, is_removed and -1 or 0)
+  subqueues.adjust_size(queue, is_removed and -1 or 0, priority, subqueue)
   return is_removed
 end
 
@@ -63,6 +65,7 @@ local function run_now(priority, subqueue, message)
   end
 end
 
+lookups.note_edit()
 local removed = 0
 for i = 3, #ARGV, ARGUMENTS_PER_JOB do
   local source, priority, subqueue, member, replacement, destination, destination_priority =

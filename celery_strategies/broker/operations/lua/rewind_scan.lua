@@ -9,6 +9,7 @@ local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')
 local limits = require('limits')
+local lookups = require('lookups')
 local scans = require('scans')
 local subqueues = require('subqueues')
 
@@ -18,6 +19,7 @@ local queue, token, source, priority, subqueue, max_due = unpack(ARGV, 2, 7)
 if not scans.acquire(queue, token) then
   return 'busy'
 end
+lookups.note_edit()
 local list, scanned = scans.get_lists(queue, source, priority, subqueue)
 
 -- Move up to `count` jobs from the back of another list to the front of `list`, and return how many were moved.

@@ -11,6 +11,7 @@ local commands = require('commands')
 local fair_share = require('fair_share')
 local keys = require('keys')
 local limits = require('limits')
+local lookups = require('lookups')
 local scheduled = require('scheduled')
 local subqueues = require('subqueues')
 local unique = require('unique')
@@ -40,6 +41,7 @@ local function select_subqueue(priority)
   return turn.tenant
 end
 
+lookups.note_edit()
 for priority = 0, constants.LAST_PRIORITY do
   for _ = moved + 1, batch_size do
     local subqueue = budget.has_remaining() and select_subqueue(priority)

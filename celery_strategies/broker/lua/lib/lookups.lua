@@ -1,0 +1,31 @@
+-- Tell a client that looks for some jobs about the moves that could hide them from it. See operations/lookup.py.
+--
+-- While the key `lookups` exists, some client is looking, and has created a key for each task id. Both expire, so a
+-- client need not clean up, and any number can look for the same id.
+local call = require('commands').call
+local clock = require('clock')
+local ids = require('ids')
+local keys = require('keys')
+
+local lookups = {}
+
+local is_anyone_looking
+
+-- Record that a job has left its list, and is now in a `state`: 'running' or 'scheduled'.
+function lookups.note_move(message, queue, subqueue, state)
+  if is_anyone_looking == nil then
+    is_anyone_looking = call('EXISTS', keys.lookups) == 1
+  end
+  local task_id = is_anyone_looking and require('messages').read_id(message)
+  if task_id then
+    local move = cjson.encode({ clock.now_us, state, queue, (ids.parse_subqueue(subqueue)) })
+    call('SET', keys.lookup(task_id), move, 'XX', 'KEEPTTL')
+  end
+end
+
+-- Record that an operator is moving jobs, which can be in any direction. The clients then look again.
+function lookups.note_edit()
+  call('SET', keys.lookups, clock.now_us, 'XX', 'KEEPTTL')
+end
+
+return lookups

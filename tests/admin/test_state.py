@@ -1,0 +1,272 @@
+"""``QueueState`` counts backlogs, finds jobs however they move, and tells positions."""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+import uuid
+from contextlib import closing
+from unittest.mock import patch
+
+import pytest
+
+from celery_strategies import Backlog, JobState, QueueState, StrategiesError, debounce, limit
+from celery_strategies.admin import Jobs, JobSelector, connect
+from celery_strategies.broker.connection import RedisConnection
+from celery_strategies.broker.operations import browse
+from tests.support.waiting import sleep
+
+
+@pytest.fixture
+def queues(app):
+    with closing(QueueState(app)) as queues:
+        yield queues
+
+
+@pytest.fixture
+def every_state(app, make_worker, send, command):
+    """Give acme one job in each state, named after it, and bolt one that waits."""
+
+    @app.task(name="alone", shared=False)
+    @limit(to=1)
+    def alone(name):
+        sleep(60)
+
+    @app.task(name="broken", shared=False)
+    def broken(name):
+        raise KeyError
+
+    worker = make_worker(slots=2, strategies_fair_share=True)
+    command("pause --task late")
+    send("a", task="broken", tenant="acme", task_id="failed")
+    send("a", task="alone", tenant="acme", task_id="running")
+    send("a", task="alone", tenant="acme", task_id="throttled")
+    send("a", task="late", tenant="acme", task_id="paused")
+    send("a", tenant="acme", task_id="scheduled", countdown=600)
+    worker.drain()
+    send("a", tenant="acme", task_id="waiting")
+    send("b", tenant="bolt", task_id="other")
+    worker.run_sidecar()
+    send("a", tenant="acme", task_id="new", priority=3)
+    return worker
+
+
+def test_a_backlog_counts_every_waiting_state_in_one_round_trip(queues, every_state):
+    assert queues.get_backlog("jobs") == Backlog(queued=5, scheduled=1)
+    assert queues.get_backlog("jobs", "acme") == Backlog(queued=4, scheduled=1)
+    assert queues.get_backlog("jobs", "nobody").total == queues.get_backlog("none").total == 0
+    with patch.object(
+        RedisConnection, "pipeline", autospec=True, side_effect=RedisConnection.pipeline
+    ) as sent:
+        assert queues.get_backlog("jobs", "bolt").total == 1
+    assert sent.call_count == 1
+
+
+def test_a_backlog_is_empty_after_its_jobs_were_deleted(app, queues, every_state, redis):
+    with connect(app) as store:
+        Jobs(app, store).delete(
+            JobSelector(tenant="acme", states=["scheduled", "throttled", "paused", "waiting"])
+        )
+    assert (queues.get_backlog("jobs", "acme").total, queues.get_backlog("jobs").total) == (0, 1)
+    assert not redis.client.keys("*scheduled_counts")
+
+
+def test_a_tenants_backlog_counts_debounced_jobs_and_batches_of_etas(
+    app, queues, make_worker, send
+):
+    @app.task(name="index", shared=False)
+    @debounce(60)
+    def index(name):
+        pass
+
+    worker = make_worker(strategies_fair_share=True)
+    send("a a b", task="index", tenant="acme")
+    send("a " * 10, tenant="acme", countdown=600)
+    worker.drain()
+    assert queues.get_backlog("jobs", "acme") == Backlog(queued=0, scheduled=12)
+
+
+@pytest.mark.parametrize("tenant", ["acme", "Zoë & Co", 7, uuid.UUID(int=7)])
+def test_a_tenants_backlog_needs_no_worker(app, queues, send, tenant):
+    app.conf.strategies_fair_share = True
+    send("a b", tenant=tenant)
+    send(str(tenant).split()[0], tenant="other")
+    assert queues.get_backlog("jobs", tenant) == Backlog(queued=2, scheduled=0)
+
+
+def test_a_tenants_backlog_reads_a_bounded_number_of_new_messages(queues, redis, send):
+    send("a", tenant="acme")
+    redis.client.lpush("jobs", *redis.client.lrange("jobs", 0, -1) * 2999)
+    backlog = queues.get_backlog("jobs", "acme")
+    assert backlog.queued + backlog.unsorted == queues.get_backlog("jobs").total == 3000
+    assert backlog.queued <= 1024
+
+
+def test_an_empty_name_does_not_stand_for_all_tenants(queues):
+    with pytest.raises(ValueError, match="a tenant must not be empty"):
+        queues.get_backlog("jobs", "")
+
+
+def test_job_states_name_every_state(queues, every_state):
+    ids = [state.value for state in JobState]
+    expected = {**{each: JobState(each) for each in ids}, "new": JobState.WAITING, "gone": None}
+    assert queues.get_job_states([*ids, "new", "gone"]) == expected
+    assert queues.get_job_states([*expected, "other"], queue="jobs", tenant="acme") == {
+        **expected,
+        "other": None,
+    }
+    assert queues.get_job_states([]) == {}
+
+
+def test_job_states_refuse_what_would_report_every_job_as_missing(queues, send):
+    send("a", task_id="a")
+    with pytest.raises(TypeError, match="list of ids"):
+        queues.get_job_states("a-task-id")
+    with pytest.raises(StrategiesError, match="unknown queue jbos"):
+        queues.get_job_states(["a"], queue="jbos")
+    with pytest.raises(TimeoutError):
+        queues.get_job_states(["a"], timeout=0)
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"strategies_fair_share": True}, {"strategies_single_active_consumer": ["jobs"]}],
+    ids=["plain", "fair share", "ordered"],
+)
+def test_a_job_that_never_ends_is_never_missing(
+    app, queues, make_worker, clock, monkeypatch, settings, seed
+):
+    """Before each command of the search, the worker or an operator takes a few steps."""
+    rng = random.Random(seed)
+    monkeypatch.setattr(browse, "SCAN_BATCH_SIZE", 3)
+
+    @app.task(name="forever", shared=False, bind=True, max_retries=None)
+    @limit(rate="8/s", burst=8)
+    def again(task):
+        raise task.retry(countdown=rng.choice([0, 0, 0.2, 1]))
+
+    worker = make_worker(**settings)
+    ids = [uuid.UUID(int=1), *(f"job-{number}" for number in range(11))]
+    for task_id in ids:
+        again.apply_async(task_id=task_id, countdown=0.3, headers={"fair_key": rng.choice("ab")})
+
+    def disturb():
+        for step in rng.choices(["fetch", "sidecar", "wait", "operate"], [12, 3, 3, 0.1], k=2):
+            if step == "fetch":
+                worker.step()
+            elif step == "sidecar":
+                worker.run_sidecar()
+            elif step == "wait":
+                clock.advance(0.2)
+            else:
+                with connect(app) as store:
+                    Jobs(app, store).run_now(JobSelector(queue="jobs", states=["scheduled"]))
+
+    queues.get_backlog("jobs")
+    connection = queues._stores[os.getpid()].connection
+    pipeline = connection.pipeline
+    monkeypatch.setattr(
+        connection, "pipeline", lambda *commands: (disturb(), pipeline(*commands))[1]
+    )
+    for _ in range(3):
+        states = queues.get_job_states(ids, queue="jobs", timeout=3600)
+        assert [task_id for task_id, state in states.items() if state is None] == []
+
+
+def test_jobs_that_are_scheduled_behind_a_search_are_found(queues, make_worker, send, monkeypatch):
+    worker, scan_scheduled = make_worker(), browse.MessageReader.scan_scheduled
+    for name in "abcd":
+        send(name, task_id=name, countdown=600)
+
+    def scan_and_fetch(reader, queue):
+        yield from scan_scheduled(reader, queue)
+        worker.step()  # Schedules the jobs behind the first with it, except for the last.
+
+    monkeypatch.setattr(browse.MessageReader, "scan_scheduled", scan_and_fetch)
+    states = queues.get_job_states(list("abcd"), queue="jobs")
+    assert [state.value for state in states.values()] == [
+        "running",
+        "scheduled",
+        "scheduled",
+        "waiting",
+    ]
+
+
+def test_a_search_is_repeated_if_an_operator_moves_a_job_behind_it(app, queues, send, monkeypatch):
+    send("a", "later", task_id="moved")
+    send("b", "jobs")
+    scan_list, moves = browse.MessageReader.scan_list, ["jobs"]
+
+    def scan_and_move(reader, job_list):
+        yield from scan_list(reader, job_list)
+        if moves:
+            with connect(app) as store:
+                Jobs(app, store).move(JobSelector(queue="later"), moves.pop())
+
+    monkeypatch.setattr(browse.MessageReader, "scan_list", scan_and_move)
+    assert queues.get_job_states(["moved"]) == {"moved": JobState.WAITING}
+
+
+def test_a_search_leaves_only_keys_that_expire(queues, redis, send):
+    send("a")
+    queues.get_job_states(["gone"], timeout=30)
+    keys = redis.client.keys("strategies:*")
+    assert sorted(keys) == ["strategies:lookup:gone", "strategies:lookups"]
+    assert all(redis.client.pttl(key) <= 30_001 and redis.client.pttl(key) != -1 for key in keys)
+
+
+@pytest.mark.parametrize("sorted_jobs", [0, 3, 6], ids=["new", "half sorted", "sorted"])
+def test_a_position_counts_only_the_jobs_of_its_tenant(queues, make_worker, send, sorted_jobs):
+    worker = make_worker(strategies_fair_share=True)
+    jobs = [("b1", 0), ("a3", 3), ("a1", 0), ("b2", 0), ("a4", 3), ("a2", 0)]
+    for number, (name, priority) in enumerate(jobs, 1):
+        send(name, tenant=name[0], task_id=name, priority=priority)
+        if number == sorted_jobs:
+            worker.run_sidecar()
+    assert {name: queues.get_position(name) for name, _ in jobs} == {
+        name: int(name[1]) for name, _ in jobs
+    }
+    assert queues.get_position("a2", queue="jobs", tenant="a") == 2
+    assert queues.get_position("a2", tenant="b") is None
+
+
+def test_without_tenants_a_position_counts_all_jobs(queues, send):
+    for name in "abc":
+        send(name, task_id=name)
+    assert [queues.get_position(name) for name in "abcd"] == [1, 2, 3, None]
+
+
+def test_only_a_queued_job_has_a_position(queues, every_state):
+    assert [queues.get_position(name) for name in ("running", "scheduled", "failed")] == [None] * 3
+
+
+def test_a_child_process_has_its_own_connection(queues, redis, monkeypatch):
+    queues.get_backlog("jobs")
+    before = redis.client.info()["total_connections_received"]
+    queues.get_backlog("jobs")
+    assert redis.client.info()["total_connections_received"] == before
+    with monkeypatch.context() as child:
+        child.setattr("celery_strategies.admin.state.os", type("Child", (), {"getpid": lambda: 0}))
+        queues.get_backlog("jobs")
+        queues.close()
+    assert redis.client.info()["total_connections_received"] > before
+
+
+def test_a_connection_that_redis_has_closed_is_replaced(app, queues, start_redis):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    queues.get_backlog("jobs")
+    server.client.client_kill_filter(_type="normal", skipme=True)
+    assert queues.get_backlog("jobs").total == 0
+    server.stop()
+    with pytest.raises(StrategiesError, match="Redis is unreachable"):
+        queues.get_backlog("jobs")
+
+
+@pytest.mark.slow
+def test_queue_state_needs_no_package_of_the_dashboard():
+    code = "from celery_strategies import QueueState; import sys; print('flask' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
