@@ -67,7 +67,8 @@ SETTINGS = {
     ),
     "broker_transport_options": different(
         "`socket_timeout` defaults to 5 s and `health_check_interval` to 3 s. "
-        "A publish still waits for a stalled server. See also the options below."
+        "A publish still waits for a stalled server, and for about two minutes to connect to a silent one. "
+        "See also the options below."
     ),
     "broker_host broker_port broker_user broker_password broker_vhost broker_use_ssl broker_failover_strategy": KOMBU,
     "broker_connection_retry broker_connection_retry_on_startup broker_connection_max_retries "
