@@ -18,6 +18,7 @@ from celery_strategies.errors import (
 )
 from celery_strategies.install import install
 from celery_strategies.publishing.batch import publish
+from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
 from celery_strategies.publishing.unique import debounce, unique
@@ -46,12 +47,14 @@ __all__ = (
     "Tenant",
     "UniqueKeyError",
     "__version__",
+    "current_tenant",
     "debounce",
     "fencing_token",
     "lifespan",
     "limit",
     "limits_concurrency",
     "publish",
+    "tenant",
     "unique",
 )
 

@@ -9,6 +9,7 @@ from typing import Protocol, TypeVar
 from celery.utils.threads import get_ident
 
 from celery_strategies.broker.models import Reservation
+from celery_strategies.publishing.blocks import without_blocks
 
 T = TypeVar("T")
 
@@ -33,7 +34,8 @@ def call_as_current(delivery: CurrentDelivery, function: Callable[[], T]) -> T:
     ident, token = get_ident(), current_delivery.set(delivery)
     running_deliveries[ident] = delivery
     try:
-        return function()
+        with without_blocks():
+            return function()
     finally:
         del running_deliveries[ident]
         current_delivery.reset(token)

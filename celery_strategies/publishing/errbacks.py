@@ -1,4 +1,4 @@
-"""Copy a job's tenant and group headers to its errbacks.
+"""Copy a job's tenant and group headers to its errbacks, or to all later steps of its canvas.
 
 When a task's process is killed, the worker's main process publishes the errbacks. No task is
 running there to inherit the headers from, so each errback must carry its own. Signatures are
@@ -32,6 +32,42 @@ def add_errback_headers(embed: dict[str, Any], headers: Mapping[str, object]) ->
         embed["chord"] = _copy_with_errback_headers(embed["chord"], headers)
     if embed.get("chain"):
         embed["chain"] = [_copy_with_errback_headers(step, headers) for step in embed["chain"]]
+
+
+def add_step_headers(embed: dict[str, Any], headers: Mapping[str, object]) -> None:
+    """Add headers to every job that a worker will publish for a message, so that it does not ask the resolver.
+
+    Args:
+        embed: The part of the message body that holds the callbacks. Modified in place.
+        headers: As for ``add_errback_headers``.
+    """
+    embed.update(_copy_steps(embed, ("callbacks", "errbacks", "chain", "chord"), headers))
+
+
+def copy_canvas(signature: SignatureDict, headers: Mapping[str, object]) -> SignatureDict:
+    """Copy a signature, adding default headers to each job in it."""
+    options, kwargs = signature.get("options") or {}, signature.get("kwargs") or {}
+    links = _copy_steps(options, ("link", "link_error", "chain", "chord"), headers)
+    signature = {**signature, "options": {**options, **links}}
+    if signature.get("subtask_type") not in ("chain", "group", "chord"):
+        return _copy_with_headers(signature, headers)
+    if next(iter(headers)) in (options.get("headers") or {}):
+        return signature  # Celery passes the canvas's own header on to its jobs.
+    members = _copy_steps(kwargs, ("tasks", "header", "body"), headers)
+    return {**signature, "kwargs": {**kwargs, **members}}
+
+
+def _copy_steps(
+    fields: Mapping[str, Any], names: tuple[str, ...], headers: Mapping[str, object]
+) -> dict[str, object]:
+    """Apply ``copy_canvas`` to the named fields, each of which may hold a signature or several."""
+    return {
+        name: copy_canvas(value, headers)
+        if isinstance(value, Mapping)
+        else [copy_canvas(each, headers) for each in value]
+        for name in names
+        if (value := fields.get(name))
+    }
 
 
 def _copy_with_headers(signature: SignatureDict, headers: Mapping[str, object]) -> SignatureDict:

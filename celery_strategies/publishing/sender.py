@@ -12,9 +12,12 @@ from celery import Celery
 from kombu import Producer, Queue
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY
-from celery_strategies.publishing.errbacks import add_errback_headers
+from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY, UNRESOLVED_HEADER
+from celery_strategies.errors import FairShareError, truncate_line
+from celery_strategies.publishing.blocks import get_block_value
+from celery_strategies.publishing.errbacks import add_errback_headers, add_step_headers, copy_canvas
 from celery_strategies.publishing.tenant import (
+    NO_TENANT,
     PARTITION_KEY_PROPERTY,
     Publication,
     get_header_specs,
@@ -37,17 +40,41 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
 
     Returns:
         A ``StrategiesSender`` if the app has ``strategies_*`` settings. Without any, a sender that only
-        adds the time of publication if the app has the package in ``imports``, else ``send`` itself.
+        adds the time of publication if the app has the package in ``imports``, and that reports a ``tenant()`` block.
 
     Raises:
         ImproperlyConfigured: A setting is invalid and ``strategies_strict`` is enabled. Celery
             caches only a successful result, so every later publish raises too.
     """
     settings = load_producer_settings(app.conf)
+    if not settings.fair_share:
+        send = partial(_send_without_tenant, settings, send)
     if settings != Settings(strict=settings.strict):
         return StrategiesSender(app, settings, partial(_send_with_time, send))
     is_listed = "celery_strategies" in (maybe_list(app.conf.imports) or ())
     return partial(_send_with_time, send) if is_listed else send
+
+
+def _send_without_tenant(
+    settings: Settings,
+    send: TaskSender,
+    /,
+    producer: Producer,
+    name: str,
+    *args: Any,
+    **options: Any,
+) -> object:
+    """Publish a task message of an app without fair share, and report a ``tenant()`` block, which has no effect."""
+    with suppress_unless_strict(settings, "tenant"):
+        value, source = get_block_value()
+        if value is not None and value is not NO_TENANT:
+            # The mark keeps the unique jobs of different tenants apart.
+            options["headers"] = {**(options.get("headers") or {}), UNRESOLVED_HEADER: True}
+            raise FairShareError(
+                f"{source} {truncate_line(repr(value))} for task {name}, but fair share is off. "
+                "Set strategies_fair_share = True"
+            )
+    return send(producer, name, *args, **options)
 
 
 def _send_with_time(send: TaskSender, /, *args: Any, **options: Any) -> object:
@@ -79,7 +106,7 @@ class StrategiesSender:
         if options.get("priority") is None and default_priority is not None:
             options["priority"] = default_priority
         if self._header_specs:
-            self._add_headers(name, message, queue, options)
+            message = self._add_headers(name, message, queue, options)
 
         def get_steps(destination: str) -> range | None:
             """Return one step for each level. Kombu's steps would put priorities 0, 1 and 2 in the same list."""
@@ -113,8 +140,8 @@ class StrategiesSender:
 
     def _add_headers(
         self, name: str, message: task_message, queue: Queue | None, options: dict[str, Any]
-    ) -> None:
-        """Add the tenant and group headers to the publish options and the message's errbacks."""
+    ) -> task_message:
+        """Add the tenant and group headers to the publish options and to later steps. Return the message to send."""
         if isinstance(message.body, dict):  # Task protocol 1 keeps all fields in the body.
             fields = embed = message.body
             args, kwargs = fields["args"], fields["kwargs"]
@@ -132,7 +159,13 @@ class StrategiesSender:
         )
         headers, is_retry = dict(publication.headers), bool(fields["retries"])
         for spec in self._header_specs:
-            resolved = resolve_headers(spec, publication, self._settings, is_retry=is_retry)
+            resolved, is_from_block = resolve_headers(
+                spec, publication, self._settings, is_retry=is_retry
+            )
+            if is_from_block:
+                later = spec.mark_inherited(resolved) or {spec.name_header: None}
+                add_step_headers(embed, later)
+                message = _add_chord_body_headers(name, message, later)
             add_errback_headers(embed, spec.mark_inherited(resolved))
             if headers.pop(spec.name_header, None) is not None:
                 # The raw values may be invalid, or not serializable. The valid ones are in `resolved`.
@@ -143,3 +176,17 @@ class StrategiesSender:
             if resolved and isinstance(headers.get(spec.concurrency_header or ""), int):
                 options[PARTITION_KEY_PROPERTY] = resolved.get(spec.name_header)
         options["headers"] = {**headers, SENT_AT_HEADER: round(time.time(), 3)}
+        return message
+
+
+def _add_chord_body_headers(
+    name: str, message: task_message, headers: Mapping[str, object]
+) -> task_message:
+    """Add headers to a chord's body where a result backend without chords passes it to a job that polls."""
+    if name != "celery.chord_unlock":
+        return message
+    body: Any = message.body
+    group_id, callback, *rest = body["args"] if isinstance(body, dict) else body[0]
+    args = group_id, copy_canvas(callback, headers), *rest
+    body = {**body, "args": args} if isinstance(body, dict) else (args, *body[1:])
+    return message._replace(body=body)

@@ -1,8 +1,8 @@
 """Determine the tenant, weight, concurrency and group headers of a message.
 
-The sources, in order of precedence, are the headers passed to ``apply_async``, the *resolver* (the
-callable in ``strategies_fair_share`` or ``strategies_group_key``), and the parent job. A retry
-keeps its headers.
+The sources, in order of precedence, are the headers passed to ``apply_async``, a ``tenant()`` block,
+the *resolver* (the callable in ``strategies_fair_share`` or ``strategies_group_key``), and the parent
+job. A retry keeps its headers.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from celery_strategies.broker.constants import (
     UNRESOLVED_HEADER,
 )
 from celery_strategies.errors import FairShareError, truncate_line
+from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.validation import suppress_unless_strict
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
 from celery_strategies.upstream import task_stack
@@ -50,14 +51,14 @@ class NoTenant(enum.Enum):
 
 
 NO_TENANT: Literal[NoTenant.NO_TENANT] = NoTenant.NO_TENANT
-"""Return this from the `strategies_fair_share` callable to publish a job without a tenant.
+"""Return this from the `strategies_fair_share` callable, or pass it to `tenant()`, for a job without a tenant.
 
 Returning None instead makes the job inherit the tenant of the job that publishes it.
 """
 
 
 class Tenant(NamedTuple):
-    """A tenant with its weight and its concurrency limit, for the `strategies_fair_share` callable to return.
+    """A tenant with its weight and its concurrency limit, for the `strategies_fair_share` callable or `tenant()`.
 
     A plain name, a `(name, weight)` pair and a `(name, weight, concurrency)` triple mean the same.
 
@@ -164,17 +165,30 @@ class HeaderSpec(NamedTuple):
         return {**headers, INHERITED_HEADER: True} if has_tenant else headers
 
 
+class Resolution(NamedTuple):
+    """The tenant or group of a job."""
+
+    #: Empty if the job has no tenant or group. Includes ``UNRESOLVED_HEADER`` if the name could not be determined, for
+    #: this job or for the one from which it inherits.
+    headers: Headers
+    #: Whether a ``tenant()`` block has decided, which then also decides for the later steps of the job's canvas.
+    is_from_block: bool = False
+
+
+def get_tenant_spec(settings: Settings) -> HeaderSpec:
+    """Return the spec for tenants, even if fair share is not enabled."""
+    resolver = settings.fair_share if callable(settings.fair_share) else None
+    headers = (
+        settings.fair_key_header,
+        settings.fair_weight_header,
+        settings.fair_concurrency_header,
+    )
+    return HeaderSpec("tenant", "strategies_fair_share", resolver, *headers)
+
+
 def get_header_specs(settings: Settings) -> list[HeaderSpec]:
     """Return a spec for tenants if fair share is enabled, and one for groups if groups are."""
-    specs = []
-    if settings.fair_share:
-        resolver = None if settings.fair_share is True else settings.fair_share
-        headers = (
-            settings.fair_key_header,
-            settings.fair_weight_header,
-            settings.fair_concurrency_header,
-        )
-        specs.append(HeaderSpec("tenant", "strategies_fair_share", resolver, *headers))
+    specs = [get_tenant_spec(settings)] if settings.fair_share else []
     if settings.group_mode or settings.group_key:
         header = settings.group_key_header
         specs.append(HeaderSpec("group", "strategies_group_key", settings.group_key, header))
@@ -183,7 +197,7 @@ def get_header_specs(settings: Settings) -> list[HeaderSpec]:
 
 def resolve_headers(
     spec: HeaderSpec, publication: Publication, settings: Settings, *, is_retry: bool
-) -> Headers:
+) -> Resolution:
     """Determine the tenant or group headers of a job. Invalid values are logged and ignored.
 
     Args:
@@ -193,27 +207,27 @@ def resolve_headers(
         is_retry: Whether the job is a retry, for which the resolver is not called again.
 
     Returns:
-        The headers, or an empty dict if the job has no tenant or group. They include ``UNRESOLVED_HEADER`` if the name
-        could not be determined, for this job or for the one from which it inherits.
+        The headers, and whether they come from a block.
 
     Raises:
         FairShareError: A value is invalid and ``strategies_strict`` is enabled.
     """
-    headers: Headers | None = None
+    own: Resolution | None = None
     mark: Headers = {}
     if not is_retry:
         omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
         mark = {UNRESOLVED_HEADER: True}
         with suppress_unless_strict(settings, omitted):
-            headers, mark = _get_own_headers(spec, publication, settings), {}
+            own, mark = _get_own_headers(spec, publication, settings), {}
     elif spec.name_header in publication.headers:
-        headers = spec.select_headers(publication.headers)
-    if headers is not None:
-        return headers
-    inherited = {**_get_parent_headers(spec), **mark}
+        own = Resolution(spec.select_headers(publication.headers))
+    if own is not None:
+        return own
+    inherited = {**get_parent_headers(spec), **mark}
     if spec.concurrency_header in publication.headers:
-        return inherited  # The job has a limit of its own, so that limit is not out of date.
-    return spec.mark_inherited(inherited)
+        # The job has a limit of its own, so that limit is not out of date.
+        return Resolution(inherited)
+    return Resolution(spec.mark_inherited(inherited))
 
 
 def call_resolver(
@@ -251,11 +265,13 @@ def call_resolver(
 
 def _get_own_headers(
     spec: HeaderSpec, publication: Publication, settings: Settings
-) -> Headers | None:
-    """Return validated headers from the caller or the resolver, or None if neither sets a name."""
+) -> Resolution | None:
+    """Return validated headers from the caller, a block or the resolver, or None if none of them sets a name."""
     explicit, subject = publication.headers, f"task {publication.task}"
-    value: object
-    if spec.name_header in explicit:
+    is_explicit = spec.name_header in explicit
+    value, source = get_block_value() if spec.kind == "tenant" and not is_explicit else (None, "")
+    is_from_block = value is not None
+    if is_explicit:
         source = f"header {spec.name_header} is"
         value = NO_TENANT if explicit[spec.name_header] is None else explicit[spec.name_header]
         weight, concurrency = (
@@ -265,9 +281,7 @@ def _get_own_headers(
             value = value, weight, concurrency
         elif weight is not None:
             value = value, weight
-    elif spec.resolver is None:
-        return None
-    else:
+    elif spec.resolver is not None and not is_from_block:
         source = f"{spec.setting} returned"
         value = call_resolver(spec.setting, spec.resolver, publication, subject=subject)
 
@@ -280,9 +294,9 @@ def _get_own_headers(
             raise FairShareError(message) from None
 
     with describe_errors():
-        name, weight, concurrency = _unpack(spec, value)
+        name, weight, concurrency = _unpack(value) if spec.weight_header else (value, None, None)
         if name is None or name is NO_TENANT:
-            return None if name is None else {}
+            return None if name is None else Resolution({}, is_from_block)
         headers: Headers = {spec.name_header: validate_name(name)}
     # The job keeps its tenant in any case. Otherwise it would escape the tenant's pause.
     if spec.weight_header and weight is not None and weight != 1:
@@ -291,12 +305,20 @@ def _get_own_headers(
     if spec.concurrency_header and concurrency is not None:
         with suppress_unless_strict(settings, "concurrency limit"), describe_errors():
             headers[spec.concurrency_header] = _validate_concurrency(concurrency)
-    return headers
+    return Resolution(headers, is_from_block)
 
 
-def _unpack(spec: HeaderSpec, value: object) -> tuple[object, ...]:
+def parse_tenant_name(value: object) -> str | None:
+    """Return the name in a header or in a tenant function's result, or None if it has no valid one."""
+    try:
+        return validate_name(_unpack(value)[0])
+    except ValueError:
+        return None
+
+
+def _unpack(value: object) -> tuple[object, ...]:
     """Return the name, weight and concurrency in a name or in a tuple like ``Tenant``, or raise ValueError."""
-    if not (spec.weight_header and isinstance(value, (tuple, list))):
+    if not isinstance(value, (tuple, list)):
         return value, None, None
     if len(value) not in (2, 3):
         raise ValueError("must be a name, a (name, weight) pair or a Tenant")
@@ -319,7 +341,7 @@ def _validate_concurrency(concurrency: object) -> int | str:
         raise ValueError(f"must have a concurrency that is {error}") from None
 
 
-def _get_parent_headers(spec: HeaderSpec) -> Headers:
+def get_parent_headers(spec: HeaderSpec) -> Headers:
     """Return the tenant or group headers of the running job, or an empty dict.
 
     The whole task stack is searched, because a task that is called directly has no headers.

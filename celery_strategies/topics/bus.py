@@ -17,6 +17,7 @@ from celery.result import AsyncResult
 from celery_strategies.broker.constants import UNRESOLVED_HEADER
 from celery_strategies.broker.subscriptions import Subscription, SubscriptionStore
 from celery_strategies.errors import invalid_setting
+from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.tenant import call_resolver
 from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
 from celery_strategies.settings import Settings
@@ -179,6 +180,8 @@ class EventBus:
         if not (resolver := settings.event_fair_share):
             return {}
         with suppress_unless_strict(settings, "tenant"):
+            if get_block_value()[0] is not None:
+                return {}  # A header would override the block.
             tenant = call_resolver(setting, resolver, topic, payload, subject=f"topic {topic}")
             return {} if tenant is None else {settings.fair_key_header: tenant}
         return {UNRESOLVED_HEADER: True}

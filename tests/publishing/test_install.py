@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from celery import Celery
 
+from celery_strategies.publishing.sender import wrap_task_sender
 from tests.publishing.conftest import Broker
 
 
@@ -44,4 +45,7 @@ def test_app_without_strategies_settings_is_unaffected(
     app.send_task("add", priority=5, headers={"fair_key": ["anything"]})
     app.send_task("add")
     assert broker.get_list_lengths() == {"celery\x06\x163": 1, "celery": 1}
-    assert app.amqp.send_task_message.__module__ == "celery.app.amqp"
+    calls, arguments = [], (object(), "add", object())
+    sender = wrap_task_sender(app, lambda *args, **options: calls.append((args, options)))
+    sender(*arguments, priority=5)
+    assert calls == [(arguments, {"priority": 5})]

@@ -8,6 +8,7 @@ import pytest
 from celery import Celery
 from kombu import Exchange
 
+import celery_strategies
 from celery_strategies import FairShareError, ImproperlyConfigured
 from celery_strategies.topics import EventBus
 from celery_strategies.topics.bus import matches_topic
@@ -148,6 +149,13 @@ def test_tenants_share_events_fairly(app, bus, make_worker, log, redis):
     make_worker("audit").drain()
     tenants = ["a", "b", "unknown", "a", "b", "a"]
     assert log.read() == [f"audit users.{tenant}" for tenant in tenants]
+
+
+def test_a_tenant_block_comes_before_the_function_for_events(app, bus, redis):
+    app.conf.update(strategies_fair_share=True, strategies_event_fair_share=lambda *_: "function")
+    with celery_strategies.tenant("block"):
+        bus.publish("users")
+    assert json.loads(redis.client.lindex("audit", 0))["headers"]["fair_key"] == "block"
 
 
 def test_strict_mode_raises_for_an_invalid_event_tenant(app, bus):

@@ -1,0 +1,120 @@
+"""The open ``with tenant(...)`` blocks of a context.
+
+This module decides which block applies to the caller. It does not interpret a block's value: see ``tenant.py``.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import wraps
+from typing import Any, NamedTuple
+
+from celery_strategies.upstream import task_stack
+
+
+class _Entry(NamedTuple):
+    """One use of a block."""
+
+    block: TenantBlock
+    #: The request of the job that has entered the block, if any.
+    job: object
+    #: How many ``on_commit`` callbacks each of Django's connections had by then.
+    callback_counts: dict[str, int]
+
+
+#: Outermost first.
+_entries: ContextVar[tuple[_Entry, ...]] = ContextVar("tenant_blocks", default=())
+
+
+class TenantBlock:
+    """A context manager that gives a tenant to the jobs that are published inside it.
+
+    Its state is in the context, so several threads can use one block at once.
+
+    Args:
+        get_value: Returns what a tenant function would. It is called for each job.
+        source: Begins an error message about the value, as in "tenant() was given".
+    """
+
+    def __init__(self, get_value: Callable[[], object], source: str) -> None:
+        self.get_value = get_value
+        self.source = source
+
+    def __enter__(self) -> None:
+        counts = {each.alias: len(each.run_on_commit) for each in _get_django_connections()}
+        _entries.set((*_entries.get(), _Entry(self, _get_running_job(), counts)))
+
+    def __exit__(self, *_: object) -> None:
+        # Not ContextVar.reset(): an abandoned generator exits its block late, during another job or request.
+        entries = _entries.get()
+        for index, entry in reversed(list(enumerate(entries))):
+            if entry.block is self:
+                _entries.set(entries[:index])
+                self._bind_commit_callbacks(entry.callback_counts)
+                return
+
+    def _bind_commit_callbacks(self, counts: dict[str, int]) -> None:
+        """Make the ``on_commit`` callbacks that were added in this block, and are still waiting, run in it."""
+        for connection in _get_django_connections():
+            start = counts.get(connection.alias, 0)
+            connection.run_on_commit[start:] = [
+                (savepoints, self._bind(callback), *rest)
+                for savepoints, callback, *rest in connection.run_on_commit[start:]
+            ]
+
+    def _bind(self, callback: Callable[[], object]) -> Callable[[], object]:
+        """Return a function that calls *callback* in this block."""
+
+        @wraps(callback)
+        def call_in_block() -> object:
+            with self:
+                return callback()
+
+        return call_in_block
+
+
+def get_block_value() -> tuple[object, str]:
+    """Return the value and the source of the innermost block whose value is not None, or else ``(None, "")``.
+
+    A job sees only the blocks that it has entered itself. So it does not matter in which context it runs, even on a
+    stock worker or in eager mode.
+    """
+    entries = _entries.get()
+    job = _get_running_job() if entries else None
+    for entry in reversed(entries):
+        # A thread that a job has started with a copy of its context has no running job.
+        if job is not None and entry.job is not job:
+            break
+        if (value := entry.block.get_value()) is not None:
+            return value, entry.block.source
+    return None, ""
+
+
+@contextmanager
+def without_blocks() -> Iterator[None]:
+    """Hide the open blocks from a job or a request, and afterwards discard any that it has left open."""
+    token = _entries.set(())
+    try:
+        yield
+    finally:
+        _entries.reset(token)
+
+
+def _get_running_job() -> object:
+    """Return the request of the innermost running job, or None. A task that is called directly is not a job."""
+    for task in reversed(task_stack.stack):
+        for request in reversed(task.request_stack.stack):
+            if not request.called_directly:
+                return request
+    return None
+
+
+def _get_django_connections() -> list[Any]:
+    """Return the caller's database connections, if the process uses Django's ORM."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return connections.all(initialized_only=True)
