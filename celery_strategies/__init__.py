@@ -20,6 +20,7 @@ from celery_strategies.install import install
 from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency
+from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
 from celery_strategies.publishing.unique import debounce, unique
 from celery_strategies.version import __version__
@@ -55,6 +56,7 @@ __all__ = (
     "limits_concurrency",
     "publish",
     "tenant",
+    "tenant_middleware",
     "unique",
 )
 

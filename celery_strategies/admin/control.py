@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from functools import cached_property
 
@@ -23,7 +22,7 @@ from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
-from celery_strategies.publishing.limits import get_limit_names
+from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
 from celery_strategies.settings import (
     ALL_TENANTS,
     LimitRule,
@@ -302,9 +301,9 @@ class Control:
         }
         if name not in known:
             self.app.loader.import_default_modules()  # Registers the app's tasks.
-            configured = load_settings(self.app.conf).limits.tasks
+            configured = load_settings(self.app.conf).limits
             known.update(*(get_limit_names(task, configured) for task in self.app.tasks.values()))
-        if not known & {name, re.sub(r"\[.+\]$", "[KEY]", name)}:
+        if not any(matches_limit_name(name, each) for each in known):
             raise StrategiesError(f"unknown task limit {name}; {suggest_name(name, known)}")
         self._override_limit(LimitId.for_task(name), rule)
         self._audit("set limit", name=name, **_describe_rule(rule))

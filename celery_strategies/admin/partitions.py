@@ -27,7 +27,7 @@ def check_partition_placement(
     app: Celery, settings: Settings, partition_map: PartitionMap, snapshot: Snapshot
 ) -> Iterator[Finding]:
     """Report the settings that cannot span partitions, and how the partitions are placed on the shards."""
-    errors = list(find_spanning_limits(app, settings.limits.tasks, partition_map))
+    errors = list(find_spanning_limits(app, settings.limits, partition_map))
     for name in partition_map.by_queue:
         try:
             queue = app.amqp.queues.get(name) or kombu.Queue(name)

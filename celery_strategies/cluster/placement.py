@@ -64,13 +64,11 @@ def place_worker(
         validate_spread_queue(queue, settings, partition_map)
     limit_errors = {}
     if app is not None:
-        for error in find_spanning_limits(app, settings.limits.tasks, partition_map):
+        for error in find_spanning_limits(app, settings.limits, partition_map):
             raise error
         # The limits of jobs that were left behind have moved on with their queues. They must apply here as well.
         if all(partition in partition_map.get_partitions(each.name) for each in _get_lists(queues)):
-            limit_errors = describe_foreign_limits(
-                app, settings.limits.tasks, partition_map, partition
-            )
+            limit_errors = describe_foreign_limits(app, settings.limits, partition_map, partition)
     options = get_confining_options(connection, partition)
     placement = WorkerPlacement(options, limit_errors, may_drain=settings.partition is not None)
     return replace(settings, partition=partition, placement=placement)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -12,7 +12,7 @@ from celery_strategies.broker.models import LimitId
 from celery_strategies.cluster.partitions import PartitionMap
 from celery_strategies.errors import ImproperlyConfigured, UniqueKeyError
 from celery_strategies.publishing.limits import get_limit_names, get_rate_limit
-from celery_strategies.settings import LimitRule
+from celery_strategies.settings import LimitRule, LimitSettings
 
 
 def get_task_queue(task: Task) -> str:
@@ -35,7 +35,7 @@ def get_task_partitions(task: Task, partition_map: PartitionMap) -> tuple[str, .
 
 
 def find_spanning_limits(
-    app: Celery, configured: Mapping[str, LimitRule], partition_map: PartitionMap
+    app: Celery, configured: LimitSettings, partition_map: PartitionMap
 ) -> Iterator[ImproperlyConfigured]:
     """Yield an error for each task limit whose tasks are routed to more than one partition.
 
@@ -56,7 +56,7 @@ def find_spanning_limits(
 
 
 def describe_foreign_limits(
-    app: Celery, configured: Mapping[str, LimitRule], partition_map: PartitionMap, partition: str
+    app: Celery, configured: LimitSettings, partition_map: PartitionMap, partition: str
 ) -> dict[str, str]:
     """Return, for each task whose limits are in another partition, why this partition cannot run its jobs."""
     return {

@@ -34,6 +34,7 @@ from celery_strategies.consumer.outcomes import (
 )
 from celery_strategies.errors import LimitError
 from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.publishing.tenant import parse_tenant_name
 from celery_strategies.publishing.unique import has_readable_results, has_result
 from celery_strategies.settings import LimitRule
 
@@ -42,8 +43,10 @@ logger = get_logger(__name__)
 #: Seconds by which a job of an unknown task is postponed. The delay grows by a tenth of the time already waited.
 MIN_UNKNOWN_TASK_DELAY, MAX_UNKNOWN_TASK_DELAY = 1, 30
 
-#: Returns the limits that a task declares for a job with these arguments. Raises LimitError.
-LimitFunction: TypeAlias = Callable[[Sequence[object], Mapping[str, object]], list[TaskLimit]]
+#: Returns the limits that a task declares for a job with these arguments and this tenant. Raises LimitError.
+LimitFunction: TypeAlias = Callable[
+    [Sequence[object], Mapping[str, object], str | None], list[TaskLimit]
+]
 
 
 class Call(NamedTuple):
@@ -103,8 +106,9 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
         body = delivery.message.payload
         is_dict = isinstance(body, dict)
         args, kwargs = (body.get("args", ()), body.get("kwargs", {})) if is_dict else body[:2]
+        header = delivery.envelope["headers"].get(delivery.context.settings.fair_key_header)
         try:
-            delivery.limits = call.get_limits(args, kwargs)
+            delivery.limits = call.get_limits(args, kwargs, parse_tenant_name(header))
         except LimitError as error:
             return DeadLettered(str(error), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.limits]

@@ -32,8 +32,8 @@ Delay: TypeAlias = float | str | timedelta | datetime
 class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and Reject.
     """Raise this in a task to suspend the job's limit on all workers, and to run the job again first afterwards.
 
-    The job spends none of its retries. If it has limits with a `key`, those are suspended, for its key only.
-    Otherwise all of its limits are, and without any, the whole task is.
+    The job spends none of its retries. If it has limits with a `key` or `per_tenant`, those are suspended, for
+    its key or tenant only. Otherwise all of its limits are, and without any, the whole task is.
 
     The exception fails the job like any other if the job has been backing off for longer than its task's
     `max_backoff` (3,600 seconds by default), if the delay exceeds a day, or outside a `-P strategies` worker.

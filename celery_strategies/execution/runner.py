@@ -283,13 +283,15 @@ class TaskRunner(Consumer):
 
     def _build_limit_function(self, task: Task) -> LimitFunction | None:
         """Return the function that gives the limits of a task's jobs, or None if the task has no limits."""
-        configured = self.context.settings.limits.tasks
+        configured = self.context.settings.limits
         if not has_limits(task, configured):
             return None
         limit_error = self.context.config.placement.limit_errors.get(task.name)
 
-        def get_limits(args: Sequence[object], kwargs: Mapping[str, object]) -> list[TaskLimit]:
-            limits = get_job_limits(task, configured, args, kwargs)
+        def get_limits(
+            args: Sequence[object], kwargs: Mapping[str, object], tenant: str | None
+        ) -> list[TaskLimit]:
+            limits = get_job_limits(task, configured, args, kwargs, tenant)
             if limit_error and not all(limit.per_worker for limit in limits):
                 raise LimitError(limit_error)
             return limits

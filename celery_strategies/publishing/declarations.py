@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
+import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
+from types import FunctionType
 from typing import Any, TypeVar
 
 from celery import Task
@@ -12,6 +17,9 @@ from celery.local import Proxy, maybe_evaluate
 from celery_strategies.errors import ImproperlyConfigured, truncate_line
 
 Target = TypeVar("Target")
+
+#: The modules of the class ``Task`` of Django's task framework, and of its backport.
+DJANGO_TASK_MODULES = ("django.tasks.base", "django_tasks.base")
 
 #: Declarations on lazy task proxies. Evaluating a proxy at import time would finalize its app.
 _pending: list[tuple[Proxy, Callable[[Any], None]]] = []
@@ -25,6 +33,8 @@ def build_decorator(name: str, attach: Callable[[Any], None]) -> Callable[[Targe
         """Attach the declaration, and return the target."""
         if isinstance(target, Proxy):
             _pending.append((target, attach))
+        elif _is_django_task(target):
+            attach(getattr(target, "func"))  # noqa: B009  # The type is unknown.
         elif callable(target):
             attach(_get_holder(target))
         else:
@@ -43,10 +53,73 @@ def get_declaration(task: Task, attribute: str) -> Any:
                 proxy, attach = _pending[0]
                 attach(_get_holder(maybe_evaluate(proxy)))
                 del _pending[0]  # Only now, so that no other thread misses the declaration.
-    return getattr(task.run, attribute, None) or getattr(task, attribute, None)
+    function = django_task.func if (django_task := _find_django_task(task)) else task.run
+    return getattr(function, attribute, None) or getattr(task, attribute, None)
 
 
-def _get_holder(target: Callable[..., object]) -> object:
+def get_signature(task: Task) -> inspect.Signature:
+    """Return the signature that the arguments of a task's jobs must fit."""
+    if (django_task := _find_django_task(task)) is None:
+        return inspect.signature(task.run)
+    function = django_task.func
+    return inspect.signature(partial(function, None) if django_task.takes_context else function)
+
+
+def validate_wrappers(tasks: Collection[Task], attributes: Collection[str]) -> None:
+    """Raise ImproperlyConfigured if a decorator without ``functools.wraps`` hides a declaration from its task.
+
+    The declaration is not simply used, because such a decorator may change the arguments that a ``key`` expects.
+    """
+    # One task may call the function of another.
+    own = {id(inspect.unwrap(_get_holder(task))) for task in tasks}
+    for task in tasks:
+        for function in _iter_wrapped(_get_holder(task), set()):
+            is_hidden = any(_is_hidden(function, task, name) for name in attributes)
+            if is_hidden and id(inspect.unwrap(function)) not in own:
+                raise ImproperlyConfigured(
+                    f"a wrapper hides the @limit, @unique or @debounce of {function.__qualname__} from task "
+                    f"{task.name}. Move that decorator above the wrapper, or use functools.wraps in the wrapper"
+                )
+
+
+def _is_hidden(function: Callable[..., object], task: Task, attribute: str) -> bool:
+    """Return whether a task lacks what is attached to a function. Decorators above a wrapper may have appended more."""
+    declared = vars(function).get(attribute, ())
+    return (get_declaration(task, attribute) or ())[: len(declared)] != declared
+
+
+def _iter_wrapped(wrapper: object, seen: set[int]) -> Iterator[Callable[..., object]]:
+    """Yield the functions in a function's closure, and those in their closures."""
+    if wrapped := getattr(wrapper, "__wrapped__", None):  # As with autoretry_for.
+        yield from _iter_wrapped(wrapped, seen)
+    for cell in getattr(wrapper, "__closure__", None) or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            # Not isinstance(), which would evaluate a lazy object.
+            if type(function := cell.cell_contents) is FunctionType and id(function) not in seen:
+                seen.add(id(function))
+                yield function
+                yield from _iter_wrapped(function, seen)
+
+
+def _is_django_task(value: object) -> bool:
+    """Return whether a value is a task of ``django.tasks``."""
+    return any(
+        each.__name__ == "Task" and each.__module__ in DJANGO_TASK_MODULES
+        for each in type(value).__mro__
+    )
+
+
+def _find_django_task(task: Task) -> Any:
+    """Return the task of ``django.tasks`` that a Celery task runs, or None.
+
+    A backend such as django-tasks-celery registers a function of its own, under the import path of Django's task.
+    """
+    module, _, name = (task.name or "").rpartition(".")
+    value = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    return value if _is_django_task(value) else None
+
+
+def _get_holder(target: Callable[..., object]) -> Any:
     """Return a task's function, because a shared task has a separate Task instance in each app. Else the target."""
     function = target.run if isinstance(target, Task) else target
     return getattr(function, "__func__", function)

@@ -6,6 +6,7 @@ Task limits come from the ``@limit`` decorator, ``strategies_limits["tasks"]`` a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from functools import partial
@@ -23,7 +24,13 @@ from celery_strategies.errors import (
     truncate_line,
 )
 from celery_strategies.publishing.declarations import Target, build_decorator, get_declaration
-from celery_strategies.settings import LimitRule, parse_limit_rule, validate_name
+from celery_strategies.settings import (
+    LimitRule,
+    LimitSettings,
+    Settings,
+    parse_limit_rule,
+    validate_name,
+)
 
 #: The attribute of a task function or class that holds its limit declarations.
 LIMITS_ATTRIBUTE = "strategies_limits"
@@ -46,6 +53,7 @@ class LimitDeclaration(NamedTuple):
     key: KeyFunction | None = None
     duration_ms: float = 0
     cost: Cost | None = None
+    per_tenant: bool = False
 
 
 def limit(
@@ -54,6 +62,7 @@ def limit(
     rate: str | None = None,
     burst: int | None = None,
     key: KeyFunction | None = None,
+    per_tenant: bool = False,
     name: str | None = None,
     duration: float | None = None,
     cost: Cost | None = None,
@@ -70,6 +79,8 @@ def limit(
             Requires ``rate``.
         key: A callable that receives the job's arguments and returns a string, integer or UUID.
             Each key is limited separately. Returning None exempts the job.
+        per_tenant: Whether each tenant is limited separately, and with ``key``, each key of each
+            tenant. Jobs without a tenant share one limit. Requires ``strategies_fair_share``.
         name: The name of the limit; defaults to the task name. Tasks that use the same name share
             the limit and should declare the same values.
         duration: The number of seconds, at least 10, after which a running job stops counting
@@ -92,7 +103,13 @@ def limit(
         ```
     """
     return _build_decorator(
-        "limit", {"to": to, "rate": rate, "burst": burst}, key, name, duration, cost
+        "limit",
+        {"to": to, "rate": rate, "burst": burst},
+        key,
+        name,
+        duration,
+        cost,
+        per_tenant=per_tenant,
     )
 
 
@@ -125,17 +142,19 @@ def limits_concurrency(
 
 def get_job_limits(
     task: Task,
-    configured: Mapping[str, LimitRule],
+    configured: LimitSettings,
     args: Sequence[object],
     kwargs: Mapping[str, object],
+    tenant: str | None = None,
 ) -> list[TaskLimit]:
     """Return the task limits that a job must acquire before it starts.
 
     Args:
         task: The job's task.
-        configured: The rules in ``strategies_limits["tasks"]``, which override the decorators.
+        configured: ``strategies_limits``, whose rules for tasks override the decorators.
         args: The job's positional arguments, for ``key`` callables.
         kwargs: The job's keyword arguments, for ``key`` callables.
+        tenant: The job's tenant, if it has one.
 
     Returns:
         The declared limits, followed by Celery's ``rate_limit`` if the task has one.
@@ -159,8 +178,8 @@ def get_job_limits(
             raise LimitError(message) from error
         limits.append(
             TaskLimit(
-                _build_name(name, key),
-                configured.get(name, declaration.rule),
+                _build_name(name, (tenant or "") if declaration.per_tenant else None, key),
+                configured.tasks.get(name, declaration.rule),
                 duration_ms=declaration.duration_ms,
                 cost=cost,
             )
@@ -169,17 +188,37 @@ def get_job_limits(
     return [*limits, rate_limit] if rate_limit.rule.interval_ms else limits
 
 
-def has_limits(task: Task, configured: Mapping[str, LimitRule]) -> bool:
+def has_limits(task: Task, configured: LimitSettings) -> bool:
     """Return whether a task has a limit decorator, a configured limit or a ``rate_limit``."""
     return bool(_get_declarations(task, configured) or get_rate_limit(task).rule.interval_ms)
 
 
-def get_limit_names(task: Task, configured: Mapping[str, LimitRule]) -> list[str]:
-    """Return the names of a task's limits. Keyed limits end in the placeholder ``[KEY]``."""
+def get_limit_names(task: Task, configured: LimitSettings) -> list[str]:
+    """Return the names of a task's limits. They have the placeholders ``[TENANT]`` and ``[KEY]``."""
     return [
-        _build_name(declaration.name or task.name, "KEY" if declaration.key else None)
-        for declaration in _get_declarations(task, configured)
+        _build_name(
+            each.name or task.name,
+            "TENANT" if each.per_tenant else None,
+            "KEY" if each.key else None,
+        )
+        for each in _get_declarations(task, configured)
     ]
+
+
+def matches_limit_name(name: str, template: str) -> bool:
+    """Return whether a limit's name fits one that ``get_limit_names`` has returned."""
+    pattern = re.escape(template).replace(r"\[TENANT\]", r"\[.*\]").replace(r"\[KEY\]", r"\[.+\]")
+    return re.fullmatch(pattern, name) is not None
+
+
+def validate_limits(task: Task, settings: Settings) -> None:
+    """Raise ImproperlyConfigured for a limit for each tenant where jobs have no tenants, and would all share it."""
+    if not settings.fair_share and any(
+        each.per_tenant for each in _get_declarations(task, settings.limits)
+    ):
+        raise invalid_setting(
+            f"limit of task {task.name}: per_tenant", True, "requires strategies_fair_share"
+        )
 
 
 def get_rate_limit(task: Task) -> TaskLimit:
@@ -190,8 +229,11 @@ def get_rate_limit(task: Task) -> TaskLimit:
     return TaskLimit(f"rate of {task.name}", rule, per_worker=True)
 
 
-def _build_name(name: str, key: str | None) -> str:
-    """Return the full name of a limit: ``name``, or ``name[key]`` for a keyed limit."""
+def _build_name(name: str, tenant: str | None, key: str | None) -> str:
+    """Return the full name of a limit, such as ``name``, ``name[key]`` or ``name[tenant][key]``."""
+    if tenant is not None:
+        # Without the escapes, a tenant named "a][b" could use up a limit of the tenant "a".
+        name += "[" + tenant.replace("\\", "\\\\").replace("]", "\\]") + "]"
     return name if key is None else f"{name}[{key}]"
 
 
@@ -202,8 +244,12 @@ def _build_decorator(
     name: str | None,
     duration: float | None,
     cost: Cost | None = None,
+    *,
+    per_tenant: object = False,
 ) -> Callable[[Target], Target]:
     """Validate the arguments of a limit and return a decorator that attaches it to a task."""
+    if not isinstance(per_tenant, bool):
+        raise invalid_setting(f"{decorator_name}: per_tenant", per_tenant, "must be True or False")
     if key is not None and not callable(key):
         requirement = "must be a callable that accepts the task's arguments"
         raise invalid_setting(f"{decorator_name}: key", key, requirement)
@@ -221,7 +267,7 @@ def _build_decorator(
         raise invalid_setting(
             f"{decorator_name}: cost", cost, f"must be a callable, or {COST_RULE}"
         )
-    declaration = LimitDeclaration(rule, name, key, 1000 * (duration or 0), cost)
+    declaration = LimitDeclaration(rule, name, key, 1000 * (duration or 0), cost, per_tenant)
     return build_decorator(decorator_name, partial(_attach_declaration, declaration))
 
 
@@ -244,14 +290,17 @@ def _get_cost(
     return float(cost)
 
 
-def _get_declarations(
-    task: Task, configured: Mapping[str, LimitRule]
-) -> Sequence[LimitDeclaration]:
+def _get_declarations(task: Task, configured: LimitSettings) -> Sequence[LimitDeclaration]:
     """Return a task's declared limits, including one that exists only in the settings."""
     declarations: Sequence[LimitDeclaration] = get_declaration(task, LIMITS_ATTRIBUTE) or ()
-    if task.name in configured and all(declaration.name for declaration in declarations):
-        return (*declarations, LimitDeclaration(configured[task.name]))
-    return declarations
+    if task.name in configured.tasks and all(declaration.name for declaration in declarations):
+        declarations = (*declarations, LimitDeclaration(configured.tasks[task.name]))
+    if not configured.per_tenant:
+        return declarations
+    return [
+        each._replace(per_tenant=configured.per_tenant.get(each.name or task.name, each.per_tenant))
+        for each in declarations
+    ]
 
 
 def _attach_declaration(declaration: LimitDeclaration, function: Callable[..., object]) -> None:

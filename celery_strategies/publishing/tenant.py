@@ -8,7 +8,6 @@ job. A retry keeps its headers.
 from __future__ import annotations
 
 import enum
-import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -28,6 +27,7 @@ from celery_strategies.broker.constants import (
 )
 from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.blocks import get_block_value
+from celery_strategies.publishing.declarations import get_signature
 from celery_strategies.publishing.validation import suppress_unless_strict
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
 from celery_strategies.upstream import task_stack
@@ -129,7 +129,7 @@ class Publication:
         if name in self.kwargs or task is None:
             return self.kwargs.get(name)
         try:
-            bound = inspect.signature(task.run).bind_partial(*self.args, **self.kwargs)
+            bound = get_signature(task).bind_partial(*self.args, **self.kwargs)
         except TypeError:  # The task reports mismatched arguments when it runs.
             return None
         return bound.arguments.get(name)

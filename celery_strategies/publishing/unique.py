@@ -37,7 +37,12 @@ from celery_strategies.errors import (
     invalid_setting,
     truncate_line,
 )
-from celery_strategies.publishing.declarations import Target, build_decorator, get_declaration
+from celery_strategies.publishing.declarations import (
+    Target,
+    build_decorator,
+    get_declaration,
+    get_signature,
+)
 from celery_strategies.settings import read_settings
 from celery_strategies.upstream import stores_results
 from celery_strategies.utils import is_number
@@ -382,7 +387,7 @@ def _name_arguments(
 def _get_signature(task: Task) -> inspect.Signature:
     """Return the signature of a task's function, which takes longer to compute than a publish."""
     if "strategies_signature" not in vars(task):
-        vars(task)["strategies_signature"] = inspect.signature(task.run)
+        vars(task)["strategies_signature"] = get_signature(task)
     return vars(task)["strategies_signature"]
 
 

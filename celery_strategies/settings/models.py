@@ -89,12 +89,14 @@ class LimitSettings:
         tenants: Rules by tenant name, excluding the ``"*"`` entry.
         queues: Rules by queue name.
         tenant_default: The ``"*"`` entry, which applies to each tenant not in ``tenants``.
+        per_tenant: The ``per_tenant`` option of the entries of ``tasks`` that have one.
     """
 
     tasks: Mapping[str, LimitRule] = field(default_factory=dict)
     tenants: Mapping[str, LimitRule] = field(default_factory=dict)
     queues: Mapping[str, LimitRule] = field(default_factory=dict)
     tenant_default: LimitRule | None = None
+    per_tenant: Mapping[str, bool] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -259,7 +259,14 @@ def _parse_limits(setting: str, value: object) -> LimitSettings:
     tenants = _parse_limit_section(f"{setting}['tenants']", value.get("tenants", {}), "tenant")
     queues = _parse_limit_section(f"{setting}['queues']", value.get("queues", {}), "queue")
     tenant_default = tenants.pop(ALL_TENANTS, None)
-    return LimitSettings(tasks, tenants, queues, tenant_default)
+    per_tenant = {
+        validate_name(name): _validate_boolean(
+            f"{setting}['tasks'][{name!r}]: per_tenant", options["per_tenant"]
+        )
+        for name, options in value.get("tasks", {}).items()
+        if "per_tenant" in options
+    }
+    return LimitSettings(tasks, tenants, queues, tenant_default, per_tenant)
 
 
 def _parse_limit_section(setting: str, section: object, kind: str) -> dict[str, LimitRule]:
@@ -267,12 +274,13 @@ def _parse_limit_section(setting: str, section: object, kind: str) -> dict[str, 
     if not isinstance(section, Mapping):
         raise invalid_setting(setting, section, "must be a dict of names and limits")
     rules = {}
+    allowed = ("to", "rate", "burst", "per_tenant") if kind == "task" else ("to", "rate", "burst")
     for name, options in section.items():
         entry = f"{setting}[{name!r}]"
         if not isinstance(options, Mapping):
             requirement = "must be a dict such as {'to': 5, 'rate': '100/m'}"
             raise invalid_setting(entry, options, requirement)
-        _reject_unknown_keys(entry, options, ("to", "rate", "burst"))
+        _reject_unknown_keys(entry, options, allowed)
         rule = parse_limit_rule(entry, options, is_for_task=kind == "task")
         rules[_validate_entry_name(setting, name, kind)] = rule
     return rules

@@ -32,6 +32,8 @@ from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.upstream import look_up_tracer_late
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.publishing import unique
+from celery_strategies.publishing.declarations import validate_wrappers
+from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.system import validate_platform
 from celery_strategies.topics.bus import get_subscription_ranks
@@ -68,8 +70,7 @@ def configure_worker(worker: WorkController) -> None:
             return
         validate_platform()
         settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
-        for task in worker.app.tasks.values():
-            get_max_backoff(task)
+        validate_tasks(worker.app, settings)
         validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
         _validate_redis(worker.app, settings)
         with worker.app.connection_for_read() as connection:
@@ -115,6 +116,14 @@ def _stop_fetching_at_cold_shutdown(worker: WorkController) -> None:
         wait_for_soft_shutdown()
 
     worker.wait_for_soft_shutdown = begin_cold_shutdown
+
+
+def validate_tasks(app: Celery, settings: Settings) -> None:
+    """Raise ImproperlyConfigured for an option or a decorator of a task that is invalid or would have no effect."""
+    for task in app.tasks.values():
+        get_max_backoff(task)
+        validate_limits(task, settings)
+    validate_wrappers(app.tasks.values(), (LIMITS_ATTRIBUTE, unique.UNIQUE_ATTRIBUTE))
 
 
 def _uses_strategies(worker: WorkController, settings: Settings) -> bool:

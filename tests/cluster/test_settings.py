@@ -18,7 +18,7 @@ from celery_strategies.cluster.placement import (
     validate_stock_worker,
 )
 from celery_strategies.cluster.routes import find_spanning_limits, get_task_queue
-from celery_strategies.settings import Settings, load_settings
+from celery_strategies.settings import LimitSettings, Settings, load_settings
 
 MAPPING = {"reports": "a", "exports": "a", "jobs": ["b", "a"]}
 
@@ -115,7 +115,7 @@ def test_the_tasks_of_a_limit_must_be_routed_to_one_partition(app, routes, is_re
         @limit(1, name="crm")
         def task(): ...
 
-    errors = list(find_spanning_limits(app, {}, PartitionMap({"partitions": MAPPING})))
+    errors = list(find_spanning_limits(app, LimitSettings(), PartitionMap({"partitions": MAPPING})))
     assert ["limit crm would apply separately" in str(each) for each in errors] == [
         True
     ] * is_refused

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
-from contextvars import ContextVar
 from typing import Any
 
 from celery import Celery, shared_task
+from django.db import transaction
 from django.http import HttpResponse
 from django.urls import path
+
+from celery_strategies import NO_TENANT, tenant, tenant_middleware
 
 ROOT_URLCONF = __name__
 INSTALLED_APPS = ["celery_strategies"]
@@ -21,25 +23,16 @@ DATABASES = {
         "ATOMIC_REQUESTS": True,
     }
 }
-CELERY_STRATEGIES_FAIR_SHARE = f"{__name__}.get_customer"
+CELERY_STRATEGIES_FAIR_SHARE = True
 globals().update(json.loads(os.environ["TEST_SETTINGS"]))
 
 app = Celery("site")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 
-customer: ContextVar[str | None] = ContextVar("customer", default=None)
 
-
-def middleware(get_response: Any) -> Any:
-    def respond(request: Any) -> Any:
-        customer.set(request.headers["X-Customer"])
-        return get_response(request)
-
-    return respond
-
-
-def get_customer(_: object) -> str | None:
-    return customer.get()
+@tenant_middleware
+def middleware(request: Any) -> str | None:
+    return request.headers.get("X-Customer")
 
 
 @shared_task
@@ -52,4 +45,19 @@ def order(_: object) -> HttpResponse:
     return HttpResponse()
 
 
-urlpatterns = [path("", order)]
+def fan_out(_: object) -> HttpResponse:
+    """Publish at the end of the request's transaction, when the blocks have long ended."""
+    report.delay_on_commit(1)
+    with tenant("bolt"):
+        with tenant(NO_TENANT):
+            report.delay_on_commit(2)
+        with transaction.atomic(), tenant("rolled back"):
+            report.delay_on_commit(0)
+            transaction.set_rollback(True)
+        with tenant(None):
+            transaction.on_commit(lambda: report.delay(3), robust=True)
+    report.delay_on_commit(4)
+    return HttpResponse()
+
+
+urlpatterns = [path("", order), path("fan-out", fan_out)]

@@ -24,7 +24,7 @@ def run_django(code: str, **settings: Any) -> subprocess.CompletedProcess[str]:
         "DJANGO_SETTINGS_MODULE": "tests.publishing.django_project",
         "TEST_SETTINGS": json.dumps(settings),
     }
-    command = [sys.executable, "-c", f"import django; django.setup(); {code}"]
+    command = [sys.executable, "-c", f"import django; django.setup()\n{code}"]
     return subprocess.run(
         command, env=environment, cwd=ROOT, capture_output=True, text=True, check=False, timeout=60
     )
@@ -48,12 +48,25 @@ def test_system_check_reports_each_invalid_setting() -> None:
 def test_jobs_get_the_request_tenant_including_delay_on_commit(
     broker: Broker,
 ) -> None:
-    order = "from django.test import Client; Client().get('/', headers={'X-Customer': 'acme'})"
-    result = run_django(order, CELERY_BROKER_URL=broker.url)
+    order = """
+import asyncio
+from django.test import AsyncClient, Client
+
+Client().get("/", headers={"X-Customer": "acme"})
+Client().get("/")
+asyncio.run(AsyncClient().get("/fan-out", headers={"X-Customer": "cord"}))
+"""
+    result = run_django(order, CELERY_BROKER_URL=broker.url, ALLOWED_HOSTS=["*"])
     assert result.returncode == 0, result.stderr
     assert [(message.args, message.tenant) for message in broker.get_messages()] == [
         ([2], ("acme", None)),
         ([1], ("acme", None)),
+        ([2], (None, None)),
+        ([1], (None, None)),
+        ([1], ("cord", None)),
+        ([2], (None, None)),
+        ([3], ("bolt", None)),
+        ([4], ("cord", None)),
     ]
 
 

@@ -10,7 +10,7 @@ from celery import Celery, Task
 from celery_strategies import ImproperlyConfigured, LimitError, limit, limits_concurrency
 from celery_strategies.broker.models import TaskLimit
 from celery_strategies.publishing.limits import get_job_limits, has_limits
-from celery_strategies.settings import LimitRule, load_settings, parse_limit_rule
+from celery_strategies.settings import LimitRule, LimitSettings, load_settings, parse_limit_rule
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_second_limit_requires_a_name(app: Celery) -> None:
     def sync(account: str) -> None: ...
 
     task = app.task(name="sync", shared=False)(sync)
-    assert get_job_limits(task, {}, ("acme",), {}) == [
+    assert get_job_limits(task, LimitSettings(), ("acme",), {}) == [
         TaskLimit("account[acme]", LimitRule(1)),
         TaskLimit("sync", LimitRule(10)),
     ]
@@ -68,7 +68,7 @@ def test_setting_overrides_the_decorator(app: Celery) -> None:
                 }
             }
         }
-    ).limits.tasks
+    ).limits
 
     @app.task(name="sync", shared=False)
     @limit(to=1, rate="1/s")
@@ -84,7 +84,7 @@ def test_setting_overrides_the_decorator(app: Celery) -> None:
     ]
     assert get_job_limits(plain, configured, (), {}) == [TaskLimit("plain", LimitRule(2))]
     assert has_limits(plain, configured)
-    assert not has_limits(plain, {})
+    assert not has_limits(plain, LimitSettings())
 
 
 def test_limit_can_decorate_a_function_a_task_or_a_class(app: Celery) -> None:
@@ -109,8 +109,8 @@ def test_limit_can_decorate_a_function_a_task_or_a_class(app: Celery) -> None:
 
     assert not app.finalized  # The decorator must not evaluate lazy tasks.
     for task in (below, above, base):
-        assert get_job_limits(task, {}, (), {}) == [TaskLimit(task.name, LimitRule(7))]
-    assert get_job_limits(other, {}, (), {}) == []
+        assert get_job_limits(task, LimitSettings(), (), {}) == [TaskLimit(task.name, LimitRule(7))]
+    assert get_job_limits(other, LimitSettings(), (), {}) == []
 
 
 def test_limits_are_shared_by_key_and_by_group(app: Celery) -> None:
@@ -125,13 +125,19 @@ def test_limits_are_shared_by_key_and_by_group(app: Celery) -> None:
     @limits_concurrency(to=1, key=by_account, group="crm")
     def export(account: Any) -> None: ...
 
-    assert get_job_limits(sync, {}, ("acme",), {}) == [TaskLimit("sync[acme]", LimitRule(1))]
-    assert get_job_limits(sync, {}, (), {"account": 42}) == [TaskLimit("sync[42]", LimitRule(1))]
-    assert get_job_limits(export, {}, ("acme",), {}) == [TaskLimit("crm[acme]", LimitRule(1))]
-    assert get_job_limits(sync, {}, (None,), {}) == []
+    assert get_job_limits(sync, LimitSettings(), ("acme",), {}) == [
+        TaskLimit("sync[acme]", LimitRule(1))
+    ]
+    assert get_job_limits(sync, LimitSettings(), (), {"account": 42}) == [
+        TaskLimit("sync[42]", LimitRule(1))
+    ]
+    assert get_job_limits(export, LimitSettings(), ("acme",), {}) == [
+        TaskLimit("crm[acme]", LimitRule(1))
+    ]
+    assert get_job_limits(sync, LimitSettings(), (None,), {}) == []
     for invalid_args in (("",), (1.5,), ()):
         with pytest.raises(LimitError, match="cannot compute the key for task sync: "):
-            get_job_limits(sync, {}, invalid_args, {})
+            get_job_limits(sync, LimitSettings(), invalid_args, {})
 
 
 def test_celery_rate_limit_becomes_a_per_worker_limit(app: Celery) -> None:
@@ -141,9 +147,9 @@ def test_celery_rate_limit_becomes_a_per_worker_limit(app: Celery) -> None:
 
     # As in Celery, the rate applies per worker.
     rate = TaskLimit("rate of send", LimitRule(interval_ms=6000), per_worker=True)
-    assert get_job_limits(send, {}, (), {}) == [TaskLimit("send", LimitRule(2)), rate]
+    assert get_job_limits(send, LimitSettings(), (), {}) == [TaskLimit("send", LimitRule(2)), rate]
     app.conf.worker_disable_rate_limits = True
-    assert get_job_limits(send, {}, (), {}) == [TaskLimit("send", LimitRule(2))]
+    assert get_job_limits(send, LimitSettings(), (), {}) == [TaskLimit("send", LimitRule(2))]
 
 
 @pytest.mark.parametrize(
@@ -159,6 +165,6 @@ def test_an_invalid_cost_of_a_job_is_an_error(app, cost):
     @limit(rate="1/s", cost=lambda value: value)
     def task(value): ...
 
-    assert get_job_limits(task, {}, (2.5,), {})[0].cost == 2.5
+    assert get_job_limits(task, LimitSettings(), (2.5,), {})[0].cost == 2.5
     with pytest.raises(LimitError, match="cannot compute the cost for task costly"):
-        get_job_limits(task, {}, (cost,), {})
+        get_job_limits(task, LimitSettings(), (cost,), {})
