@@ -63,6 +63,7 @@ nav:
           - Migrate from stock workers: how-to/migrate.md
       - Scheduling:
           - Share workers fairly between tenants: how-to/fair-share.md
+          - Set the tenant of a job: how-to/tenants.md
           - Run urgent tasks first: how-to/priority.md
           - Choose a queue strategy: how-to/queue-order.md
           - Write your own strategy: how-to/weighted-queues.md
@@ -86,9 +87,15 @@ nav:
           - Run async def tasks: how-to/async.md
           - Read queue state from your code: how-to/queue-state.md
           - Publish tasks from FastAPI: how-to/fastapi.md
-          - Integrate with Django: how-to/django.md
           - Publish and subscribe to topics: how-to/topics.md
           - Consume a queue without Celery: how-to/programs.md
+      - Django:
+          - Integrate with Django: how-to/django.md
+          - Use django-tenants: how-to/django-tenants.md
+          - Use django-scopes: how-to/django-scopes.md
+          - Use Django's task framework: how-to/django-tasks.md
+          - Add fair share to a packaged app: how-to/packaged-app.md
+          - Put the dashboard behind the staff login: how-to/django-dashboard.md
       - Deployment:
           - Choose a Redis server: how-to/redis.md
           - Use Redis Cluster: how-to/cluster.md

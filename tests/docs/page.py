@@ -20,7 +20,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from textwrap import dedent
@@ -31,6 +31,14 @@ from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import PYTHONPATH, ROOT, STARTUP_TIMEOUT
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+#: These continue with the project of django.md. tests/neighbours/test_django_guides.py runs them.
+DJANGO_GUIDES = (
+    "django-dashboard.md",
+    "django-scopes.md",
+    "django-tasks.md",
+    "django-tenants.md",
+    "packaged-app.md",
+)
 BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n?|^(\^C)\n?", re.MULTILINE)
 #: Commands that run until they are stopped.
@@ -116,9 +124,9 @@ class PageRunner:
         }
         (directory / "example_project").symlink_to(ROOT / "example_project")
 
-    def run_page(self, page: Path, *, install: bool = True) -> None:
-        """Execute every Python and console block of a page. Without *install*, use the tests' own packages."""
-        for block in parse_blocks(page):
+    def run_page(self, page: Path, *, install: bool = True, blocks: Sequence[Block] = ()) -> None:
+        """Execute the *blocks* of a page, by default all. Without *install*, use the tests' own packages."""
+        for block in blocks or parse_blocks(page):
             if block.language == "python":
                 self.write(block, page.name)
             elif block.language == "console":

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.page import PAGES, PageRunner, extract_code
+from tests.docs.page import DJANGO_GUIDES, PAGES, PageRunner, extract_code
 from tests.support.redis_cluster import RedisCluster
 from tests.support.worker import ROOT
 
@@ -27,7 +27,9 @@ def runner(redis, page, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if page.name not in DJANGO_GUIDES], ids=lambda page: page.name
+)
 def test_page_examples_run(runner: PageRunner, page: Path) -> None:
     runner.run_page(page, install=page.name == "tutorial.md")
 
