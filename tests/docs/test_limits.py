@@ -29,6 +29,7 @@ ROWS = {
 STARTED = {
     "3 concurrent jobs of a task": 3,
     "1 concurrent job per account": {"acme": 1, "bolt": 1},
+    "2 concurrent jobs of a task per tenant": {"acme": 2, "bolt": 2},
     "4 concurrent jobs across several tasks": 4,
     "2 concurrent jobs, overriding the decorator": 2,
     "5 concurrent jobs per tenant": {"acme": 5, "bolt": 5},
@@ -37,6 +38,7 @@ STARTED = {
     "10 jobs per second": 1,
     "100 jobs per minute, in bursts of up to 5": 5,
     "10 jobs per second per account": {"acme": 1, "bolt": 1},
+    "10 jobs per second per tenant": {"acme": 1, "bolt": 1},
     "10 jobs per minute for one tenant": {"acme": 2, "bolt": 6},
     "10 jobs per second per worker, as in stock Celery": 1,
 }
@@ -79,6 +81,8 @@ def test_limit_allows_the_documented_number_of_jobs(
     elif "proj.sync" in code:
         decorators += "\n@limit(to=3)"
     setting = f"app.conf.{code}" if is_setting else ""
+    if "per_tenant" in code:
+        setting = "app.conf.strategies_fair_share = True"
     (tmp_path / "proj.py").write_text(
         PROJECT.format(url=redis.url, decorators=decorators, setting=setting)
     )

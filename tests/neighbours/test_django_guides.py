@@ -54,7 +54,8 @@ def project(redis, tmp_path) -> Iterator[Project]:
 @pytest.fixture
 def postgres() -> Iterator[dict[str, str]]:
     """Run PostgreSQL on a Unix socket, and return the variables with which clients find it."""
-    user = "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
+    # It refuses to run as root. The first programs on PATH that this user can read are used.
+    user = "nobody" if os.geteuid() == 0 else None
     with tempfile.TemporaryDirectory() as directory:
         if user:
             shutil.chown(directory, user)
@@ -75,7 +76,7 @@ def postgres() -> Iterator[dict[str, str]]:
 
 
 TENANTS_SETTINGS = """
-SHARED_APPS, TENANT_APPS = ["django_tenants", "customers"], ["shop"]
+SHARED_APPS, TENANT_APPS = ["django_tenants", "django.contrib.contenttypes", "customers"], ["shop"]
 INSTALLED_APPS = [*SHARED_APPS, *TENANT_APPS, "celery_strategies"]
 DATABASES = {"default": {"ENGINE": "django_tenants.postgresql_backend", "NAME": "postgres"}}
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
@@ -198,7 +199,7 @@ for client in (Client(enforce_csrf_checks=True), AsyncClient(enforce_csrf_checks
     client.force_login(User.objects.create(username=f"customer of {name}"))
     assert visit("get", "/queues/static/dashboard.css").status_code == 302
     client.force_login(User.objects.create(username=f"staff of {name}", is_staff=True))
-    assert b'"/queues/static/dashboard.css' in visit("get", "/queues/").content
+    assert b'"static/dashboard.css' in visit("get", "/queues/").content
     assert visit("get", "/queues/static/dashboard.css")["Content-Type"].startswith("text/css")
     form = {"data": "duration=10m", "content_type": "application/x-www-form-urlencoded"}
     assert visit("post", "/queues/control?action=pause&queue=celery", **form).status_code == 403
