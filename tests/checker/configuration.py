@@ -114,7 +114,7 @@ class Configuration:
     revoke: bool = False
     chords: bool = False
     time_limits: bool = False
-    #: Pause queues, tenants and tasks, and delete, move, run and retry jobs.
+    #: Pause queues, tenants and tasks, and look up, delete, move, run and retry jobs.
     pauses: bool = False
     #: Kill a process in the middle of one outage.
     overlap: bool = False

@@ -26,6 +26,8 @@ EventKind: TypeAlias = Literal[
     "publish", "stock", "pause", "fault", "stall", "launch", "stop", "died", "exit",
     # Recorded by the runner when an operation has changed a job. The text is the verb.
     "operation",
+    # A call of QueueState that has not found the job.
+    "missing",
     # A call for which an earlier job stands, with the call's number as its attempt, and a run that raised Backoff.
     "merged", "backoff",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
@@ -78,6 +80,8 @@ class Job(NamedTuple):
     has_errback: bool = True
     #: The bytes of an argument that only takes up memory.
     padding: int = 0
+    #: Whether a job that fails raises an exception in ``throws``.
+    is_expected: bool = False
 
 
 class Event(NamedTuple):

@@ -58,6 +58,10 @@ class PlannedError(Exception):
     """Raised by a job that is meant to fail."""
 
 
+class ExpectedError(Exception):
+    """Likewise, but the tasks list it in ``throws``."""
+
+
 def record(kind: EventKind, **fields: Any) -> None:
     journal.record(kind, worker=options["name"], pid=os.getpid(), **fields)
 
@@ -96,7 +100,7 @@ def perform(task: Task, job: Job) -> Iterator[float | Callable[[], None]]:
     if task.request.retries < job.retries:
         raise task.retry(countdown=RETRY_DELAY)
     if job.behavior == "fail":
-        raise PlannedError
+        raise ExpectedError if job.is_expected else PlannedError
 
 
 async def record_request(task: Task, job_id: str) -> None:
@@ -129,7 +133,7 @@ def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
         name=f"{name}.{acks}",
         bind=True,
         lazy=False,
-        throws=(PlannedError,),
+        throws=(ExpectedError,),
         acks_late=acks != "early",
         reject_on_worker_lost=acks == "late_reject",
         rate_limit=f"{rule.rate}/s" if rule and rule.scope == "worker" else None,

@@ -449,6 +449,20 @@ def test_a_failed_job_whose_ack_was_lost_with_the_lease_has_an_outcome_for_each_
     assert ("G1 two outcomes" in history.check()) != is_cut_off
 
 
+@pytest.mark.parametrize("start", [1, 3])
+def test_only_a_job_that_has_ended_is_reported_as_missing(start):
+    history = Builder().publish("a").run("a", start, start + 0.1).add(2, "missing", "a")
+    assert ("lookup" in history.check()) == (start > 2)
+
+
+def test_a_job_with_an_expected_exception_is_not_kept():
+    history = Builder().publish(
+        "a", result="FAILURE ExpectedError", behavior="fail", is_expected=True
+    )
+    assert not history.run("a", 0.1, 0.2).add(0.2, "errback", "a").check()
+    assert history.add(0.2, "failed", "a", text="ExpectedError").check() == {"G1 kept"}
+
+
 def test_a_job_that_was_never_lost_has_one_outcome():
     history = Builder().publish("a").run("a", 0, 1).add(1, "success", "a")
     assert not history.check()

@@ -10,11 +10,13 @@ import json
 import random
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Any, get_args
 
 from celery import chord, states
 from celery.canvas import Signature
 
+from celery_strategies import QueueState, StrategiesError
 from celery_strategies.admin import Control, connect
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import JOBS, LEDGER, QUEUES, WEIGHTS, Acks
@@ -53,6 +55,7 @@ class Workload:
         self.is_broker_writable = True
         self._ids = (f"job-{number}" for number in itertools.count(1))
         self._to_terminate: list[str] = []
+        self._missing: set[str] = set()
         # The results are read once, at the end, so the producer need not subscribe to each.
         backend_class: Any = type(cluster.app.backend)  # Each thread has its own instance.
         backend_class.on_task_call = lambda *_: None
@@ -83,7 +86,22 @@ class Workload:
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
             self.publish_mixed(1)
+            self.look_up_jobs()
             self.sleep(min(left, PUBLISH_INTERVAL))
+
+    def look_up_jobs(self) -> None:
+        """Ask for the states of the latest jobs, and record those that are not found."""
+        if not self.config.pauses or self.config.stock_worker:
+            return
+        since, task_ids = time.time(), list(self.jobs)[-20:]
+        with (
+            suppress(StrategiesError, TimeoutError),
+            closing(QueueState(self.cluster.app)) as queues,
+        ):
+            for task_id, state in queues.get_job_states(task_ids, timeout=1).items():
+                if state is None and task_id not in self._missing:
+                    self._missing.add(task_id)
+                    self.cluster.journal.record("missing", since, job=task_id)
 
     def run_backlog(self) -> None:
         """Without faults, let one tenant fill a queue before others arrive. This tests shares, rates and priorities."""
@@ -176,7 +194,8 @@ class Workload:
         config, rng = self.config, self.rng
         for _ in range(count):
             job = self.draw_job(
-                behavior="fail" if rng.random() < 0.05 else "succeed",
+                behavior="fail" if rng.random() < 0.07 else "succeed",
+                is_expected=rng.random() < 0.3,
                 retries=rng.choice([0, 0, 0, 0, 1, 2]) if config.retry else 0,
                 countdown=rng.choice([0, 0, 0, 0.3, 1.5]) if config.eta else 0,
             )

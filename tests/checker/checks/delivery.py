@@ -84,7 +84,7 @@ def _is_result_justified(history: History, job: Job) -> bool:
     runs = history.runs_by_job[job.id]
     is_complete = any(run.is_complete and run.attempt == job.retries for run in runs)
     match history.results[job.id].split():
-        case ["SUCCESS"] | ["FAILURE", "PlannedError"] if not job.members or runs:
+        case ["SUCCESS"] | ["FAILURE", "PlannedError" | "ExpectedError"] if not job.members or runs:
             return is_complete
         case ["REVOKED", *_] if job.task == "debounced":
             later = (run.job for run in history.runs if run.job.call > job.call)

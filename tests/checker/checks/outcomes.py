@@ -43,6 +43,21 @@ def _may_fail_too(history: History, job: Job, time: float) -> bool:
     )
 
 
+def check_lookups(history: History) -> Iterator[Violation]:
+    """A job that was reported as missing does not start afterward."""
+    for event in history.select("missing"):
+        job, runs = history.jobs[event.job], history.runs_by_job[event.job]
+        # The body of a chord is published by its last member, and an offered job at an uncertain time.
+        if job.members or job.id in history.offered:
+            continue
+        # A worker that has lost its lease may start a job that another one has finished.
+        has_copies = any(run.losses or history.may_be_duplicate(run) for run in runs)
+        if not has_copies and any(run.start > event.time for run in runs):
+            yield Violation(
+                "lookup", f"{job.id} started after it was reported as missing", (job.id,)
+            )
+
+
 def check_full_redis(history: History) -> Iterator[Violation]:
     """Workers start on a full Redis and drain it, and a job that returns meanwhile has succeeded."""
     for event in history.select("stuck"):
