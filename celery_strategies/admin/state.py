@@ -129,7 +129,8 @@ class QueueState:
         """Return a job's position among the queued jobs of its own tenant. It reveals nothing about other tenants.
 
         The position is an estimate: a job with a higher priority, or one that comes due, may still go first, and one
-        that waits for a limit may be passed.
+        that waits for a limit may be passed. In a queue that is spread over the partitions of a cluster, only the
+        jobs of the same partition count.
 
         Args:
             task_id: The id of the job.

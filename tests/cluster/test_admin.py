@@ -6,13 +6,14 @@ import json
 import re
 import signal
 from collections import Counter
+from contextlib import closing
 from functools import partial
 
 import pytest
 from celery import chord
 from prometheus_client import CollectorRegistry
 
-from celery_strategies import Tenant
+from celery_strategies import QueueState, Tenant
 from celery_strategies.admin import (
     Jobs,
     JobSelector,
@@ -99,6 +100,20 @@ def get_findings(command, exit_code=1):
 def list_jobs(app, **conditions):
     with connect(app) as store:
         return Jobs(app, store).list(JobSelector(**conditions), limit=None).jobs
+
+
+def test_queue_state_covers_all_partitions_of_a_queue(app, map_queues, store, send):
+    map_queues(jobs=["a", "b"], reports="c")
+    ids = [f"job-{number}" for number in range(40)]
+    for task_id in ids:
+        send("x", tenant="acme", task_id=task_id)
+    send("r", "reports", task_id="report")
+    register(store("a"), "worker@a")
+    with closing(QueueState(app)) as queues:
+        assert queues.get_backlog("jobs").total == queues.get_backlog("jobs", "acme").total == 40
+        assert set(queues.get_job_states([*ids, "report"]).values()) == {JobState.WAITING}
+        assert queues.get_job_states(["gone"]) == {"gone": None}
+        assert queues.get_position("report") == 1
 
 
 def test_figures_are_totals_and_each_partition_has_its_own(
