@@ -10,8 +10,8 @@ The same applies to opening a connection for a publish, which would otherwise fa
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
 
 from redis import exceptions
@@ -24,6 +24,9 @@ FIRST_RETRANSMISSION_DELAY = 1
 CONNECT_TIMEOUT = 127
 #: Nobody subscribes to this channel.
 PROBE_CHANNEL = "strategies:probe"
+
+#: For each worker in this process: returns whether it uses another server of its failover list than a host and port.
+_failover_checks: list[Callable[[object], bool]] = []
 
 
 class DefaultTimeout(float):
@@ -50,7 +53,12 @@ class PatientConnection:
         """Return whether to repeat an attempt to connect that has timed out."""
         # Without a timeout of its own, redis-py applies ``socket_timeout``.
         has_own_timeout = self._probe_params.get("socket_connect_timeout")
-        return not (self._is_probe or has_own_timeout) and type(self).is_publishing()
+        gives_up = self._is_probe or has_own_timeout or self._is_left_behind()
+        return not gives_up and type(self).is_publishing()
+
+    def _is_left_behind(self) -> bool:
+        """Return whether the worker has gone on to another server of its failover list."""
+        return any(has_left(_get_address(self)) for has_left in _failover_checks)
 
     def connect(self: Any) -> None:
         """Connect unless connected. Each attempt looks up the server again, so that a failover is noticed."""
@@ -99,6 +107,8 @@ class PatientConnection:
         """Block until a reply arrives. Raise TimeoutError if the server is replaced, or this connection is dead."""
         sent_at, deadline = time.monotonic(), None
         while not self.can_read(self.socket_timeout):
+            if self._is_left_behind():
+                raise exceptions.TimeoutError("Redis is silent, and the worker has left it")
             address, now = self._find_responsive_server(), time.monotonic()
             if address is None:
                 deadline = None
@@ -142,6 +152,16 @@ def wait_for_stalls(is_publishing: Callable[[], bool]) -> None:
     """Make Kombu's connections with a :class:`DefaultTimeout` wait for Redis whenever *is_publishing* returns True."""
     PatientConnection.is_publishing = is_publishing
     upstream.patch_connection_params(_use_patient_connections)
+
+
+@contextmanager
+def follow_failovers(has_left: Callable[[object], bool]) -> Iterator[None]:
+    """Inside the block, do not wait for a silent server for whose host and port *has_left* returns True."""
+    _failover_checks.append(has_left)
+    try:
+        yield
+    finally:
+        _failover_checks.remove(has_left)
 
 
 def _use_patient_connections(params: dict[str, Any]) -> None:

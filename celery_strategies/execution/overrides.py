@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
@@ -22,9 +20,14 @@ from celery_strategies.broker.models import with_sequence_header
 from celery_strategies.broker.stalls import DefaultTimeout, wait_for_stalls
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
-from celery_strategies.execution.current import get_current_delivery, running_deliveries
+from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import decode_again, describe_retry, find_task_names
+from celery_strategies.execution.publishers import (
+    is_publishing,
+    mark_publisher,
+    mark_publishing_methods,
+)
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
 from celery_strategies.utils import override_item
 
@@ -42,8 +45,6 @@ DEFAULT_PUBLISH_RETRY_POLICY = {
 #: Seconds to wait before each further attempt to publish a retry.
 REPUBLISH_DELAYS = (0, 1, 3)
 
-_is_sending_task = ContextVar("is_sending_task", default=False)
-
 
 @contextmanager
 def override_app(app: Celery) -> Iterator[None]:
@@ -56,7 +57,8 @@ def override_app(app: Celery) -> Iterator[None]:
             **(app.conf.broker_transport_options or {}),
         },
     }
-    wait_for_stalls(_is_publishing)
+    mark_publishing_methods()
+    wait_for_stalls(is_publishing)
     allow_continuations_when_full()
     changes: Any = app.conf.changes
     with ExitStack() as stack:
@@ -76,24 +78,15 @@ def override_app(app: Celery) -> Iterator[None]:
         yield
 
 
-def _is_publishing() -> bool:
-    """Return whether the caller may be publishing a job. A job's own code can do so in any way, such as with Kombu."""
-    if _is_sending_task.get() or get_current_delivery() is not None:
-        return True
-    # A thread that a job has started does not know the job. Celery's own loop, and its greenlets, use the main thread.
-    return (
-        bool(running_deliveries) and threading.get_native_id() != threading.main_thread().native_id
-    )
-
-
 def _continues_job(name: str, options: dict[str, Any]) -> bool:
-    """Return whether a task that the caller publishes is a retry, or a callback or next step of the current job.
+    """Return whether a task that the caller publishes retries, replaces or follows the current job.
 
     A job's other calls get no margin on a full Redis: one that publishes in a loop would leave none for the rest.
     Outside a job, a worker publishes the errbacks of those that it has lost or given up on.
     """
     delivery = get_current_delivery()
-    if options.get("retries") or not isinstance(delivery, TaskDelivery):
+    takes_over = options.get("retries") or options.get("replaced_task_nesting")
+    if takes_over or not isinstance(delivery, TaskDelivery):
         return True
     body = decode_again(delivery.message)
     embedded = body if isinstance(body, dict) else body[2:]
@@ -126,18 +119,16 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
     AttributeError if it has reconnected while declaring the queue, because it then publishes on the old channel. Celery
     would reject a job whose retry fails in these ways, so the retry is published again with a new producer.
     """
-    celery_send_task: Callable[..., object] = app.send_task
+    celery_send_task = mark_publisher(app.send_task, should_wait=True)
     has_own_policy = app.conf.task_publish_retry_policy != DEFAULTS["task_publish_retry_policy"]
 
     def send_task(name: str, *args: object, **options: Any) -> object:
-        """Publish a task, and wait for Redis if it stalls."""
-        token = _is_sending_task.set(True)
-        margin_token = continues_job.set(partial(_continues_job, name, options))
+        """Publish a task, within the margin of a full Redis if it continues a job."""
+        token = continues_job.set(partial(_continues_job, name, options))
         try:
             return celery_send_task(name, *args, **options)
         finally:
-            continues_job.reset(margin_token)
-            _is_sending_task.reset(token)
+            continues_job.reset(token)
 
     def send_task_persistently(name: str, *args: object, **options: Any) -> object:
         """Publish a task with the longer retry policy. Repeat the attempt if a retry cannot be published."""

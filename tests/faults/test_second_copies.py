@@ -12,6 +12,9 @@ from unittest.mock import patch
 
 import pytest
 from celery import Celery
+from celery.utils.collections import LimitedSet
+from celery.worker.consumer import Mingle
+from kombu.transport.redis import Channel
 from redis import Connection, RedisError
 from redis import ConnectionError as RedisConnectionError
 
@@ -20,7 +23,7 @@ from celery_strategies.broker import stalls
 from celery_strategies.broker.connect import Broker, split_failover_list
 from celery_strategies.broker.sentinel import FailoverWatcher, SentinelView
 from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection, make_patient
-from celery_strategies.execution import overrides
+from celery_strategies.execution import overrides, publishers
 from celery_strategies.execution.current import call_as_current, running_deliveries
 from tests.faults.proxy import Proxy
 from tests.support.waiting import wait_until
@@ -101,6 +104,98 @@ def test_the_first_publish_of_a_connection_waits_for_a_stalled_server(start_redi
     assert server.client.llen("celery") == 1
 
 
+def test_a_publish_leaves_a_silent_server_once_the_worker_has(start_redis, probes):
+    first, second = start_redis(), start_redis()
+    app = Celery(broker=f"{first.url};{second.url}", set_as_current=False)
+    app.conf.broker_connection_timeout = 600
+    selection = SimpleNamespace(server_index=0)
+    broker = Broker(split_failover_list(app.connection_for_read()), selection)
+    with (
+        overrides.override_app(app),
+        stalls.follow_failovers(broker.has_left),
+        ThreadPoolExecutor(1) as threads,
+        app.connection_for_write() as connection,
+    ):
+        app.send_task("work", connection=connection)
+        probes.clear()
+        first.process.send_signal(signal.SIGSTOP)
+        try:
+            sent = threads.submit(app.send_task, "work", connection=connection)
+            wait_until(lambda: len(probes) >= 3, "the timeout has passed three times")
+            assert not sent.done()
+            selection.server_index = 1
+            wait_until(sent.done, "the publish has ended")
+        finally:
+            first.process.send_signal(signal.SIGCONT)
+        sent.result()
+    assert second.client.llen("celery") == 1
+
+
+def publish_with_kombu(app, connection):
+    connection.Producer().publish({}, routing_key="raw", retry=True)
+
+
+def publish_to_simple_queue(app, connection):
+    connection.SimpleQueue("raw").put({})
+
+
+def broadcast(app, connection):
+    app.control.broadcast("enable_events", connection=connection)
+
+
+@pytest.mark.parametrize("publish", [publish_with_kombu, publish_to_simple_queue, broadcast])
+def test_a_publish_outside_a_job_waits_for_a_stalled_server(start_redis, probes, publish):
+    server = start_redis()
+    app = Celery(broker=server.url, set_as_current=False)
+    with (
+        patch.dict(running_deliveries, clear=True),
+        overrides.override_app(app),
+        ThreadPoolExecutor(1) as threads,
+        app.connection_for_write() as connection,
+    ):
+        server.process.send_signal(signal.SIGSTOP)
+        try:
+            sent = threads.submit(publish, app, connection)
+            wait_until(
+                lambda: sent.done() or len(probes) >= 3, "the timeout has passed three times"
+            )
+        finally:
+            server.process.send_signal(signal.SIGCONT)
+        sent.result()
+    assert probes[:3] == [None] * 3
+    assert server.client.llen("raw") == (publish is not broadcast)
+
+
+def test_the_messages_of_celerys_own_loop_do_not_wait(start_redis, probes, monkeypatch):
+    app = Celery(broker=start_redis().url, set_as_current=False)
+    waits = []
+    for name in ("_put", "_put_fanout"):
+        monkeypatch.setattr(
+            Channel, name, lambda *_, **__: waits.append(PatientConnection.is_publishing())
+        )
+    monkeypatch.setitem(overrides.DEFAULT_TRANSPORT_OPTIONS, "socket_timeout", DefaultTimeout(60))
+    with (
+        patch.dict(running_deliveries, clear=True),
+        overrides.override_app(app),
+        app.connection_for_write() as connection,
+    ):
+        events = app.events.Dispatcher(connection, buffer_group={"task"})
+        events.send("worker-heartbeat")
+        events.send("task-received")
+        events.flush()
+        mailbox = app.control.mailbox(connection)
+        mailbox.reply_queue(connection.default_channel).declare()
+        node = mailbox.Node("worker", channel=connection.default_channel)
+        node.reply({}, mailbox.reply_exchange.name, mailbox.oid, "ticket")
+        controller = SimpleNamespace(state=SimpleNamespace(revoked=LimitedSet()))
+        consumer = SimpleNamespace(
+            app=app, connection=connection, controller=controller, hostname="worker"
+        )
+        Mingle(consumer).send_hello(consumer)
+        broadcast(app, connection)
+    assert waits == [False, False, False, False, True]
+
+
 @pytest.mark.parametrize(
     ("is_publishing", "options", "seconds", "attempts"),
     [
@@ -132,8 +227,8 @@ def test_a_thread_that_a_job_may_have_started_waits_but_the_main_thread_does_not
     # Pytest may run this test in another thread than the main one.
     main = threading.current_thread()
     view = SimpleNamespace(get_native_id=threading.get_native_id, main_thread=lambda: main)
-    monkeypatch.setattr(overrides, "threading", view)
-    is_publishing = overrides._is_publishing
+    monkeypatch.setattr(publishers, "threading", view)
+    is_publishing = publishers.is_publishing
     started, finished = threading.Event(), threading.Event()
     with patch.dict(running_deliveries, clear=True), ThreadPoolExecutor(2) as threads:
         assert not threads.submit(is_publishing).result()

@@ -43,6 +43,10 @@ def calls(app: Celery) -> list[object]:
     def retry_unique(self):
         retry_once(self)
 
+    @app.task(name="replace", bind=True, shared=False)
+    def replace(self, signature):
+        return self.replace(app.signature(signature))
+
     @app.task(name="fan out", shared=False)
     def fan_out(signature):
         for task in (note.si("refused"), retry_unique.si()):  # Even if an argument names the task.
@@ -69,10 +73,25 @@ def fill(server) -> None:
         (lambda task: chord([task("note", [1]), task("note", [2])], task("note")), [1, 2, [1, 2]]),
         (lambda task: task("retry"), [0, 1]),
         (lambda task: task("unique retry"), [0, 1]),
+        (lambda task: task("replace", [task("note", [1])]), [1]),
+        (lambda task: task("replace", [chain(task("note", [1]), task("note"))]), [1, 1]),
+        (lambda task: task("replace", [group(task("note", [1]), task("note", [2]))]), [1, 2]),
         (lambda task: task("missing").on_error(task("note", [1], immutable=True)), [1]),
         (lambda task: task("fan out", [task("note")]), ["done"]),
     ],
-    ids=["chain", "callbacks", "group", "chord", "retry", "unique", "dead letter", "own calls"],
+    ids=[
+        "chain",
+        "callbacks",
+        "group",
+        "chord",
+        "retry",
+        "unique",
+        "replaced",
+        "replaced by a chain",
+        "replaced by a group",
+        "dead letter",
+        "own calls",
+    ],
 )
 def test_a_job_is_continued(app, server, calls, make_worker, build, expected, prefix):
     app.conf.broker_transport_options = {"global_keyprefix": prefix}
