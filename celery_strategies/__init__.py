@@ -2,6 +2,8 @@
 
 Importing the package registers it with Celery. Import it in a module that both producers and
 workers load, such as the one that creates or configures the app.
+
+PYTEST_DONT_REWRITE: pytest would otherwise warn if a package with a plugin is imported before it starts.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ WORKDIR /app
 # For your own project, clone celery-strategies into it and replace the next four lines with:
 #   COPY . .
 #   RUN pip install --no-cache-dir -r requirements.txt "./celery-strategies[metrics,web]"
-COPY pyproject.toml setup.cfg README.md LICENSE /celery-strategies/
+COPY pyproject.toml setup.cfg README.md LICENSE pytest_celery_strategies.py /celery-strategies/
 COPY celery_strategies /celery-strategies/celery_strategies
 RUN pip install --no-cache-dir "/celery-strategies[metrics,web]"
 COPY deploy/proj.py .

@@ -350,5 +350,14 @@ class EventLoopThread:
                 logger.exception("A @lifespan function failed while the process was stopping")
             loop.call_soon_threadsafe(loop.stop)
 
+    def close(self) -> None:
+        """Stop the event loop, and free its resources. Only a process that goes on running needs that."""
+        loop = self._loop
+        self.stop()
+        if loop is not None:
+            self._thread.join(LIFESPAN_EXIT_TIMEOUT)
+            if not loop.is_running():
+                loop.close()
+
 
 event_loop = EventLoopThread()

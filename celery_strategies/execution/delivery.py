@@ -115,6 +115,10 @@ class TaskDelivery(Delivery):
             self.settle(refusal)
             return
         flush_events()
+        self.complete(trace)
+
+    def complete(self, trace: Trace) -> None:
+        """Run a job that has started, and find its outcome."""
         try:
             try:
                 result = self.execute(partial(call_as_current, self, trace))

@@ -63,7 +63,7 @@ def override_app(app: Celery) -> Iterator[None]:
     changes: Any = app.conf.changes
     with ExitStack() as stack:
         for name, value in settings.items():
-            stack.enter_context(override_item(changes, _get_first_key(app, name), value))
+            stack.enter_context(override_item(changes, get_first_key(app, name), value))
         stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
         # Each thread has a backend of its own.
         create_backend = upstream.get_backend_factory(app)
@@ -93,7 +93,7 @@ def _continues_job(name: str, options: dict[str, Any]) -> bool:
     return name == "celery.chord_unlock" or name in find_task_names(embedded)
 
 
-def _get_first_key(app: Celery, setting: str) -> str:
+def get_first_key(app: Celery, setting: str) -> str:
     """Return the spelling of a setting that Celery looks up first. With a namespace, that is the prefixed one."""
     namespace: str | None = vars(app)["namespace"]
     if not namespace:

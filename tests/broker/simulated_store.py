@@ -13,7 +13,7 @@ from celery_strategies.broker.connection import Argument, ConnectionLost, RedisC
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.operations.store import OperatorStore
 from celery_strategies.broker.scripts import Script, load_script
-from tests.support.clock import extend_short_expiries
+from celery_strategies.testing.clock import extend_short_expiries
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = """

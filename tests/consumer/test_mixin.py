@@ -15,8 +15,8 @@ from celery_strategies import ImproperlyConfigured
 from celery_strategies.admin import collect_snapshot, connect
 from celery_strategies.broker.models import RequeueReason
 from celery_strategies.broker.store import Store
+from celery_strategies.testing.in_process import ContextWithoutSidecar
 from tests.consumer.program import Program
-from tests.support.in_process import ContextWithoutSidecar
 from tests.support.waiting import wait_for_exit, wait_until
 from tests.support.worker import ROOT, save_coverage
 

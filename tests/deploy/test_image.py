@@ -37,7 +37,13 @@ def test_the_image_runs_a_job(start, tmp_path, tmp_path_factory, project):
         context = tmp_path_factory.mktemp("project")
         copy(DEPLOY / "proj.py", context)
         (context / "requirements.txt").write_text("celery\n")
-        for name in ("pyproject.toml", "setup.cfg", "README.md", "LICENSE"):
+        for name in (
+            "pyproject.toml",
+            "setup.cfg",
+            "README.md",
+            "LICENSE",
+            "pytest_celery_strategies.py",
+        ):
             copy(ROOT / name, context / "celery-strategies")
         copy(ROOT / "celery_strategies", context / "celery-strategies/celery_strategies")
 

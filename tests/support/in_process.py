@@ -1,8 +1,4 @@
-"""A worker in the test's own process, which does nothing until the test tells it to.
-
-It consists of the package's own slots, task runner, app overrides, control handlers and sidecar duties, and uses a real
-Redis and Celery's tracer. It has no child process and none of Celery's bootsteps. Only an ``async def`` task starts a
-thread, which runs the event loop.
+"""The package's in-process worker, with jobs that can be suspended and with faults.
 
 Each job runs in a greenlet. A task that calls :func:`tests.support.waiting.sleep` therefore keeps its slot busy until
 the test calls :meth:`InProcessWorker.finish`.
@@ -11,124 +7,22 @@ the test calls :meth:`InProcessWorker.finish`.
 from __future__ import annotations
 
 import math
-import os
-import uuid
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import replace
-from typing import Any
-from unittest.mock import Mock, patch
+from collections.abc import Sequence
 
-from celery import Celery, current_app
-from celery.utils.collections import AttributeDict
-from celery.worker import state
-from celery.worker.consumer import Consumer
+from celery import Celery
 from greenlet import getcurrent, greenlet
-from kombu.serialization import prepare_accept_content
 
-from celery_strategies.broker.pool import StorePool
-from celery_strategies.cluster.placement import place_worker
-from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution.delivery import TimeLimits
-from celery_strategies.execution.overrides import override_app
-from celery_strategies.execution.runner import TaskConsumer, TaskRunner
-from celery_strategies.ipc.table import Phase
-from celery_strategies.settings import load_settings
-from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
-from celery_strategies.sidecar.main import Sidecar
-from celery_strategies.topics.bus import get_subscription_ranks
-from celery_strategies.worker.control import ControlHandlers, get_task_limits
-from celery_strategies.worker.queue_declarer import QueueDeclarer
-from tests.support.clock import Clock
+from celery_strategies.testing import in_process
+from celery_strategies.testing.clock import Clock
 from tests.support.waiting import suspend_job
 
 
-class ContextWithoutSidecar(WorkerContext):
-    """A worker's context that starts neither a sidecar process nor a thread."""
-
-    def _start_sidecar(self) -> Any:
-        return Mock(stop=lambda mark_stopped: mark_stopped())
-
-    def run_in_background(self, *args: Any, **options: Any) -> None:
-        """Start no thread."""
-
-
-class MainConsumer(Consumer):
-    """What remote control commands use of the consumer in a worker's main process."""
-
-    def __init__(self, app: Celery, context: WorkerContext, declarer: QueueDeclarer) -> None:
-        self.app, self.hostname, self.task_consumer = app, context.info.name, declarer
-        self.pool = Mock(app=app, context=context)
-        self.controller = Mock(state=state)
-        self.hub = None
-        self.event_dispatcher = Mock(enabled=False, groups=set())
-        self.task_buckets: dict[str, object] = {}
-
-    def call_soon(self, function: Callable[..., object], *args: object, **kwargs: object) -> None:
-        """Call *function* now, since there is no event loop."""
-        function(*args, **kwargs)
-
-
-class InProcessWorker:
-    """A worker that the test drives step by step.
-
-    Args:
-        app: The app whose tasks and settings the worker has. Producers and other workers may share it.
-        queues: The names of the queues, as for ``-Q``. By default, the configured queues.
-        slots: The number of slots.
-    """
+class InProcessWorker(in_process.InProcessWorker):
+    """A worker whose slots can run jobs at the same time."""
 
     def __init__(self, app: Celery, queues: Sequence[str] = (), slots: int = 1) -> None:
-        self.app = app
-        self.name = f"{uuid.uuid4().hex[:8]}@test"
         self._jobs: dict[int, greenlet] = {}
-        self._cleanup = cleanup = ExitStack()
-        cleanup.enter_context(patch.object(app, "use_fast_trace_task", True))
-        cleanup.callback(current_app.set_current)
-        app.set_current()
-        app.loader.import_default_modules()
-        cleanup.enter_context(override_app(app))
-        #: Broadcast jobs arrive when the test calls its ``drain_events``.
-        self.connection = connection = cleanup.enter_context(app.connection_for_read())
-        settings = place_worker(
-            load_settings(app.conf), connection, [app.amqp.queues[name] for name in queues]
-        )
-        settings = replace(settings, ranks={**get_subscription_ranks(app), **settings.ranks})
-        self.context = context = ContextWithoutSidecar(
-            connection,
-            settings,
-            name=self.name,
-            max_slots=slots,
-            target_slots=slots,
-            pool=settings.pool,
-            task_names=tuple(app.tasks),
-        )
-        for fd in context.config.inherited_fds:
-            cleanup.callback(os.close, fd)
-        cleanup.enter_context(closing(context.store))
-
-        config = SidecarConfig(
-            context.config, list(context.broker.servers), None, settings.max_deliveries
-        )
-        self._sidecar_context = SidecarContext(config, Mock())
-        cleanup.enter_context(closing(self._sidecar_context.store))
-
-        stores = StorePool(context.broker, 1)
-        with stores.acquire() as store:
-            cleanup.enter_context(closing(store))
-        runner = TaskRunner(app, context, stores, TimeLimits(None, None))
-        self._slots = [TaskConsumer(runner, Slot(context, index, stores)) for index in range(slots)]
-        context.table.worker.peak_slots = slots
-        for index in range(slots):
-            context.table.phases[index] = Phase.IDLE
-
-        consumed = [app.amqp.queues[name] for name in queues] or app.amqp.queues.values()
-        declarer = QueueDeclarer(context, connection.default_channel, list(consumed))
-        declarer.consume()
-        self._consumer = MainConsumer(app, context, declarer)
-        self._handlers = ControlHandlers(self._consumer, get_task_limits(app))
-        self._handlers.broadcast_state()
+        super().__init__(app, queues, slots)
 
     @property
     def busy_slots(self) -> list[int]:
@@ -141,7 +35,7 @@ class InProcessWorker:
 
         def consume_one() -> bool:
             suspend_job.set(lambda: getcurrent().parent.switch(True))
-            return self._slots[slot].consume_one()
+            return self.slots[slot].consume_one()
 
         self.context.slot_wakeup.drain(4096)  # Otherwise the sidecar takes the slots for stuck.
         self._jobs[slot] = greenlet(consume_one)
@@ -152,30 +46,12 @@ class InProcessWorker:
         self._resume(slot)
 
     def _resume(self, slot: int) -> bool:
-        # Celery keeps these for its tracer in a global variable, and a test may have several workers.
-        tracer_state = [
-            self.app.tasks,
-            prepare_accept_content(self.app.conf.accept_content),
-            self.name,
-        ]
         try:
-            with patch("celery.app.trace._localized", tracer_state):
+            with self.tracing():
                 return bool(self._jobs[slot].switch())
         finally:
             if self._jobs[slot].dead:
                 del self._jobs[slot]
-
-    def create_sidecar(self) -> Sidecar:
-        """Return a new sidecar for this worker. All of its duties are due."""
-        with patch(f"{Sidecar.__module__}.open_exit_notifier", return_value=None):
-            return Sidecar(self._sidecar_context)
-
-    def run_sidecar(self) -> None:
-        """Run each duty of the sidecar to its end: heartbeat, promote, classify, recover and maintain."""
-        sidecar = self.create_sidecar()
-        sidecar.run_duties()
-        while sidecar.has_unfinished_work:
-            sidecar.run_duties()
 
     def drain(self) -> None:
         """Run the sidecar and the idle slots in turn, until nothing is left to do at the current time."""
@@ -195,15 +71,9 @@ class InProcessWorker:
     def _run_slots(self) -> bool:
         """Let the idle slots take turns until none finds anything to do. Return whether any did."""
         rounds = 0
-        while sum(self.step(slot) for slot in range(len(self._slots)) if slot not in self._jobs):
+        while sum(self.step(slot) for slot in range(len(self.slots)) if slot not in self._jobs):
             rounds += 1
         return rounds > 0
-
-    def control(self, command: str, **arguments: object) -> Any:
-        """Handle a remote control command, and return the reply."""
-        panel = AttributeDict(app=self.app, hostname=self.name, consumer=self._consumer)
-        handler: Callable[..., object] = self._handlers[command]
-        return handler(panel, **arguments)
 
     def stop(self) -> None:
         """Shut down warmly: finish the running jobs, ack them and unregister."""
@@ -216,18 +86,11 @@ class InProcessWorker:
 
     def die(self) -> None:
         """Vanish without a word to Redis, as when the machine fails. Running jobs stay reserved."""
-        self._slots = []
+        self.slots = []
         self._forget_revokes()
 
     def close(self) -> None:
         """Release the worker's resources, and undo its changes to the app. Close several in reverse order."""
         while self._jobs:  # Garbage collection would otherwise end these jobs during another test.
             self.finish(self.busy_slots[0])
-        self._forget_revokes()
-        self._cleanup.close()
-
-    @staticmethod
-    def _forget_revokes() -> None:
-        """Celery keeps revokes in global variables, which would outlive the worker."""
-        state.revoked.clear()
-        state.revoked_stamps.clear()
+        super().close()

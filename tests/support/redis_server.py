@@ -7,7 +7,6 @@ import itertools
 import os
 import signal
 import socket
-import subprocess
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Any
 
 import redis
 
-from tests.support.waiting import wait_until
+from celery_strategies.testing.server import ServerProcess
 
 #: Below the kernel's ephemeral range, where any outgoing connection could take the port of a restarting server. So are
 #: the cluster bus ports, which are 10,000 higher.
@@ -40,7 +39,7 @@ def free_port() -> int:
     raise RuntimeError(f"no free port in {PORTS}")
 
 
-class RedisServer:
+class RedisServer(ServerProcess):
     """A running ``redis-server``, or the program named by the environment variable ``REDIS_SERVER``.
 
     Args:
@@ -50,53 +49,20 @@ class RedisServer:
     """
 
     def __init__(self, folder: Path, *options: str, keep: bool = False) -> None:
-        self.folder = folder
         self.port = free_port()
         self.url = f"redis://127.0.0.1:{self.port}/0"
         # redis-py 8.0 and 8.1 do not fall back to RESP2 if HELLO is disabled.
         protocol: dict[str, Any] = {"protocol": 2} if "HELLO" in options else {}
-        self.client = redis.Redis(port=self.port, decode_responses=True, **protocol)
-        self.command = [
+        client = redis.Redis(port=self.port, decode_responses=True, **protocol)
+        command = [
             os.environ.get("REDIS_SERVER", "redis-server"),
             *options,  # A Sentinel's configuration file must be the first argument.
             *("--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(folder)),
             *("--save", "", "--appendonly", "yes" if keep else "no", "--appendfsync", "always"),
         ]
-        self.start()
-
-    def start(self) -> None:
-        """Start the server and wait until it is ready."""
-        with (self.folder / "redis.log").open("a") as log:
-            # A separate session keeps Ctrl-C from stopping the server before the tests' teardown.
-            self.process = subprocess.Popen(self.command, stdout=log, start_new_session=True)
-        wait_until(self.is_ready, f"redis-server is ready on port {self.port}")
-
-    def is_ready(self) -> bool:
-        """Return whether the server accepts connections and has loaded its data."""
-        assert self.process.poll() is None, self.log()
-        try:
-            # Probe the port first, because the client backs off after a refused connection.
-            socket.create_connection(("127.0.0.1", self.port)).close()
-            return bool(self.client.ping())
-        except (ConnectionError, redis.ConnectionError):
-            return False
-
-    def stop(self, signum: int = signal.SIGTERM) -> None:
-        """Send the server a signal and wait for it to exit."""
-        self.process.send_signal(signum)
-        self.process.wait()
-        self.client.close()
+        super().__init__(folder, command, ("127.0.0.1", self.port), client)
 
     def restart(self, signum: int = signal.SIGTERM) -> None:
         """Stop the server with a signal and start it again on the same port."""
         self.stop(signum)
         self.start()
-
-    def close(self) -> None:
-        """Kill the server if it is still running or suspended."""
-        if self.process.poll() is None:
-            self.stop(signal.SIGKILL)
-
-    def log(self) -> str:
-        """Return the server's log."""
-        return (self.folder / "redis.log").read_text()

@@ -6,7 +6,7 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import cache
 from typing import Any, TypeVar
 from unittest.mock import patch
@@ -53,6 +53,8 @@ class Clock:
         self._client = client
         self._now_ms = 1000 * int(time.time())
         self._server_offset_us = 0
+        #: The time of Redis before the last advance.
+        self._previous_us = 0
         client.set(KEY, 1000 * self._now_ms)
 
     def time(self) -> float:
@@ -62,7 +64,15 @@ class Clock:
     def advance(self, seconds: float) -> None:
         """Let time pass, to the nearest millisecond."""
         self._now_ms += round(1000 * seconds)
-        self._client.incrby(KEY, 1000 * round(1000 * seconds))
+        step_us = 1000 * round(1000 * seconds)
+        self._previous_us = self._client.incrby(KEY, step_us) - step_us
+
+    def align(self) -> None:
+        """Take back the microseconds that scripts have added, before they add up to a millisecond.
+
+        Call this after :meth:`advance`. The time of Redis never goes back.
+        """
+        self._client.set(KEY, max(1000 * self._now_ms + self._server_offset_us, self._previous_us))
 
     def advance_until(self, condition: Callable[[], T], limit: float = 20) -> T:
         """Let time pass in steps of 10 ms, for up to *limit* seconds, and return the first truthy result."""
@@ -95,7 +105,15 @@ class Clock:
                 ]
             return execute(connection, *command)
 
+        class StoppedDatetime(datetime):
+            """For Celery's check whether a job has expired."""
+
+            @classmethod
+            def now(cls, tz: tzinfo | None = None) -> Any:
+                return datetime.fromtimestamp(time.time(), tz)
+
         with (
+            patch("celery.worker.request.datetime", StoppedDatetime),
             patch.object(RedisConnection, "execute", execute_with_clock),
             patch.object(base, "load_script", load_with_clock),
             patch.object(publish, "load_script", load_with_clock),

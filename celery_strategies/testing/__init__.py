@@ -1,0 +1,11 @@
+"""Run an app's jobs in a test's own process, on a temporary Redis. The fixtures are in ``pytest_celery_strategies``.
+
+Producers and workers never import this package.
+"""
+
+from __future__ import annotations
+
+from celery_strategies.testing.jobs import JobRecord
+from celery_strategies.testing.worker import Worker
+
+__all__ = ["JobRecord", "Worker"]

@@ -1,0 +1,141 @@
+"""What a test sees of a job, and the delivery that lets the test decide when the job's task runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from typing import Any
+
+from celery.exceptions import Ignore, Retry
+from kombu.transport.virtual.base import Message
+
+from celery_strategies.admin.messages import summarize_message
+from celery_strategies.broker.models import Reservation, decode_envelope
+from celery_strategies.consumer.outcomes import DeadLettered, Outcome
+from celery_strategies.consumer.slot import Slot
+from celery_strategies.errors import StrategiesError
+from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
+from celery_strategies.execution.failures import is_expected, unwrap_exception
+from celery_strategies.ipc.table import Phase
+from celery_strategies.settings import Settings
+
+
+@dataclass
+class JobRecord:
+    """One attempt at a job, as its message describes it. A retry is another record with the same id.
+
+    Attributes:
+        task: The task name.
+        args: The positional arguments as the task receives them, after the serializer.
+        kwargs: The keyword arguments, likewise.
+        tenant: The tenant or group, as a string.
+        queue: The queue name.
+        priority: The message's priority. 0 is the highest.
+        eta: The time before which the job does not start, in UTC. Set by `eta`, `countdown`, a retry, `Backoff` or
+            `@debounce`.
+        retries: The number of earlier attempts.
+        id: The task id.
+        started_at: When the job has started, in seconds of the stopped clock since the start of the test.
+        error: The exception with which the attempt has ended. For an attempt that was retried, that is `Retry`.
+    """
+
+    task: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    tenant: str | None
+    queue: str
+    priority: int
+    eta: datetime | None
+    retries: int
+    id: str = field(repr=False)
+    started_at: float | None = None
+    error: BaseException | None = None
+
+
+def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> JobRecord:
+    """Decode a stored message, including its body, with a channel of the app's connection."""
+    envelope = decode_envelope(raw)
+    body = Message(envelope, channel=channel).decode()
+    if isinstance(body, dict):  # Task protocol 1 keeps all fields in the body.
+        envelope["headers"] = {**(envelope["headers"] or {}), **body}
+        body = body["args"], body["kwargs"]
+    summary = summarize_message(envelope)
+    header = settings.group_key_header if settings.group_mode else settings.fair_key_header
+    eta_ms = max(summary.eta_ms or 0, summary.due_at_ms or 0)
+    return JobRecord(
+        task=summary.task or "",
+        args=tuple(body[0]),
+        kwargs=body[1],
+        tenant=summary.get_tenant(header),
+        queue=queue,
+        priority=envelope["properties"].get("priority") or 0,
+        eta=datetime.fromtimestamp(eta_ms / 1000, timezone.utc) if eta_ms else None,
+        retries=summary.retries,
+        id=summary.task_id or "",
+    )
+
+
+class HeldDelivery(TaskDelivery):
+    """A delivery that stops between the job's start and its task's first line, until :meth:`release`.
+
+    The job holds its slot and its limits meanwhile. So several jobs can be running without threads, in which a test's
+    database transaction would not apply.
+    """
+
+    def __init__(self, slot: Slot, reservation: Reservation) -> None:
+        super().__init__(slot, reservation)
+        self._trace: Trace | None = None
+        #: The exception with which the attempt has ended.
+        self.error: BaseException | None = None
+        #: Whether that is neither a retry, nor ``Ignore``, nor in the task's ``throws``.
+        self.has_failed = False
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the job has started, and waits for :meth:`release`."""
+        return self._trace is not None
+
+    def complete(self, trace: Trace) -> None:
+        """Return to the fetch loop without running the task."""
+        self._trace = trace
+
+    def settle(self, outcome: Outcome) -> None:
+        """Ignore the fetch loop's attempt to end a held job."""
+        if self.is_held:
+            return
+        if isinstance(outcome, DeadLettered) and self.outcome is None and not self.has_failed:
+            self.error, self.has_failed = StrategiesError(outcome.reason), True
+        super().settle(outcome)
+
+    def close(self) -> None:
+        """End the job's run unless it is held. The exception keeps its traceback, which the test will show."""
+        if not self.is_held:
+            self.raised = self._reported = None
+            super().close()
+
+    def release(self) -> None:
+        """Run the task, and end the delivery as the fetch loop would have."""
+        trace, self._trace = self._trace, None
+        assert trace is not None
+        try:
+            super().complete(trace)
+            self.settle(self.get_default_outcome())
+        except Exception as error:
+            self.settle(self.get_error_outcome(error))
+            raise
+        finally:
+            self.close()
+            self.slot.set_phase(Phase.FINISHED)
+
+    def execute(self, trace: Trace) -> TraceResult:
+        """Call the tracer, and note the exception that the task has raised."""
+        try:
+            result = trace()
+        except BaseException as escaped:
+            self.error, self.has_failed = escaped, True
+            raise
+        if result[0]:
+            self.error = error = self.raised or unwrap_exception(result[1])
+            is_signal = isinstance(error, Retry | Ignore) or self.has_retried
+            self.has_failed = not is_signal and not is_expected(self.request.task, error)
+        return result
