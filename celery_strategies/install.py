@@ -6,7 +6,7 @@ All process-wide changes are made here:
 * the ``valkey://`` scheme, and those of a cluster, for brokers and result backends;
 * a ``worker_init`` receiver, which sets up workers that use the pool, and in every worker
   undoes a side effect of importing Celery's consumer early (``look_up_tracer_late``);
-* the wrapper around Celery's task sender;
+* the wrapper around Celery's task sender, and those around ``apply()`` for eager jobs;
 * the extension of Kombu's ``queue_purge``, which Celery's ways to purge a queue all call.
 
 Only declaring a unique or debounced task makes another: see ``publishing/unique.py``.
@@ -27,6 +27,7 @@ from kombu.transport import TRANSPORT_ALIASES, virtual
 
 from celery_strategies.cluster.partitions import CLUSTER_SCHEMES
 from celery_strategies.errors import unsupported_broker
+from celery_strategies.publishing.eager import extend_apply
 from celery_strategies.publishing.sender import get_used_priorities, wrap_task_sender
 from celery_strategies.settings import POOLS
 from celery_strategies.strategies import STRATEGIES
@@ -55,6 +56,7 @@ def install() -> None:
         add_worker_options()
     signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid="celery_strategies")
     patch_task_sender(wrap_task_sender)
+    extend_apply()
     _extend_queue_purge()
 
 

@@ -15,6 +15,7 @@ from celery import Task
 from celery.local import Proxy, maybe_evaluate
 
 from celery_strategies.errors import ImproperlyConfigured, truncate_line
+from celery_strategies.publishing.signatures import check_functions
 
 Target = TypeVar("Target")
 
@@ -26,17 +27,27 @@ _pending: list[tuple[Proxy, Callable[[Any], None]]] = []
 _lock = threading.RLock()
 
 
-def build_decorator(name: str, attach: Callable[[Any], None]) -> Callable[[Target], Target]:
-    """Return a decorator that calls *attach* with a task's function or class, once that exists, and changes no more."""
+def build_decorator(
+    name: str, attach: Callable[[Any], None], **functions: object
+) -> Callable[[Target], Target]:
+    """Return a decorator that calls *attach* with a task's function or class, once that exists, and changes no more.
+
+    *functions* are the decorator's arguments that, if they are callables, receive the arguments of the task.
+    """
+
+    def attach_and_check(target: Any) -> None:
+        holder = _get_holder(target)
+        check_functions(target, holder, name, functions)
+        attach(holder)
 
     def decorate(target: Target) -> Target:
         """Attach the declaration, and return the target."""
         if isinstance(target, Proxy):
-            _pending.append((target, attach))
+            _pending.append((target, attach_and_check))
         elif _is_django_task(target):
             attach(getattr(target, "func"))  # noqa: B009  # The type is unknown.
         elif callable(target):
-            attach(_get_holder(target))
+            attach_and_check(target)
         else:
             message = f"{name} must decorate a task, not {truncate_line(repr(target))}"
             raise ImproperlyConfigured(message)
@@ -51,10 +62,12 @@ def get_declaration(task: Task, attribute: str) -> Any:
         with _lock:
             while _pending:
                 proxy, attach = _pending[0]
-                attach(_get_holder(maybe_evaluate(proxy)))
+                attach(maybe_evaluate(proxy))
                 del _pending[0]  # Only now, so that no other thread misses the declaration.
     function = django_task.func if (django_task := _find_django_task(task)) else task.run
-    return getattr(function, attribute, None) or getattr(task, attribute, None)
+    # A test may have replaced ``run`` by a mock, which answers to any attribute. The class still has the function.
+    own = getattr(function, "__dict__", {}).get(attribute)
+    return own or getattr(task.__class__.run, attribute, None) or getattr(task, attribute, None)
 
 
 def get_signature(task: Task) -> inspect.Signature:

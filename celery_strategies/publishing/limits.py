@@ -268,7 +268,9 @@ def _build_decorator(
             f"{decorator_name}: cost", cost, f"must be a callable, or {COST_RULE}"
         )
     declaration = LimitDeclaration(rule, name, key, 1000 * (duration or 0), cost, per_tenant)
-    return build_decorator(decorator_name, partial(_attach_declaration, declaration))
+    return build_decorator(
+        decorator_name, partial(_attach_declaration, declaration), key=key, cost=cost
+    )
 
 
 def _is_valid_cost(cost: object) -> bool:

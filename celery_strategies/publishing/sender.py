@@ -64,7 +64,13 @@ def _send_without_tenant(
     *args: Any,
     **options: Any,
 ) -> object:
-    """Publish a task message of an app without fair share, and report a ``tenant()`` block, which has no effect."""
+    """Publish a task message of an app without fair share."""
+    report_unused_block(settings, name, options)
+    return send(producer, name, *args, **options)
+
+
+def report_unused_block(settings: Settings, name: str, options: dict[str, Any]) -> None:
+    """Report a ``tenant()`` block, which has no effect without fair share, and mark the job in its *options*."""
     with suppress_unless_strict(settings, "tenant"):
         value, source = get_block_value()
         if value is not None and value is not NO_TENANT:
@@ -74,7 +80,6 @@ def _send_without_tenant(
                 f"{source} {truncate_line(repr(value))} for task {name}, but fair share is off. "
                 "Set strategies_fair_share = True"
             )
-    return send(producer, name, *args, **options)
 
 
 def _send_with_time(send: TaskSender, /, *args: Any, **options: Any) -> object:
@@ -100,13 +105,7 @@ class StrategiesSender:
         self, producer: Producer, name: str, message: task_message, **options: Any
     ) -> object:
         """Publish a task message. The arguments are those of Celery's ``send_task_message``."""
-        queue = self._get_queue(options)
-        levels = self._get_levels(queue)
-        default_priority = self._get_default_priority(levels)
-        if options.get("priority") is None and default_priority is not None:
-            options["priority"] = default_priority
-        if self._header_specs:
-            message = self._add_headers(name, message, queue, options)
+        message, queue, levels = self.prepare(name, message, options)
 
         def get_steps(destination: str) -> range | None:
             """Return one step for each level. Kombu's steps would put priorities 0, 1 and 2 in the same list."""
@@ -117,6 +116,19 @@ class StrategiesSender:
 
         with override_priority_steps(producer, get_steps):
             return self._send(producer, name, message, **options)
+
+    def prepare(
+        self, name: str, message: task_message, options: dict[str, Any]
+    ) -> tuple[task_message, Queue | None, int | None]:
+        """Add the priority and the headers to *options*. Return the message, its queue and that queue's levels."""
+        queue = self._get_queue(options)
+        levels = self._get_levels(queue)
+        default_priority = self._get_default_priority(levels)
+        if options.get("priority") is None and default_priority is not None:
+            options["priority"] = default_priority
+        if self._header_specs:
+            message = self._add_headers(name, message, queue, options)
+        return message, queue, levels
 
     def _get_levels(self, queue: Queue | None) -> int | None:
         """Return the number of priority levels of a queue. An invalid number is logged and ignored."""

@@ -162,7 +162,7 @@ def _declare(name: str, declaration: UniqueDeclaration) -> Callable[[Target], Ta
         setattr(function, UNIQUE_ATTRIBUTE, declaration)
 
     _extend_send_task()
-    return build_decorator(name, attach)
+    return build_decorator(name, attach, key=declaration.key)
 
 
 def has_unique_tasks() -> bool:

@@ -112,7 +112,7 @@ SETTINGS = {
         "Unless it is set, a worker tries for a minute to publish, because a retry that is not published fails its job."
     ),
     "task_always_eager task_eager_propagates task_store_eager_result": Verdict(
-        "untouched", "Eager tasks reach no worker."
+        "untouched", "Eager tasks reach no worker, but get their tenant."
     ),
     "task_remote_tracebacks": Verdict("untouched", "Used by the client that reads a result."),
     "task_allow_error_cb_on_chord_header task_create_missing_queues task_create_missing_queue_type "

@@ -1,0 +1,101 @@
+"""Refuse a ``key`` or ``cost`` function that no call of its task could work with.
+
+A decorator sees only the task's function, and not whether the task has ``bind=True``. So the check runs when Celery
+creates the task.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, wraps
+from inspect import Parameter, Signature
+from typing import Any
+
+from celery import Task
+
+from celery_strategies.errors import ImproperlyConfigured
+
+#: The attribute of a task function or class that holds its key and cost functions, each with a description.
+FUNCTIONS_ATTRIBUTE = "strategies_functions"
+
+
+def check_functions(
+    target: Any, holder: Any, decorator: str, functions: Mapping[str, object]
+) -> None:
+    """Check the callables among a decorator's arguments: now if *target* is a task, and else once it has become one."""
+    new = [(f"{name} of @{decorator}", each) for name, each in functions.items() if callable(each)]
+    if isinstance(target, Task):
+        _validate(type(target), new)
+    elif new:
+        _extend_bind()
+        setattr(holder, FUNCTIONS_ATTRIBUTE, (*vars(holder).get(FUNCTIONS_ATTRIBUTE, ()), *new))
+
+
+@cache
+def _extend_bind() -> None:
+    """Check each task that is added to an app from now on."""
+    bind = vars(Task)["bind"].__func__
+
+    @wraps(bind)
+    def bind_and_check(task_class: type[Task], app: object) -> object:
+        result = bind(task_class, app)
+        for holder in (task_class.run, task_class):
+            _validate(task_class, getattr(holder, "__dict__", {}).get(FUNCTIONS_ATTRIBUTE, ()))
+        return result
+
+    Task.bind = classmethod(bind_and_check)  # type: ignore[method-assign,assignment]
+
+
+def _validate(task_class: type[Task], functions: Sequence[tuple[str, Any]]) -> None:
+    """Raise ImproperlyConfigured if a key or cost function cannot take any arguments that the task can take."""
+    if not functions:
+        return
+    # A class's own __call__ may change the arguments on their way to the function. So may a signal receiver, if Celery
+    # does not check the calls either.
+    has_own_call = not inspect.unwrap(task_class.__call__).__module__.startswith("celery.")
+    if has_own_call or not task_class.typing:
+        return
+    run = task_class.run
+    is_method = inspect.isfunction(inspect.getattr_static(task_class, "run"))
+    expected = _get_signature(run.__get__(task_class) if is_method else run)
+    for description, function in functions:
+        actual = _get_signature(function)
+        if expected is not None and actual is not None and not _share_a_call(expected, actual):
+            raise ImproperlyConfigured(
+                f"task {task_class.name or task_class.__qualname__} takes {expected}, but the {description} takes "
+                f"{actual}. That function receives all arguments of each call"
+            )
+
+
+def _get_signature(function: Callable[..., object]) -> Signature | None:
+    """Return a callable's own signature, or None if it has none. A wrapper may take other arguments than it passes."""
+    try:
+        return inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):
+        return None
+
+
+def _share_a_call(*signatures: Signature) -> bool:
+    """Return whether any call fits all signatures.
+
+    For each number of positional arguments, it is enough to try the call that adds only the required keywords.
+    """
+    for count in range(max(len(each.parameters) for each in signatures) + 1):
+        keywords = {
+            parameter.name: None
+            for each in signatures
+            for position, parameter in enumerate(each.parameters.values())
+            if parameter.default is Parameter.empty
+            and (
+                parameter.kind is Parameter.KEYWORD_ONLY
+                or (parameter.kind is Parameter.POSITIONAL_OR_KEYWORD and position >= count)
+            )
+        }
+        try:
+            for each in signatures:
+                each.bind(*range(count), **keywords)
+        except TypeError:
+            continue
+        return True
+    return False
