@@ -87,6 +87,7 @@ nav:
           - Run async def tasks: how-to/async.md
           - Read queue state from your code: how-to/queue-state.md
           - Publish tasks from FastAPI: how-to/fastapi.md
+          - Test tenants and limits: how-to/testing.md
           - Publish and subscribe to topics: how-to/topics.md
           - Consume a queue without Celery: how-to/programs.md
       - Django:

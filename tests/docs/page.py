@@ -116,6 +116,8 @@ class PageRunner:
             **{name: value for name, value in os.environ.items() if not name.startswith("PYTEST")},
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "PYTHONPATH": PYTHONPATH,
+            # The installed metadata, which has the entry point, may be older than the source.
+            "PYTEST_PLUGINS": "pytest_celery_strategies",
             "PYTHONUNBUFFERED": "1",
             # Most modules are never imported, so compiling on first import is much faster.
             "PIP_COMPILE": "false",
@@ -145,7 +147,7 @@ class PageRunner:
     def activate(self) -> None:
         """Restrict later commands to the packages installed in ``.venv``."""
         self.env["PATH"] = os.pathsep.join([str(self.directory / ".venv" / "bin"), os.defpath])
-        del self.env["PYTHONPATH"]
+        del self.env["PYTHONPATH"], self.env["PYTEST_PLUGINS"]
 
     def install(self, command: str, location: str) -> None:
         """Run a pip command against a Git repository made from the working tree."""
@@ -155,7 +157,14 @@ class PageRunner:
         clone = self.directory / "celery-strategies"
         if not clone.exists():
             shutil.copytree(ROOT / "celery_strategies", clone / "celery_strategies")
-            for name in ("pyproject.toml", "setup.cfg", "README.md", "LICENSE", ".gitignore"):
+            for name in (
+                "pyproject.toml",
+                "setup.cfg",
+                "README.md",
+                "LICENSE",
+                "pytest_celery_strategies.py",
+                ".gitignore",
+            ):
                 shutil.copy(ROOT / name, clone)
             git = f"git -C {clone} -c user.name=Test -c user.email=test@example.com"
             for step in ("init", "add .", "commit --no-gpg-sign -m Copy"):

@@ -17,6 +17,8 @@ from celery_strategies.settings.validators import VALIDATORS
 from tests.docs.page import BLOCK, PAGES, extract_code
 from tests.support.worker import ROOT
 
+FIXTURES = ("strategies_app", "strategies_worker")
+
 every_page = pytest.mark.parametrize(
     "page", [*PAGES, ROOT / "CONTRIBUTING.md"], ids=lambda page: page.name
 )
@@ -66,7 +68,7 @@ def test_mentioned_settings_exist(page: Path) -> None:
             for name in re.findall(
                 r"(?<![\w.])(?:CELERY_STRATEGIES|STRATEGIES|strategies)_(\w+)", line
             ):
-                assert name.lower() in VALIDATORS, line
+                assert name.lower() in VALIDATORS or f"strategies_{name}" in FIXTURES, line
 
 
 @every_page

@@ -8,11 +8,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
 
-from tests.docs.page import DJANGO_GUIDES, PAGES, PageRunner, extract_code
+from tests.docs.page import DJANGO_GUIDES, PAGES, PageRunner, extract_code, parse_blocks
 from tests.support.redis_cluster import RedisCluster
 from tests.support.worker import ROOT
 
@@ -31,7 +32,9 @@ def runner(redis, page, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
     "page", [page for page in PAGES if page.name not in DJANGO_GUIDES], ids=lambda page: page.name
 )
 def test_page_examples_run(runner: PageRunner, page: Path) -> None:
-    runner.run_page(page, install=page.name == "tutorial.md")
+    # The rest of the testing guide needs pytest-django: see tests/neighbours/test_pytest_django.py.
+    blocks = list(takewhile(lambda block: "pytest-django" not in block.text, parse_blocks(page)))
+    runner.run_page(page, install=page.name == "tutorial.md", blocks=blocks)
 
 
 @pytest.mark.slow
