@@ -16,7 +16,7 @@ from celery.exceptions import Retry
 from celery.worker import state
 from kombu import Queue
 
-from celery_strategies import Backoff, StrategiesError, debounce, limit, unique
+from celery_strategies import Backoff, StrategiesError, debounce, limit, publish, unique
 
 
 @pytest.fixture
@@ -306,6 +306,16 @@ def test_a_job_of_an_unknown_task_fails_after_its_grace_period(app, worker):
     assert len(worker.queued()) == 1
     with pytest.raises(StrategiesError, match="unknown task 'misspelt'"):
         worker.run(seconds=60)
+
+
+def test_an_async_test_can_publish_a_batch_and_run_it(worker, define):
+    work = define()
+
+    async def main():
+        await publish(work.s("acme"), work.s("acme"), work.s("bolt"))
+        return worker.run()
+
+    assert get_tenants(asyncio.run(main())) == "acme bolt acme"
 
 
 def test_a_wait_for_a_deadline_ends(worker):
