@@ -68,7 +68,7 @@ class FailoverWatcher:
         while True:
             try:
                 with sentinel.pubsub() as events:
-                    self._listen(events)
+                    self._listen(sentinel, events)
             except redis.ResponseError as error:
                 _warn_of_refusal(error)
                 return
@@ -76,9 +76,13 @@ class FailoverWatcher:
                 pass  # A Sentinel that is down leads no failover.
             time.sleep(RECONNECT_DELAY)
 
-    def _listen(self, events: Any) -> None:
+    def _listen(self, sentinel: Any, events: Any) -> None:
         """Subscribe, and handle failovers until the connection leaves a ping unanswered."""
         events.subscribe("+try-failover")
+        # A failover may have been announced while this sidecar was starting or reconnecting.
+        state = sentinel.sentinel_master(self._name)
+        if "failover_in_progress" in state["flags"]:
+            self.hand_over((bytes_to_str(state["ip"]), int(state["port"])))
         while event := events.get_message(timeout=PING_INTERVAL) or _ping(events):
             if event["type"] == "message":
                 _, name, host, port = bytes_to_str(event["data"]).split()

@@ -8,14 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import count
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 import pytest
 from celery import Celery
 from celery.utils.collections import LimitedSet
 from celery.worker.consumer import Mingle
 from kombu.transport.redis import Channel
-from redis import Connection, RedisError
+from redis import Connection, RedisError, ResponseError
 from redis import ConnectionError as RedisConnectionError
 
 from celery_strategies.broker import sentinel as sentinel_module
@@ -327,6 +327,16 @@ def test_the_old_primary_is_paused_until_the_sentinels_agree(
         producer.send_command("LPUSH", "jobs", "message")
         wait_until(lambda: server.client.info()["blocked_clients"] == 1, "the write waits")
     producer.disconnect()
+
+
+@pytest.mark.parametrize("flags", ["master", "master,failover_in_progress"])
+def test_a_failover_that_began_before_the_subscription_is_handled(watcher, monkeypatch, flags):
+    sentinel = MagicMock()
+    sentinel.sentinel_master.return_value = {"flags": flags, "ip": "127.0.0.1", "port": 3}
+    sentinel.pubsub().__enter__().get_message.side_effect = ResponseError  # Ends the loop.
+    monkeypatch.setattr(watcher, "hand_over", (handed_over := []).append)
+    watcher.watch(sentinel)
+    assert handed_over == ([] if flags == "master" else [("127.0.0.1", 3)])
 
 
 def test_a_primary_that_refuses_the_pause_is_logged(start_redis, watcher, monkeypatch, caplog):
