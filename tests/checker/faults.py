@@ -181,6 +181,7 @@ class Injector:
         workload.require(sentinel.can_fail_over, "the Sentinel knows the replica")
         workload.publish_mixed(8)
         if kind == "redis_failover:sentinel_planned":
+            workload.require(sentinel.is_watched, "a sidecar listens to the Sentinel")
             # The Sentinel would discard what a producer writes to the old primary, so nothing is offered.
             with self._record(kind):
                 sentinel.fail_over()

@@ -48,6 +48,10 @@ class Sentinel:
             each["flags"] == "slave" and each["master-link-status"] == "ok" for each in replicas
         )
 
+    def is_watched(self) -> bool:
+        """Return whether a worker's sidecar would hear of a failover. One that has just started does not yet."""
+        return any(int(each["sub"]) for each in self._sentinel.client_list())
+
     def fail_over(self) -> None:
         """Begin a planned failover, during which the old primary goes on accepting writes.
 

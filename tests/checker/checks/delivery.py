@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
@@ -332,14 +333,21 @@ def check_workers(history: History) -> Iterator[Violation]:
             if not was_killed and not (history.select("stop", worker) and event.text == "0"):
                 yield Violation("worker exit", f"{worker} exited with {event.text}", (worker,))
         for event in history.select("log", worker):
-            if "Unexpected error" in event.text or (
-                "user_script" in event.text and "read only" not in event.text
-            ):
+            # The script that publishes a unique job is meant to be refused by a full Redis, as a plain publish is.
+            is_refusal = re.search("read only|Cannot publish the retry .*'maxmemory'", event.text)
+            if "Unexpected error" in event.text or ("user_script" in event.text and not is_refusal):
                 yield Violation("internal error", event.text, (worker,))
 
 
 def check_no_leftover_keys(history: History) -> Iterator[Violation]:
     """When all jobs are done and all workers have stopped, only the keys of queues remain."""
+    kept = history.select("failed") + history.select("dead_letter")
+    # If an operator retries a kept job of a debounce key, its generation tells whether a later one has started.
+    keeps_generations = any(
+        each.job in history.jobs and history.jobs[each.job].task == "debounced" for each in kept
+    )
     for event in history.select("leftover"):
-        if not (history.config.stock_worker and "unacked" in event.text):
+        if not (history.config.stock_worker and "unacked" in event.text) and not (
+            keeps_generations and ":generations:" in event.text
+        ):
             yield Violation("G8 leftover key", repr(event.text))
