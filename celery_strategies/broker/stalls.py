@@ -14,9 +14,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
 
+from kombu.exceptions import OperationalError
 from redis import exceptions
 
 from celery_strategies.broker import upstream
+from celery_strategies.broker.connect import Broker
 
 #: An upper bound in seconds. On Linux, it is about 0.2 s more than a round trip.
 FIRST_RETRANSMISSION_DELAY = 1
@@ -25,8 +27,8 @@ CONNECT_TIMEOUT = 127
 #: Nobody subscribes to this channel.
 PROBE_CHANNEL = "strategies:probe"
 
-#: For each worker in this process: returns whether it uses another server of its failover list than a host and port.
-_failover_checks: list[Callable[[object], bool]] = []
+#: The failover list of each worker in this process.
+_brokers: list[Broker] = []
 
 
 class DefaultTimeout(float):
@@ -53,12 +55,12 @@ class PatientConnection:
         """Return whether to repeat an attempt to connect that has timed out."""
         # Without a timeout of its own, redis-py applies ``socket_timeout``.
         has_own_timeout = self._probe_params.get("socket_connect_timeout")
-        gives_up = self._is_probe or has_own_timeout or self._is_left_behind()
+        gives_up = self._is_probe or has_own_timeout or self._find_moved_broker()
         return not gives_up and type(self).is_publishing()
 
-    def _is_left_behind(self) -> bool:
-        """Return whether the worker has gone on to another server of its failover list."""
-        return any(has_left(_get_address(self)) for has_left in _failover_checks)
+    def _find_moved_broker(self) -> Broker | None:
+        """Return the worker's failover list if the worker uses another server of it than this connection does."""
+        return next((broker for broker in _brokers if broker.has_left(_get_address(self))), None)
 
     def connect(self: Any) -> None:
         """Connect unless connected. Each attempt looks up the server again, so that a failover is noticed."""
@@ -107,8 +109,6 @@ class PatientConnection:
         """Block until a reply arrives. Raise TimeoutError if the server is replaced, or this connection is dead."""
         sent_at, deadline = time.monotonic(), None
         while not self.can_read(self.socket_timeout):
-            if self._is_left_behind():
-                raise exceptions.TimeoutError("Redis is silent, and the worker has left it")
             address, now = self._find_responsive_server(), time.monotonic()
             if address is None:
                 deadline = None
@@ -121,17 +121,24 @@ class PatientConnection:
                 deadline = now + (now - sent_at) + FIRST_RETRANSMISSION_DELAY
 
     def _find_responsive_server(self: Any) -> object:
-        """Return the address at which a new connection gets a reply, or None."""
+        """Return the address at which a new connection gets a reply, or None.
+
+        If the worker has moved on in its failover list, the selected server answers in place of this one. The move
+        alone proves nothing, because both addresses may lead to one stalled server.
+        """
         probe = type(self)(**self._probe_params)
         probe._is_probe = True
         try:
-            probe.connect()
+            if broker := self._find_moved_broker():
+                probe = broker.connect(float(self.socket_timeout))
+            else:
+                probe.connect()
             # A server whose writes are paused, as during a managed upgrade, holds this back but answers a PING.
             probe.send_command("PUBLISH", PROBE_CHANNEL, "")
             with suppress(exceptions.ResponseError):  # A refusal is a reply too.
                 probe.read_response()
-            return _get_address(probe)
-        except exceptions.RedisError:
+            return _get_address(self if broker else probe)
+        except (exceptions.RedisError, OperationalError):
             return None
         finally:
             probe.disconnect()
@@ -155,13 +162,13 @@ def wait_for_stalls(is_publishing: Callable[[], bool]) -> None:
 
 
 @contextmanager
-def follow_failovers(has_left: Callable[[object], bool]) -> Iterator[None]:
-    """Inside the block, do not wait for a silent server for whose host and port *has_left* returns True."""
-    _failover_checks.append(has_left)
+def follow_failovers(broker: Broker) -> Iterator[None]:
+    """Inside the block, give up on a silent server of a failover list if the selected one answers."""
+    _brokers.append(broker)
     try:
         yield
     finally:
-        _failover_checks.remove(has_left)
+        _brokers.remove(broker)
 
 
 def _use_patient_connections(params: dict[str, Any]) -> None:

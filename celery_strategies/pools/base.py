@@ -84,7 +84,7 @@ class SlotPool(BasePool, Generic[Handle]):
             pool=self.settings.pool,
             task_names=tuple(self.app.tasks),
         )
-        self._cleanup.enter_context(follow_failovers(self.context.broker.has_left))
+        self._cleanup.enter_context(follow_failovers(self.context.broker))
         self.table = self.context.table
         self.table.worker.starting = True
         signals.worker_shutting_down.connect(self.on_close)

@@ -194,7 +194,7 @@ class SlotWorker(Worker):
             stack.callback(coroutines.event_loop.stop)
             settings = replace(load_settings(app.conf), strategy=config.strategy)
             context = SlotContext(config.worker, app.connection_for_read(), settings)
-            stack.enter_context(follow_failovers(context.broker.has_left))
+            stack.enter_context(follow_failovers(context.broker))
             runner_class = TaskRunner.extending(config.consumer_class)
             runner = runner_class(app, context, StorePool(context.broker, 1), config.time_limits)
             consumer = ProcessConsumer(runner, config)

@@ -112,7 +112,7 @@ def test_a_publish_leaves_a_silent_server_once_the_worker_has(start_redis, probe
     broker = Broker(split_failover_list(app.connection_for_read()), selection)
     with (
         overrides.override_app(app),
-        stalls.follow_failovers(broker.has_left),
+        stalls.follow_failovers(broker),
         ThreadPoolExecutor(1) as threads,
         app.connection_for_write() as connection,
     ):
@@ -129,6 +129,35 @@ def test_a_publish_leaves_a_silent_server_once_the_worker_has(start_redis, probe
             first.process.send_signal(signal.SIGCONT)
         sent.result()
     assert second.client.llen("celery") == 1
+
+
+def test_a_publish_waits_if_the_worker_uses_another_address_of_the_stalled_server(
+    start_redis, probes
+):
+    server = start_redis()
+    with closing(Proxy(server.port)) as proxy:
+        app = Celery(broker=f"{server.url};{proxy.url}", set_as_current=False)
+        selection = SimpleNamespace(server_index=0)
+        broker = Broker(split_failover_list(app.connection_for_read()), selection)
+        with (
+            overrides.override_app(app),
+            stalls.follow_failovers(broker),
+            ThreadPoolExecutor(1) as threads,
+            app.connection_for_write() as connection,
+        ):
+            app.send_task("work", connection=connection)
+            server.process.send_signal(signal.SIGSTOP)
+            try:
+                probes.clear()
+                selection.server_index = 1
+                sent = threads.submit(app.send_task, "work", connection=connection, retry=False)
+                wait_until(
+                    lambda: sent.done() or len(probes) >= 3, "the timeout has passed three times"
+                )
+            finally:
+                server.process.send_signal(signal.SIGCONT)
+            sent.result()
+    assert server.client.llen("celery") == 2
 
 
 def publish_with_kombu(app, connection):
