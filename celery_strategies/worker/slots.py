@@ -219,4 +219,6 @@ def run_with_reconnect(
 def check_pidbox_health(node: Any) -> None:
     """Ping a green worker's remote control connection, and drop it if silent. Kombu's hub does so for other pools."""
     if node.channel is not None and node.channel.connection is not None:
-        node.channel.connection.cycle.maybe_check_subclient_health()
+        cycle = node.channel.connection.cycle
+        cycle.maybe_check_subclient_health()
+        upstream.forget_closed_sockets(cycle)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Literal
+from typing import Any, Literal
 
 from celery.concurrency.prefork import TaskPool
 from celery.worker import WorkController
@@ -38,6 +38,19 @@ def call_after(
         return result
 
     setattr(consumer, method_name, call_both)
+
+
+def forget_closed_sockets(cycle: Any) -> None:
+    """Make the poller of Kombu's Redis transport drop its closed sockets. Kombu then registers their successors.
+
+    ``select()`` would otherwise wait for the descriptor when another greenlet has got it, and eventlet raises then.
+    ``tests/worker/test_green_control.py`` pins the private name.
+    """
+    sockets = vars(cycle)["_chan_to_sock"]
+    for key in [key for key, socket in sockets.items() if socket.fileno() < 0]:
+        del sockets[key]
+    for descriptor in set(cycle.fds) - {socket.fileno() for socket in sockets.values()}:
+        cycle.poller.unregister(descriptor)
 
 
 class ReentrantMutex:
