@@ -394,13 +394,17 @@ class Model:
         limit = LimitId.for_tenant(queue, tenant or "")
         return sum(limit in job.acquired for job in self.jobs.values())
 
-    def order_queues(self, strategy: Strategy, last_queue: str | None) -> list[str]:
-        """Return the queues in the order of a strategy, for a worker whose last job came from *last_queue*."""
+    def order_queues(
+        self, strategy: Strategy, served: list[str], *, priority_across_queues: bool
+    ) -> list[str]:
+        """Return the queues in the order of a strategy. The worker's latest job came from the last of *served*."""
         queues = list(self.options)
+        if strategy == "round_robin" and priority_across_queues:
+            return [queue for queue in queues if queue not in served] + served
         if strategy in ("max_len", "min_len"):
             sign = -1 if strategy == "max_len" else 1
             return sorted(queues, key=lambda queue: sign * len(self.select(State.QUEUED, queue)))
-        first = queues.index(last_queue) + 1 if strategy == "round_robin" and last_queue else 0
+        first = queues.index(served[-1]) + 1 if strategy == "round_robin" and served else 0
         return queues[first:] + queues[:first]
 
     def get_candidates(

@@ -72,7 +72,8 @@ class Worker:
     last_fetches: dict[int, Callable[[], object]] = field(default_factory=dict)
     #: The calls that a newer fetch of the same slot has followed.
     old_fetches: list[Callable[[], object]] = field(default_factory=list)
-    last_queue: str | None = None
+    #: The queues from which the worker has had jobs, the latest last.
+    served: list[str] = field(default_factory=list)
     last_fetch_at: int = 0
     last_job_at: int = 0
 
@@ -189,7 +190,9 @@ class Simulation:
         self.log("fetch", worker.id, slot, "acks", previous and previous.job.name, "gets", job)
 
         self.header_limits.read()
-        queues = model.order_queues(worker.strategy, worker.last_queue)
+        queues = model.order_queues(
+            worker.strategy, worker.served, priority_across_queues=worker.priority_across_queues
+        )
         candidates = model.get_candidates(
             worker.id,
             queues,
@@ -210,7 +213,8 @@ class Simulation:
         assert bool(reservation.sequence_id) == model.is_ordered(job)
         model.reserve(job, worker.id, reservation.fencing_token)
         worker.deliveries[slot] = Delivery(job, reservation)
-        worker.last_queue, worker.last_job_at = job.queue, model.now
+        worker.served = [*(queue for queue in worker.served if queue != job.queue), job.queue]
+        worker.last_job_at = model.now
         return job
 
     def _check_share(self, job: Job, candidates: list[Job]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from kombu.utils.scheduling import round_robin_cycle
 
 from celery_strategies.broker.models import (
     QueueSpec,
@@ -164,3 +165,31 @@ def test_across_queues_no_lower_priority_overtakes_the_tenants_that_a_fetch_has_
     slot = fleet.slot("mail hooks")
     slot.priority_across_queues = True
     assert [slot.fetch() for _ in range(3)] == [None, "u1", "h1"]
+
+
+@pytest.mark.parametrize("count", [3, 20])
+def test_across_queues_the_turns_are_kombus_and_urgent_jobs_starve_no_third_queue(
+    fleet: Fleet, count: int
+) -> None:
+    queues = [f"q{chr(ord('a') + number)}" for number in range(count)]
+    slot, cycle = fleet.slot(" ".join(queues), "round_robin"), round_robin_cycle(list(queues))
+    slot.priority_across_queues = True
+    for queue in queues[:-1]:
+        fleet.publish(f"{queue}*2", queue, 3)
+    for number in range(2 * count - 2):
+        expected = next(queue for queue in cycle.items if queue != queues[-1])
+        assert slot.fetch() == f"{cycle.rotate(expected)}{1 + number // (count - 1)}"
+        fleet.publish("urgent*1", cycle.rotate(queues[-1]), 0)
+        assert slot.fetch().startswith("urgent")
+
+
+def test_across_queues_the_turns_outlast_a_change_of_the_workers_queues(fleet: Fleet) -> None:
+    for queue in "abc":
+        fleet.publish(f"{queue}*3", queue)
+    slot = fleet.slot("a b c", "round_robin")
+    slot.priority_across_queues = True
+    queues, fetched = slot.queues, [slot.fetch()]
+    for count in (2, 3):
+        slot.queues = queues[:count]
+        fetched += [slot.fetch() for _ in range(count)]
+    assert fetched == ["a1", "b1", "a2", "c1", "b2", "a3"]

@@ -204,7 +204,10 @@ end
 -- position, and acquires the lock of a single-active queue.
 local function reserve_next()
   local pop = across_queues == '1' and pop_by_priority or pop_by_queue
-  local position, message, reservation = pop(order_queues(#queue_names, tonumber(last_position) or 0, get_length))
+  local turns = across_queues == '1' and strategy == 'round_robin' and require('turns')
+  local order = turns and turns.get_order(worker_key, #queue_names)
+    or order_queues(#queue_names, tonumber(last_position) or 0, get_length)
+  local position, message, reservation = pop(order)
   if not position then
     return nil
   end
@@ -214,7 +217,9 @@ local function reserve_next()
   end
   reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
   call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number)
-  if position ~= tonumber(last_position) then
+  if turns then
+    turns.record(worker_key, order, position)
+  elseif position ~= tonumber(last_position) then
     call('HSET', worker_key, 'round_robin', position)
   end
   if reservation.fencing_token then
