@@ -5,6 +5,7 @@ This module decides which block applies to the caller. It does not interpret a b
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -27,6 +28,9 @@ class _Entry(NamedTuple):
 
 #: Outermost first.
 _entries: ContextVar[tuple[_Entry, ...]] = ContextVar("tenant_blocks", default=())
+if hasattr(os, "register_at_fork"):
+    # A process pool that forks on first use would otherwise keep its first caller's tenant for all others.
+    os.register_at_fork(after_in_child=lambda: _entries.set(()))
 
 
 class TenantBlock:
@@ -47,22 +51,25 @@ class TenantBlock:
         counts = {each.alias: len(each.run_on_commit) for each in _get_django_connections()}
         _entries.set((*_entries.get(), _Entry(self, _get_running_job(), counts)))
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         # Not ContextVar.reset(): an abandoned generator exits its block late, during another job or request.
         entries = _entries.get()
         for index, entry in reversed(list(enumerate(entries))):
             if entry.block is self:
-                _entries.set(entries[:index])
-                self._bind_commit_callbacks(entry.callback_counts)
+                # Later blocks end with this one, unless they belong to the code that is closing a generator.
+                kept = entries[index + 1 :] if error_type is GeneratorExit else ()
+                _entries.set((*entries[:index], *kept))
+                self._bind_commit_callbacks(entry, kept[0] if kept else None)
                 return
 
-    def _bind_commit_callbacks(self, counts: dict[str, int]) -> None:
-        """Make the ``on_commit`` callbacks that were added in this block, and are still waiting, run in it."""
+    def _bind_commit_callbacks(self, entry: _Entry, following: _Entry | None) -> None:
+        """Make the waiting ``on_commit`` callbacks run in this block, if they were added between two entries."""
         for connection in _get_django_connections():
-            start = counts.get(connection.alias, 0)
-            connection.run_on_commit[start:] = [
+            end = following.callback_counts.get(connection.alias, 0) if following else None
+            own = slice(entry.callback_counts.get(connection.alias, 0), end)
+            connection.run_on_commit[own] = [
                 (savepoints, self._bind(callback), *rest)
-                for savepoints, callback, *rest in connection.run_on_commit[start:]
+                for savepoints, callback, *rest in connection.run_on_commit[own]
             ]
 
     def _bind(self, callback: Callable[[], object]) -> Callable[[], object]:

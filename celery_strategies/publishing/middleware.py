@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial, wraps
+from functools import wraps
 from importlib import import_module
 from inspect import iscoroutinefunction
 from typing import Any
@@ -41,7 +41,12 @@ def tenant_middleware(get_tenant: Callable[[Any], object]) -> Callable[[Any], An
 
     def build_block(request: Any, awaited: object) -> TenantBlock:
         """Return the block of a request. *awaited* is the result of an ``async def`` function."""
-        call = partial(call_resolver, label, get_tenant, request, subject="a job of a request")
+
+        def call() -> object:
+            # The function's queries may lead to current_tenant(), as in a database router or a logging filter.
+            with without_blocks():
+                return call_resolver(label, get_tenant, request, subject="a job of a request")
+
         return TenantBlock((lambda: awaited) if is_async else call, f"{label} returned")
 
     # Not the attributes of the function, which may mark it as a coroutine function.

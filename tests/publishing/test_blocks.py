@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import threading
 from contextvars import copy_context
+from types import SimpleNamespace
 
 import pytest
 from celery import chain, chord, group
@@ -20,6 +22,7 @@ from celery_strategies import (
     tenant,
     unique,
 )
+from celery_strategies.publishing import blocks
 from celery_strategies.publishing.validation import throttle
 
 
@@ -159,6 +162,37 @@ def test_an_abandoned_generator_does_not_bring_back_an_old_tenant():
     with tenant("new"):
         abandoned.close()
         assert current_tenant() == "new"
+
+
+def test_closing_a_generator_leaves_the_blocks_that_were_opened_after_its_own(monkeypatch):
+    found, connection = [], SimpleNamespace(alias="default", run_on_commit=[])
+    monkeypatch.setattr(blocks, "_get_django_connections", lambda: [connection])
+
+    def on_commit():
+        connection.run_on_commit.append((set(), lambda: found.append(current_tenant())))
+
+    def generate():
+        with tenant("generator"):
+            on_commit()
+            yield
+
+    next(abandoned := generate())
+    with tenant("acme"):
+        on_commit()
+        abandoned.close()  # As the garbage collector may do at any time.
+        assert current_tenant() == "acme"
+    for _, callback in connection.run_on_commit:
+        callback()
+    assert (found, current_tenant()) == (["generator", "acme"], None)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_process_starts_outside_all_blocks():
+    """A pool that forks on first use would otherwise keep its first caller's tenant for all others."""
+    with tenant("acme"):
+        if (pid := os.fork()) == 0:
+            os._exit(current_tenant() is not None)
+        assert (os.waitpid(pid, 0)[1], current_tenant()) == (0, "acme")
 
 
 def test_a_block_is_not_a_decorator_which_would_miss_a_coroutine():

@@ -56,6 +56,12 @@ def test_the_function_sees_a_user_whom_the_view_has_authenticated(make_app, brok
     assert broker.get_tenants() == [("acme", None)]
 
 
+def test_code_that_the_function_calls_may_read_the_current_tenant():
+    """A database router or a logging filter does so when the function runs a query."""
+    respond = tenant_middleware(lambda request: f"{request.customer} after {current_tenant()}")
+    assert respond(view)(SimpleNamespace(customer="acme")).tenant == "acme after None"
+
+
 def test_a_streaming_response_is_produced_with_the_tenant():
     def chunks():
         yield current_tenant()
