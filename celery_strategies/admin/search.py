@@ -98,7 +98,11 @@ class Search:
     @cached_property
     def known_queues(self) -> set[str]:
         """The names of all queues."""
-        names = find_declared_queues(self._app, self._store)
+        return find_declared_queues(self._app, self._store) | self._get_used_queues()
+
+    def _get_used_queues(self) -> set[str]:
+        """Return the queues that are known without a scan of all keys: the app's, and those of workers."""
+        names = set(self._app.amqp.queues)
         for part in self.parts:
             names.update(part.options, *(worker.info.queues for worker in part.workers))
         return names
@@ -115,7 +119,7 @@ class Search:
 
     def require_queue(self, name: str) -> None:
         """Raise StrategiesError for an unknown queue."""
-        if not any(name in part.options for part in self.parts) and name not in self.known_queues:
+        if name not in self._get_used_queues() and name not in self.known_queues:
             raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.known_queues)}")
 
     def may_have_missed_jobs(self) -> bool:
@@ -191,9 +195,13 @@ class StoreSearch:
         if JobState.RUNNING in self.states:
             for batch in self.reader.iter_reserved():
                 messages = [message for message in batch if message.tag or self.selector.ids]
-                for queue, group in groupby(messages, lambda message: message.queue):
+                for queue, group in groupby(messages, self._get_queue):
                     jobs += self.select(queue, list(group))
         return jobs
+
+    def _get_queue(self, message: ReservedMessage) -> str:
+        """Return a reserved message's queue. If only its routing key is known, assume that it is the selected one."""
+        return message.queue if message.has_queue else self.selector.queue or message.queue
 
     def get_last_failure_ids(self) -> dict[str, str | None]:
         """Return the entry id of each queue's newest failed job, if the selector includes failed jobs."""

@@ -10,6 +10,7 @@ from itertools import chain
 from uuid import UUID
 
 from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.admin.collect import get_own_priorities
 from celery_strategies.admin.connection import REPLY_TIMEOUT, describe_errors
@@ -19,6 +20,7 @@ from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.operations.browse import QueuedMessage
 from celery_strategies.broker.operations.lookup import Backlog, MoveWatcher, count_backlog
+from celery_strategies.broker.operations.queries import get_bound_queues
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
 from celery_strategies.settings import read_settings, validate_name
 
@@ -97,6 +99,7 @@ class QueueState:
         Args:
             task_ids: The ids of the jobs.
             queue: Look only in this queue. By default, look in all that the app, a worker or a producer has declared.
+                Ruling out a job then takes a scan of all keys in Redis.
             tenant: Look only at the jobs of this tenant or group.
             timeout: In seconds.
 
@@ -172,6 +175,7 @@ class QueueState:
         validate_broker(connection)
         store = open_partitions(connection, REPLY_TIMEOUT).default
         store.connection.retry_stale = True
+        store.connection.interruptions = (SoftTimeLimitExceeded,)
         self._tenant_header = (
             settings.group_key_header if settings.group_mode else settings.fair_key_header
         )
@@ -221,7 +225,7 @@ class _Locator:
             selector = JobSelector(queue=self._queue, tenant=self._tenant, ids=missing)
             search = Search(self._app, self._store, selector, seconds)
             watchers = [MoveWatcher(part.store, missing, seconds) for part in search.parts]
-            for job in chain(search.iter_running(), *map(_iter_not_running, search.parts)):
+            for job in self._iter_jobs(search):
                 found.setdefault(job.id, job)
                 if len(found) == len(task_ids):
                     return found
@@ -234,6 +238,17 @@ class _Locator:
                 if is_own and self._queue in (None, move.queue):
                     found.setdefault(task_id, JobState(move.state))
         return found
+
+    def _iter_jobs(self, search: Search) -> Iterator[Job]:
+        """Yield the selected jobs. The caller must check the deadline afterwards."""
+        yield from search.iter_running()
+        for part in search.parts:
+            yield from _iter_not_running(part, part.queues)
+        if self._queue is None:
+            # The search has looked only briefly for the queues that nobody but a producer knows.
+            others = get_bound_queues(self._store, self._get_seconds_left()) - search.known_queues
+            for part in search.parts:
+                yield from _iter_not_running(part, others)
 
     def count_jobs_ahead(self, job: Job, message: QueuedMessage) -> int:
         """Return how many of its tenant's queued jobs go before a job."""
@@ -262,13 +277,13 @@ class _Locator:
         return count
 
 
-def _iter_not_running(search: StoreSearch) -> Iterator[Job]:
+def _iter_not_running(search: StoreSearch, queues: Collection[str]) -> Iterator[Job]:
     """Yield the selected jobs of one server, reading each place only after those from which jobs move there."""
-    for queue in search.queues:
+    for queue in queues:
         for scheduled in search.reader.scan_scheduled(queue):
             yield from search.select(queue, scheduled)
         for lists in chain(search.iter_kombu_lists(queue), search.iter_subqueues(queue)):
             for batch in chain.from_iterable(map(search.reader.scan_list, lists)):
                 yield from search.select(queue, batch)
-    for queue in search.queues:
+    for queue in queues:
         yield from search.iter_failed(queue)

@@ -82,6 +82,8 @@ class RedisConnection:
         self.retry_stale = False
         #: Seconds for which to resend while a cluster redirects the call. Slots and the sidecar retry by themselves.
         self.redirect_timeout = 0.0
+        #: Exceptions that a signal handler raises for the caller. They do not mean that the connection has failed.
+        self.interruptions: tuple[type[Exception], ...] = ()
 
     def is_busy(self) -> bool:
         """Return whether a call is in progress, so that another one would wait."""
@@ -156,8 +158,11 @@ class RedisConnection:
                 except ResponseError as error:
                     replies.append(error.with_traceback(None))  # It would form a reference cycle.
                 self._pending_replies -= 1
-        except Exception as error:
-            raise self._close_after(error) from error
+        except BaseException as error:
+            if isinstance(error, Exception) and not isinstance(error, self.interruptions):
+                raise self._close_after(error) from error
+            self.close()  # The next call would otherwise wait for a reply that redis-py has dropped.
+            raise
         if any(
             isinstance(reply, ResponseError) and "read only replica" in str(reply)
             for reply in replies

@@ -112,6 +112,7 @@ class Partitions:
             options = get_confining_options(self._connection, partition)
             store = open_store(self._connection, self._timeout, options)
             store.connection.retry_stale = self.own.connection.retry_stale
+            store.connection.interruptions = self.own.connection.interruptions
             self._stores[partition] = PartitionStore(store, partition, self)
         return self._stores[partition]
 

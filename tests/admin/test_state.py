@@ -11,11 +11,13 @@ from contextlib import closing
 from unittest.mock import patch
 
 import pytest
+from celery.exceptions import SoftTimeLimitExceeded
+from kombu import Exchange, Queue
 
 from celery_strategies import Backlog, JobState, QueueState, StrategiesError, debounce, limit
 from celery_strategies.admin import Jobs, JobSelector, connect
 from celery_strategies.broker.connection import RedisConnection
-from celery_strategies.broker.operations import browse
+from celery_strategies.broker.operations import browse, queries
 from tests.support.waiting import sleep
 
 
@@ -208,6 +210,50 @@ def test_a_search_is_repeated_if_an_operator_moves_a_job_behind_it(app, queues, 
 
     monkeypatch.setattr(browse.MessageReader, "scan_list", scan_and_move)
     assert queues.get_job_states(["moved"]) == {"moved": JobState.WAITING}
+
+
+def test_a_queue_that_only_a_producer_knows_is_found_among_many_keys(
+    app, queues, redis, send, monkeypatch
+):
+    send("a", "elsewhere", task_id="a")
+    del app.amqp.queues["elsewhere"]
+    scan_keys = queries.scan_keys
+    monkeypatch.setattr(
+        queries,
+        "scan_keys",
+        lambda store, pattern, seconds: scan_keys(store, pattern) if seconds > 60 else [],
+    )
+    assert queues.get_job_states(["a"], timeout=3600) == {"a": JobState.WAITING}
+
+
+def test_a_search_of_a_known_queue_does_not_scan_all_keys(queues, send, monkeypatch):
+    send("a", task_id="a")
+    monkeypatch.delattr(queries, "scan_keys")
+    assert queues.get_position("a", queue="jobs") == 1
+    assert queues.get_job_states(["gone"], queue="jobs") == {"gone": None}
+
+
+def test_a_job_that_a_stock_worker_holds_is_found_whatever_its_routing_key(app, queues):
+    feeds = Queue("feeds", Exchange("tasks", "topic"), "feed.#")
+    app.conf.task_queues = [feeds]
+    app.send_task("work", task_id="a", queue="feeds", routing_key="feed.import")
+    with app.connection_for_read() as connection:
+        assert feeds(connection.default_channel).get()
+        assert queues.get_job_states(["a"], queue="feeds") == {"a": JobState.RUNNING}
+
+
+@pytest.mark.parametrize("interruption", [SoftTimeLimitExceeded, KeyboardInterrupt])
+def test_an_interruption_reaches_the_caller_and_leaves_no_reply_behind(queues, send, interruption):
+    send("a")
+    queues.get_backlog("jobs")
+    connection = queues._stores[os.getpid()].connection
+    with (
+        patch.object(connection, "_read_reply", side_effect=interruption),
+        pytest.raises(interruption),
+    ):
+        queues.get_backlog("other")
+    assert connection._pending_replies == 0
+    assert queues.get_backlog("jobs").total == 1
 
 
 def test_a_search_leaves_only_keys_that_expire(queues, redis, send):

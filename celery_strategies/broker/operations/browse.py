@@ -48,6 +48,8 @@ class ReservedMessage(NamedTuple):
     queue: str
     #: None if a stock worker holds the message.
     tag: DeliveryTag | None
+    #: False if ``queue`` is only a routing key, which a stock worker records for a message that an exchange has routed.
+    has_queue: bool = True
 
 
 class FailedMessage(NamedTuple):
@@ -276,11 +278,11 @@ def _parse_reserved(item: tuple[bytes, bytes]) -> ReservedMessage | None:
     """Parse an entry of Kombu's ``unacked`` hash. Return None if its message is not JSON, and so cannot run."""
     field, record = item
     try:
-        message, _exchange, queue = json.loads(record)
+        message, exchange, queue = json.loads(record)
     except (TypeError, ValueError):
         return None
     try:
         tag = DeliveryTag.parse(field.decode())
     except ValueError:
         tag = None
-    return ReservedMessage(json.dumps(message).encode(), queue, tag)
+    return ReservedMessage(json.dumps(message).encode(), queue, tag, has_queue=not exchange)

@@ -255,14 +255,14 @@ def get_queue_options(store: Store) -> dict[str, QueueOptions]:
     return {name.decode(): QueueOptions.parse(options) for name, options in stored}
 
 
-def get_bound_queues(store: Store) -> set[str]:
+def get_bound_queues(store: Store, timeout: float = BINDING_SCAN_TIMEOUT) -> set[str]:
     """Return the queues in Kombu's binding tables, which include those that only producers have declared.
 
-    The scan ends after ``BINDING_SCAN_TIMEOUT``, so the result may be incomplete.
+    The scan ends after *timeout* seconds, so the result may be incomplete.
     """
     tables = [
         key
-        for key in scan_keys(store, store.keys.kombu_bindings("*"), BINDING_SCAN_TIMEOUT)
+        for key in scan_keys(store, store.keys.kombu_bindings("*"), timeout)
         if not key.endswith("pidbox") and not key.startswith(store.keys.kombu_bindings("celeryev"))
     ]
     return {
