@@ -54,7 +54,8 @@ def test_only_broker_and_cluster_send_redis_commands():
     command = re.compile(r"connection\.(execute|pipeline|send_nowait)\(|run_script\(|\.client\b")
     sources = (ROOT / "celery_strategies").rglob("*.py")
     senders = (path for path in sources if command.search(path.read_text()))
-    assert {path.relative_to(ROOT).parts[1] for path in senders} == {"broker", "cluster"}
+    packages = {path.relative_to(ROOT).parts[1] for path in senders}
+    assert packages == {"broker", "cluster", "testing"}, "testing manages its own temporary server"
 
 
 @pytest.mark.parametrize("package", ["broker", "consumer", "execution", "ipc", "pools", "sidecar"])
