@@ -28,6 +28,18 @@ def _strategies_redis() -> Iterator[TemporaryRedis]:
         yield server
 
 
+@pytest.fixture(autouse=True)
+def _strategies_guard(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep a test that has ``strategies_worker`` from publishing to a real broker, even in its earlier fixtures."""
+    if "strategies_worker" not in request.fixturenames:
+        yield
+        return
+    from celery_strategies.testing.redirect import refuse_real_brokers
+
+    with refuse_real_brokers():
+        yield
+
+
 @pytest.fixture
 def strategies_app() -> Celery:
     """The Celery app under test: by default, the one that was created last. Override this fixture to name another."""

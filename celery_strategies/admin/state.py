@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain
 from uuid import UUID
+from weakref import WeakSet
 
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
@@ -28,6 +29,9 @@ __all__ = ("Backlog", "QueueState")
 
 #: The default for the time that a search may take, in seconds.
 SEARCH_TIMEOUT = 10
+
+#: The pytest plugin closes these when it changes an app's broker.
+instances: WeakSet[QueueState] = WeakSet()
 
 
 class QueueState:
@@ -57,6 +61,7 @@ class QueueState:
         #: By process id, because a child must not use its parent's connection.
         self._stores: dict[int, PartitionStore] = {}
         self._tenant_header = ""
+        instances.add(self)
 
     def get_backlog(self, queue: str, tenant: str | int | UUID | None = None) -> Backlog:
         """Count the jobs that wait in a queue, in any state. This takes one round trip, however many there are.

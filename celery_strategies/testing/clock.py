@@ -55,11 +55,16 @@ class Clock:
         self._server_offset_us = 0
         #: The time of Redis before the last advance.
         self._previous_us = 0
+        self.is_installed = False
         client.set(KEY, 1000 * self._now_ms)
 
     def time(self) -> float:
         """Return the Unix time in seconds."""
         return self._now_ms / 1000
+
+    def time_while_installed(self) -> float:
+        """Replace ``time.time()``. A module that runs ``from time import time`` during a test keeps this function."""
+        return self.time() if self.is_installed else time.time_ns() / 10**9
 
     def advance(self, seconds: float) -> None:
         """Let time pass, to the nearest millisecond."""
@@ -117,7 +122,8 @@ class Clock:
             patch.object(RedisConnection, "execute", execute_with_clock),
             patch.object(base, "load_script", load_with_clock),
             patch.object(publish, "load_script", load_with_clock),
-            patch.object(time, "time", self.time),
+            patch.object(self, "is_installed", True),
+            patch.object(time, "time", self.time_while_installed),
             patch.object(runs, "monotonic", self.time),
             patch.object(app, "now", lambda: datetime.fromtimestamp(self.time(), app.timezone)),
         ):

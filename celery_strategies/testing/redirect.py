@@ -9,8 +9,9 @@ import inspect
 import os
 import threading
 from collections.abc import Iterator, MutableMapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
+from unittest.mock import patch
 
 from celery import Celery, current_app
 from celery.app import backends
@@ -18,6 +19,7 @@ from celery.backends.redis import RedisBackend
 from celery.local import Proxy
 from kombu import pools
 
+from celery_strategies.admin import state
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution.overrides import get_first_key
 from celery_strategies.utils import override_item
@@ -34,6 +36,9 @@ BACKEND_SETTINGS = (
 )
 #: The transport options that affect the order or the keys. The others describe the way to the real server.
 KEPT_OPTIONS = ("priority_steps", "sep", "global_keyprefix", "result_chord_ordered")
+
+#: The apps that use the tests' Redis at the moment.
+_redirected: list[Celery] = []
 
 
 def get_current_app() -> Celery:
@@ -101,10 +106,38 @@ def redirect_app(app: Celery, socket_path: str) -> Iterator[Celery]:
                     stack.callback(_close_backend, own)
                     override(vars(task), name, own)
         stack.callback(_disconnect, app, socket_path)
+        _close_queue_states()
+        stack.callback(_close_queue_states)
+        _redirected.append(app)
+        stack.callback(_redirected.remove, app)
         # A shared task publishes through the current app.
         stack.callback(_unwrap(current_app).set_current)
         app.set_current()
         yield app
+
+
+def refuse_real_brokers() -> AbstractContextManager[object]:
+    """Return a context manager in which an app that is not redirected raises StrategiesError instead of publishing."""
+    acquire = Celery.producer_or_acquire
+
+    def acquire_unless_real(app: Celery, *args: Any, **kwargs: Any) -> object:
+        if app not in _redirected and not app.conf.task_always_eager:
+            with app.connection_for_write() as connection:  # This does not connect.
+                if connection.transport_cls != "memory":
+                    raise StrategiesError(
+                        f"the Celery app {app.main} would publish to {connection.as_uri()}, and not to the tests' "
+                        "Redis. Request strategies_worker before any fixture that publishes a job. If you have "
+                        "several apps, return this one from a fixture named strategies_app"
+                    )
+        return acquire(app, *args, **kwargs)
+
+    return patch.object(Celery, "producer_or_acquire", acquire_unless_real)
+
+
+def _close_queue_states() -> None:
+    """Make each ``QueueState`` connect again, to the broker that its app has by then."""
+    for queue_state in list(state.instances):
+        queue_state.close()
 
 
 def _has_redis_backend(app: Celery) -> bool:

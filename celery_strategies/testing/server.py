@@ -50,11 +50,14 @@ class ServerProcess:
                 self.command, stdout=log, stderr=subprocess.STDOUT, start_new_session=True
             )
         deadline = time.monotonic() + START_TIMEOUT
-        while not self.is_ready():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                self.stop(signal.SIGKILL)
-                raise StrategiesError(f"{self.command[0]} did not start:\n{self.log()}")
-            time.sleep(0.01)
+        try:
+            while not self.is_ready():
+                if self.process.poll() is not None or time.monotonic() > deadline:
+                    raise StrategiesError(f"{self.command[0]} did not start:\n{self.log()}")
+                time.sleep(0.01)
+        except BaseException:
+            self.stop(signal.SIGKILL)
+            raise
 
     def is_ready(self) -> bool:
         """Return whether the server accepts connections and has loaded its data."""

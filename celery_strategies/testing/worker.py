@@ -197,9 +197,8 @@ class Worker:
             isolation.restore_tasks(self._app),
             worker.tracing(),
             denied_join_result(),
-            patch.object(
-                time, "time", self._clock.time
-            ),  # A library such as freezegun may have replaced it.
+            # A library such as freezegun may have replaced it.
+            patch.object(time, "time", self._clock.time_while_installed),
         ):
             worker.runner.rebuild_handlers()
             self._is_stale = True
@@ -293,7 +292,7 @@ class Worker:
 
         def sleep_and_advance(seconds: float) -> None:
             sleep(seconds)
-            if threading.current_thread() is thread and seconds:
+            if threading.current_thread() is thread and seconds and self._clock.is_installed:
                 self._advance(max(seconds, 0.001))
 
         return sleep_and_advance

@@ -9,7 +9,11 @@ import pytest
 from celery import Celery
 
 # Imported, because the installed metadata may be older than the source. `tox -e build` checks the entry point.
-from pytest_celery_strategies import _strategies_redis, strategies_worker  # noqa: F401
+from pytest_celery_strategies import (  # noqa: F401
+    _strategies_guard,
+    _strategies_redis,
+    strategies_worker,
+)
 
 UNREACHABLE = "redis://127.0.0.1:1/0"
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from celery import Celery, current_app
 from celery.backends.redis import RedisBackend
 from kombu import Exchange, Queue
 
-from celery_strategies import StrategiesError
+from celery_strategies import QueueState, StrategiesError
 from celery_strategies.testing import redirect, server
 from celery_strategies.testing.worker import open_worker
 from tests.support.waiting import wait_until
@@ -113,6 +117,74 @@ def test_a_test_inherits_nothing_from_the_previous_one(app, temporary):
         task.delay()
         task.delay()
         assert [job.tenant for job in worker.run()] == ["acme", "acme"]
+
+
+def test_queue_state_asks_the_server_of_the_moment(redis, temporary):
+    """An app creates its ``QueueState`` once, so tests with and without the fixture share it."""
+    with (
+        Celery("shop", broker=redis.url, set_as_current=False) as app,
+        closing(QueueState(app)) as queues,
+    ):
+        app.send_task("work")
+        assert queues.get_backlog("celery").total == 1
+        with open_worker(app, temporary):
+            assert queues.get_backlog("celery").total == 0
+        assert queues.get_backlog("celery").total == 1
+
+
+@pytest.fixture
+def publishes_outside_the_worker(redis):
+    with Celery("shop", broker=redis.url, set_as_current=False) as app:
+
+        def publish():
+            with pytest.raises(StrategiesError, match="Request strategies_worker before"):
+                app.send_task("work")
+
+        publish()
+        yield publish
+        publish()
+
+
+def test_no_fixture_and_no_other_app_publishes_to_the_real_redis(
+    redis, publishes_outside_the_worker, worker
+):
+    publishes_outside_the_worker()
+    assert redis.client.llen("celery") == 0
+
+
+@pytest.mark.parametrize("settings", [{"broker_url": "memory://"}, {"task_always_eager": True}])
+def test_another_app_may_run_jobs_without_a_server(worker, settings):
+    with Celery("other", set_as_current=False) as other:
+        other.conf.update(settings, task_default_queue="of the other app")
+        add_task(other).delay()
+        assert worker.queued() == []
+
+
+def test_time_functions_that_outlive_a_test_are_real_again(app, temporary):
+    """They remain in a module that the test has imported first, or are put back by an outer ``monkeypatch``."""
+    with open_worker(app, temporary) as worker:
+        worker.run(seconds=86400)
+        kept_time, kept_sleep = time.time, time.sleep
+    assert kept_time() < time.time() + 3600
+    with open_worker(app, temporary):
+        before = temporary.client.get("test clock")
+        kept_sleep(0.001)
+        assert temporary.client.get("test clock") == before
+
+
+def test_the_server_ends_if_its_start_is_interrupted():
+    started = []
+
+    def interrupt(self):
+        started.append(self)
+        raise KeyboardInterrupt
+
+    with (
+        patch.object(server.ServerProcess, "is_ready", interrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        server.TemporaryRedis()
+    assert started[0].process.poll() == -signal.SIGKILL
 
 
 def test_each_test_declares_its_exchanges_again(app, temporary):
