@@ -13,6 +13,8 @@ DEFINITIONS = {
     "waiting": "Queued jobs that are not throttled or paused. The limit of their queue or tenant may still delay them.",
     "scheduled": "Jobs that a worker has set aside until their ETA. Before that, they count as waiting.",
     "merged calls": "Calls of a unique or debounced task for which an earlier job stands.",
+    "expected exceptions": "Jobs that raised an exception in their task's throws. They don't count as failures.",
+    "retries": "Attempts that ended with a retry.",
     "back-offs": "Attempts that raised Backoff, and were put back.",
     "throttled": "Jobs set aside until a task limit has capacity, or behind such a job in an ordered sequence.",
     "paused": "Queued jobs whose queue or tenant is paused, and jobs that workers have set aside as their task is.",
@@ -51,6 +53,8 @@ UNITS = {
     "fair share": "slot",
     "consumers": "worker",
     "merged calls": "call",
+    "expected exceptions": "job",
+    "retries": "attempt",
     "back-offs": "attempt",
 }
 
