@@ -20,6 +20,7 @@ from kombu.transport.virtual.base import Message
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.models import Envelope, RaisedError
 from celery_strategies.consumer.delivery import build_message
+from celery_strategies.execution import upstream
 
 
 def verify_body(message: Message) -> Any:
@@ -101,6 +102,8 @@ class DetachedJob:
             decoded=decoded,
             utc=utc,
         )
+        # The watchdog thread reports a child's exit if the main thread is slow to record its termination.
+        upstream.announce_revoke_once(self.request)
 
     def ack(self) -> None:
         """Do nothing: the request records the ack in ``request.acknowledged``."""

@@ -50,6 +50,24 @@ def is_termination_recorded(request: Request) -> bool:
     return any(getattr(request, name) for name in ("_already_revoked", "_already_cancelled"))
 
 
+def announce_revoke_once(request: Request) -> None:
+    """Make a request store and signal its revoke only once, even if two threads announce it.
+
+    Celery announces a termination after it has signalled the child, and again at the child's exit unless the first
+    attempt has ended by then. In a stock worker it has, because one thread does both.
+    """
+    announce: Any = getattr(request, "_announce_revoked")  # noqa: B009  # The stubs lack it.
+    lock = threading.RLock()  # Celery's signal handlers terminate jobs too.
+
+    def announce_unless_recorded(*args: object, **kwargs: object) -> None:
+        """Wait for an attempt in another thread, and make a new one unless that has stored the state."""
+        with lock:
+            if not getattr(request, "_already_revoked"):  # noqa: B009
+                announce(*args, **kwargs)
+
+    vars(request)["_announce_revoked"] = announce_unless_recorded
+
+
 def discard(request: Request, reason: str) -> None:
     """Record a job as revoked and ack it. Unlike after a revoke, other jobs with the same id still run."""
     announce: Any = getattr(request, "_announce_revoked")  # noqa: B009  # The stubs lack it.
