@@ -19,6 +19,7 @@ from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.operations.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.ipc.table import WorkerState
 from celery_strategies.utils import override_item
 from celery_strategies.worker import upstream
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
@@ -112,7 +113,10 @@ class SlotsStep(bootsteps.StartStopStep):
                 step.box.node.handlers = handlers
                 if step.is_green:
                     periodic.append(
-                        (HEALTH_CHECK_INTERVAL, partial(check_pidbox_health, step.box.node))
+                        (
+                            HEALTH_CHECK_INTERVAL,
+                            partial(check_pidbox_health, step.box.node, pool.context),
+                        )
                     )
         autoscaler = consumer.controller.autoscaler
         # Without a hub, the autoscaler has its own thread. Two concurrent runs would both add the missing slots.
@@ -169,13 +173,17 @@ def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer:
         start_tasks_step(consumer)
 
 
-def fail_over_if_unreachable(consumer: Consumer) -> None:
-    """Choose a server anew if the sidecar cannot reach Redis. Without remote control, Celery would not notice."""
-    worker = consumer.pool.table.worker
-    if (
+def _is_unreachable(worker: WorkerState) -> bool:
+    """Return whether the sidecar's heartbeat is long overdue."""
+    return (
         worker.sidecar_started
         and time.monotonic() > worker.next_heartbeat_at + HEALTH_CHECK_INTERVAL
-    ):
+    )
+
+
+def fail_over_if_unreachable(consumer: Consumer) -> None:
+    """Choose a server anew if the sidecar cannot reach Redis. Without remote control, Celery would not notice."""
+    if _is_unreachable(consumer.pool.table.worker):
         consumer.connection_for_read().release()
 
 
@@ -216,8 +224,14 @@ def run_with_reconnect(
             time.sleep(1)
 
 
-def check_pidbox_health(node: Any) -> None:
-    """Ping a green worker's remote control connection, and drop it if silent. Kombu's hub does so for other pools."""
+def check_pidbox_health(node: Any, context: WorkerContext) -> None:
+    """Ping a green worker's remote control connection, and drop it if silent. Kombu's hub does so for other pools.
+
+    The connection is kept while the only server is silent to the sidecar too. If that server has merely stalled, it
+    will deliver the commands of that time, such as revokes, to this connection.
+    """
+    if len(context.broker.servers) == 1 and _is_unreachable(context.table.worker):
+        return
     if node.channel is not None and node.channel.connection is not None:
         cycle = node.channel.connection.cycle
         cycle.maybe_check_subclient_health()

@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
+from unittest.mock import Mock
 
+import pytest
 from celery import Celery
 from kombu.utils import eventio
 
 from celery_strategies.worker.slots import check_pidbox_health
+
+
+def build_context(servers=1, next_heartbeat_at=math.inf):
+    worker = Mock(sidecar_started=True, next_heartbeat_at=next_heartbeat_at)
+    return Mock(broker=Mock(servers=[Mock()] * servers), table=Mock(worker=worker))
+
+
+@pytest.mark.parametrize(("servers", "is_checked"), [(1, False), (2, True)])
+def test_the_connection_outlasts_a_stall_of_the_only_server(monkeypatch, servers, is_checked):
+    monkeypatch.setattr("celery_strategies.worker.upstream.forget_closed_sockets", Mock())
+    node = Mock()
+    check_pidbox_health(node, build_context(servers, next_heartbeat_at=-math.inf))
+    assert node.channel.connection.cycle.maybe_check_subclient_health.called == is_checked
 
 
 def test_a_dropped_socket_is_not_polled_any_more(start_redis, monkeypatch):
@@ -27,12 +43,12 @@ def test_a_dropped_socket_is_not_polled_any_more(start_redis, monkeypatch):
 
         polled = get_polled_after_listening()
         monkeypatch.setattr(cycle, "maybe_check_subclient_health", lambda: None)
-        check_pidbox_health(node)
+        check_pidbox_health(node, build_context())
         assert vars(poller)["_rfd"] == polled != set()
 
         subscriber = node.channel.subclient.connection
         monkeypatch.setattr(cycle, "maybe_check_subclient_health", subscriber.disconnect)
-        check_pidbox_health(node)
+        check_pidbox_health(node, build_context())
         assert not vars(poller)["_rfd"]
 
         subscriber.connect()  # As redis-py may do in its next health check.
