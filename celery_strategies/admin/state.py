@@ -181,9 +181,7 @@ class QueueState:
         store = open_partitions(connection, REPLY_TIMEOUT).default
         store.connection.retry_stale = True
         store.connection.interruptions = (SoftTimeLimitExceeded,)
-        self._tenant_header = (
-            settings.group_key_header if settings.group_mode else settings.fair_key_header
-        )
+        self._tenant_header = settings.tenant_header
         with describe_errors(self.app, store):
             validate_server(store)
         if (kept := self._stores.setdefault(os.getpid(), store)) is not store:

@@ -177,6 +177,11 @@ class Settings:
     strict: bool = False
     placement: WorkerPlacement = field(default_factory=WorkerPlacement)
 
+    @property
+    def tenant_header(self) -> str:
+        """The header that names a job's tenant, or its group in an app with groups."""
+        return self.group_key_header if self.group_mode else self.fair_key_header
+
     def get_priority_levels(self, queue: Queue | str) -> int | None:
         """Return the number of priority levels of a queue.
 

@@ -60,13 +60,12 @@ def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> JobRec
         envelope["headers"] = {**(envelope["headers"] or {}), **body}
         body = body["args"], body["kwargs"]
     summary = summarize_message(envelope)
-    header = settings.group_key_header if settings.group_mode else settings.fair_key_header
     eta_ms = max(summary.eta_ms or 0, summary.due_at_ms or 0)
     return JobRecord(
         task=summary.task or "",
         args=tuple(body[0]),
         kwargs=body[1],
-        tenant=summary.get_tenant(header),
+        tenant=summary.get_tenant(settings.tenant_header),
         queue=queue,
         priority=envelope["properties"].get("priority") or 0,
         eta=datetime.fromtimestamp(eta_ms / 1000, timezone.utc) if eta_ms else None,

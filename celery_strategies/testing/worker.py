@@ -250,7 +250,7 @@ class Worker:
         self._worker.run_sidecar()
 
     def _get_fetched(self) -> HeldDelivery | None:
-        """Return the delivery of the last fetch, if it has found a job."""
+        """Return the delivery of the last fetch, if it has found a job. Type checkers miss that a fetch sets it."""
         return self._fetched
 
     def _finish_oldest(self, propagate: bool, jobs: list[JobRecord]) -> None:
