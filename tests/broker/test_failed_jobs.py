@@ -157,12 +157,20 @@ def test_no_letter_is_dropped_before_a_slot_has_got_it_for_the_failure_path(
 @pytest.mark.parametrize("started", [False, True], ids=["never started", "not recorded"])
 def test_other_dead_letters_have_a_budget_of_their_own(small_fleet: Fleet, started):
     fail(small_fleet, "b*1")
-    for size in (*[60_000] * 20, 700_000):
+
+    def add_letter(size):
         give_up(small_fleet, size, started)
         failure = small_fleet.store.claim_failure(["jobs"], 3_600_000)
         if not started:
             small_fleet.store.confirm_failure(failure)
-    assert get_kept(small_fleet) == (" ".join(["b1", *(f"a{n}" for n in range(11, 21))]), 11)
+
+    for _ in range(20):
+        add_letter(60_000)
+    latest = " ".join(f"a{n}" for n in range(11, 21))
+    assert get_kept(small_fleet) == (f"b1 {latest}", 10)
+    # Its copies in Redis 6.2 make the server nearly full for a moment, which may cost b1 its place.
+    add_letter(700_000)
+    assert get_kept(small_fleet) in [(f"b1 {latest}", 11), (latest, 12)]
     [problem] = small_fleet.client.zrange("strategies:problems", 0, -1)
     assert "dead letters of queue jobs" in problem
 
