@@ -25,7 +25,7 @@ from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job, JobFailure, JobSelector
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, get_queued_state
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause, QueueOptions, UniqueMarker
+from celery_strategies.broker.models import FailureCause, QueueOptions, QueueSpec, UniqueMarker
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import (
     FailedMessage,
@@ -119,7 +119,12 @@ class Search:
 
     def require_queue(self, name: str) -> None:
         """Raise StrategiesError for an unknown queue."""
-        if name not in self._get_used_queues() and name not in self.known_queues:
+        if name in self._get_used_queues():
+            return
+        # The scan for known_queues may end early in a large database. A queue that has jobs needs none.
+        spec = QueueSpec(name, get_own_priorities(self._app, self._store, name))
+        has_jobs = any(queries.find_used_queues(part.store, [spec]) for part in self.parts)
+        if not has_jobs and name not in self.known_queues:
             raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.known_queues)}")
 
     def may_have_missed_jobs(self) -> bool:

@@ -122,6 +122,12 @@ def test_job_states_name_every_state(queues, every_state):
     assert queues.get_job_states([]) == {}
 
 
+def test_a_named_queue_with_jobs_is_found_without_its_binding(app, queues, send, redis):
+    send("a", task_id="a")
+    redis.client.rename("jobs", "elsewhere")
+    assert queues.get_job_states(["a"], queue="elsewhere") == {"a": JobState.WAITING}
+
+
 def test_job_states_refuse_what_would_report_every_job_as_missing(queues, send):
     send("a", task_id="a")
     with pytest.raises(TypeError, match="list of ids"):
