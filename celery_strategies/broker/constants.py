@@ -35,6 +35,8 @@ SENT_AT_HEADER = "fair_sent"
 DUE_AT_PROPERTY = "due_at"
 #: The message property of a retry that names the exception for which it was published.
 LAST_ERROR_PROPERTY = "last_error"
+#: The message property with what a job has saved. See ``Checkpoint``.
+CHECKPOINT_PROPERTY = "strategies_checkpoint"
 #: The field of ``delivery_info`` with the Unix time in milliseconds at which a started job has returned to its queue.
 REDELIVERED_AT_FIELD = "redelivered_at_ms"
 #: The header of a job whose tenant headers were copied from an earlier job, and so may be out of date.

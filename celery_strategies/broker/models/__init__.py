@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from celery_strategies.broker.models.checkpoints import Checkpoint, with_checkpoint
 from celery_strategies.broker.models.failures import (
     Disposal,
     Failure,
