@@ -96,7 +96,7 @@ LOCK_TTL_MS = 2000
 # Statistics and failed jobs
 
 #: How often a queue's counters are copied, and the period that recent figures cover.
-CHECKPOINT_INTERVAL_MS, WINDOW_MS = 30_000, 300_000
+BASELINE_INTERVAL_MS, WINDOW_MS = 30_000, 300_000
 #: Longer task names are cut in the counters, so that a stats entry fits into the slot table.
 MAX_TASK_NAME_BYTES = 200
 #: Longer tenant names are cut in the figures of usage. Only a producer without this package can send one.

@@ -2,7 +2,7 @@
 
 A slot sends a job's stats entry with its ack, so counting needs no call of its own. A queue's hash has a field
 ``<kind>:<run time bucket>:<task>`` for each count, and ``runtime::<task>`` for the total run time in microseconds.
-Workers copy the hash every ``CHECKPOINT_INTERVAL_MS``, and recent figures are the difference from such a copy.
+Workers copy the hash every ``BASELINE_INTERVAL_MS``, and recent figures are the difference from such a baseline.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple, TypeAlias, get_args
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.constants import (
-    CHECKPOINT_INTERVAL_MS,
+    BASELINE_INTERVAL_MS,
     MAX_TASK_NAME_BYTES,
     WINDOW_MS,
 )
@@ -29,6 +29,8 @@ RUNTIME_BOUNDS = (
 )
 
 OutcomeKind: TypeAlias = Literal["succeeded", "expected", "failed", "retried", "backoff"]
+#: The attributes of ``Stats`` that count something.
+COUNTERS: tuple[str, ...] = (*get_args(OutcomeKind), "merged", "yielded")
 
 
 def encode_stats_entry(kind: OutcomeKind, task: str, runtime: float) -> bytes:
@@ -48,6 +50,7 @@ class Stats:
         retried: Attempts that published a retry.
         backoff: Attempts that raised ``Backoff``, and were put back.
         merged: Calls of unique or debounced tasks for which an earlier job stands. These are not attempts.
+        yielded: How often jobs gave up their slot at a checkpoint, to resume later. These are not attempts.
         runtime_total: The sum of the measured run times, in seconds.
         runtime_buckets: The number of measured attempts, by their index in ``RUNTIME_BOUNDS``. The attempts of a
             worker that has died are not measured.
@@ -59,6 +62,7 @@ class Stats:
     retried: int = 0
     backoff: int = 0
     merged: int = 0
+    yielded: int = 0
     runtime_total: float = 0
     runtime_buckets: Counter[int] = field(default_factory=Counter)
 
@@ -73,6 +77,7 @@ class Stats:
             total.retried += part.retried
             total.backoff += part.backoff
             total.merged += part.merged
+            total.yielded += part.yielded
             total.runtime_total += part.runtime_total
             total.runtime_buckets.update(part.runtime_buckets)
         return total
@@ -122,8 +127,8 @@ class StatsRecord(NamedTuple):
 
 def get_stats(store: Store, queue: str, now_ms: int) -> StatsRecord:
     """Read the counters of a queue."""
-    last = now_ms // CHECKPOINT_INTERVAL_MS
-    numbers = range(last - WINDOW_MS // CHECKPOINT_INTERVAL_MS, last + 1)
+    last = now_ms // BASELINE_INTERVAL_MS
+    numbers = range(last - WINDOW_MS // BASELINE_INTERVAL_MS, last + 1)
     keys = [store.keys.stats(queue, number) for number in numbers]
     times = execute_batched(store, [("HGET", key, "at") for key in keys])
     oldest = next((key for key, time in zip(keys, times, strict=True) if time), None)
@@ -155,7 +160,7 @@ def _group_by_task(counters: Mapping[str, int]) -> dict[str, Stats]:
         stats = by_task[task]
         if kind == "runtime":
             stats.runtime_total = count / 1e6
-        elif kind in (*get_args(OutcomeKind), "merged"):
+        elif kind in COUNTERS:
             setattr(stats, kind, getattr(stats, kind) + count)
             if bucket:
                 stats.runtime_buckets[int(bucket)] += count

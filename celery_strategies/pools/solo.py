@@ -18,8 +18,8 @@ from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResul
 from celery_strategies.execution.runner import TaskConsumer
 from celery_strategies.pools.base import SlotPool
 
-#: Seconds after which the slot yields to the event loop, for remote control and heartbeat events.
-TIME_SLICE = 0.05
+#: Seconds after which the slot returns to the event loop, for remote control and heartbeat events.
+MAX_BLOCKING_SECONDS = 0.05
 
 
 class _Interrupted(WorkerTerminate):
@@ -75,16 +75,16 @@ class SoloPool(SlotPool[TaskConsumer]):
     def register_with_event_loop(self, hub: Hub) -> None:
         """Run the slot whenever it is woken. Celery calls this after each reconnect, which resets the hub."""
         self.hub = hub
-        hub.add_reader(self.context.slot_wakeup.reader, self.run_time_slice)
+        hub.add_reader(self.context.slot_wakeup.reader, self.run_jobs)
         self.context.slot_wakeup.notify()  # The reset may have dropped a retry timer.
 
-    def run_time_slice(self) -> None:
-        """Run jobs until there are none, the time slice is over, or a shutdown begins.
+    def run_jobs(self) -> None:
+        """Run jobs until there are none, the event loop is due again, or a shutdown begins.
 
         Unless the slot ran out of jobs, a wakeup makes the event loop call this again: after a Redis error, later.
         """
         self.slot.consume_wakeup()
-        deadline = time.monotonic() + TIME_SLICE
+        deadline = time.monotonic() + MAX_BLOCKING_SECONDS
         try:
             while self.consumer.consume_one():
                 stopping = state.should_stop is not None or state.should_terminate is not None

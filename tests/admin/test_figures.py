@@ -9,7 +9,7 @@ import pytest
 
 from celery_strategies.admin import Control, check_jobs, collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.constants import CHECKPOINT_INTERVAL_MS
+from celery_strategies.broker.constants import BASELINE_INTERVAL_MS
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.stats import encode_stats_entry, get_stats
 from celery_strategies.settings import LimitRule
@@ -169,7 +169,7 @@ def test_recent_figures_forget_old_jobs(store, send, fake_worker, set_clock):  #
         store.ack(web1.fetch().tag, stats_entry=encode_stats_entry("succeeded", "work", 1))
     totals, recent, seconds = get_stats(store, "jobs", now_ms + 7 * MINUTE * 1000)
     assert (totals["work"].succeeded, recent["work"].succeeded) == (2, 1)
-    assert abs(seconds - 3 * MINUTE) < CHECKPOINT_INTERVAL_MS / 1000
+    assert abs(seconds - 3 * MINUTE) < BASELINE_INTERVAL_MS / 1000
 
 
 def test_the_throughput_of_a_queue_without_our_workers_is_unknown(command, fake_worker):

@@ -1,4 +1,4 @@
--- Do the periodic work for some queues: take a checkpoint of the counters, drop failed jobs that exceed the retention,
+-- Do the periodic work for some queues: take a baseline of the counters, drop failed jobs that exceed the retention,
 -- and note since when each queue's next job has been the same.
 -- ARGV: prefix, then for each queue: name, priorities (digits)
 -- Returns: for each queue that is done, in order, for how many milliseconds its next job has not changed. The first
@@ -82,7 +82,7 @@ for i = 2, #ARGV, 2 do
   if not budget.has_remaining() or not dead_letters.trim(queue) then
     break
   end
-  stats.checkpoint(queue)
+  stats.baseline(queue)
   local options = queues.get_options(queue)
   if options and options.has_paused_tenants and queues.note_paused_tenants(options) then
     queues.save_options(queue, options) -- The last pause has expired, so fetches need not check any more.

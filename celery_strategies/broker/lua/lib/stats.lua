@@ -1,4 +1,4 @@
--- Count how the jobs of each queue end. stats.py describes the fields, and computes rates from the checkpoints.
+-- Count how the jobs of each queue end. stats.py describes the fields, and computes rates from the baselines.
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
@@ -28,25 +28,25 @@ function stats.record_failure(queue, task, subqueue)
 end
 
 -- Copy a queue's counters, unless that was done in the current interval.
-function stats.checkpoint(queue)
+function stats.baseline(queue)
   local totals = keys.stats(queue)
-  local copy = keys.checkpoint(queue, math.floor(clock.now_ms / constants.CHECKPOINT_INTERVAL_MS))
+  local copy = keys.baseline(queue, math.floor(clock.now_ms / constants.BASELINE_INTERVAL_MS))
   if call('EXISTS', copy) == 0 then
     if call('HLEN', totals) > 0 then
       call('PEXPIRE', totals, TOTALS_TTL_MS)
       call('COPY', totals, copy)
     end
     call('HSET', copy, 'at', clock.now_ms)
-    call('PEXPIRE', copy, constants.WINDOW_MS + constants.CHECKPOINT_INTERVAL_MS)
+    call('PEXPIRE', copy, constants.WINDOW_MS + constants.BASELINE_INTERVAL_MS)
   end
 end
 
--- Delete a broadcast queue's counters and their checkpoints.
+-- Delete a broadcast queue's counters and their baselines.
 function stats.delete(queue)
-  local latest = math.floor(clock.now_ms / constants.CHECKPOINT_INTERVAL_MS)
+  local latest = math.floor(clock.now_ms / constants.BASELINE_INTERVAL_MS)
   call('DEL', keys.stats(queue), keys.usage_failures(queue))
-  for number = latest - constants.WINDOW_MS / constants.CHECKPOINT_INTERVAL_MS - 1, latest do
-    call('DEL', keys.checkpoint(queue, number))
+  for number = latest - constants.WINDOW_MS / constants.BASELINE_INTERVAL_MS - 1, latest do
+    call('DEL', keys.baseline(queue, number))
   end
 end
 
