@@ -29,7 +29,7 @@ from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
     from celery_strategies.admin.snapshot import JobState
-    from celery_strategies.admin.state import Backlog, QueueState
+    from celery_strategies.admin.state import Backlog, JobProgress, QueueState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.execution.backoff import Backoff
     from celery_strategies.execution.coroutines import lifespan
@@ -41,6 +41,7 @@ __all__ = (
     "Backoff",
     "FairShareError",
     "ImproperlyConfigured",
+    "JobProgress",
     "JobState",
     "LimitError",
     "Publication",
@@ -65,6 +66,7 @@ __all__ = (
 #: Names that most producers do not need, and their modules. They are imported on first use.
 _LAZY_IMPORTS = {
     "Backlog": "celery_strategies.admin.state",
+    "JobProgress": "celery_strategies.admin.state",
     "JobState": "celery_strategies.admin.snapshot",
     "QueueState": "celery_strategies.admin.state",
     "Backoff": "celery_strategies.execution.backoff",

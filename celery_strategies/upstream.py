@@ -1,4 +1,4 @@
-"""The private Celery and Kombu APIs that publishing depends on.
+"""The private Celery and Kombu APIs that publishing and the admin API depend on.
 
 They are collected here so that an upstream change affects one module.
 ``tests/publishing/test_upstream.py`` checks each of them.
@@ -157,3 +157,13 @@ def get_registered_task(app: Celery, name: str) -> Any:
 def stores_results(backend: Any) -> bool:
     """Return whether the states of jobs can be read from a result backend by any process."""
     return bool(backend.persistent) and not isinstance(backend, DisabledBackend)
+
+
+def get_existing_backend(app: Celery) -> Any:
+    """Return the current thread's result backend, or None if it has not been created yet."""
+    return getattr(app, "_backend")  # noqa: B009  # The stubs lack it.
+
+
+def set_backend(app: Celery, backend: Any) -> None:
+    """Make a result backend that of the current thread."""
+    setattr(app, "_backend", backend)  # noqa: B010  # The stubs lack it.

@@ -14,6 +14,7 @@ from celery_strategies.admin.formatting import (
     format_count,
     format_duration,
     format_pause,
+    format_progress,
     format_rate,
     format_tenant,
 )
@@ -86,7 +87,8 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
     partition = snapshot.partitions.get(job.partition or "")
     if partition and partition.snapshot:
         return _explain_in_partition(store.partitions.get(partition.name), partition, job)
-    description, message = _describe_job(store, snapshot, job) + _describe_key(job), job.stored
+    description = _describe_job(store, snapshot, job) + _describe_progress(job, snapshot.now_ms)
+    description, message = description + _describe_key(job), job.stored
     if not isinstance(message, QueuedMessage):
         return Explanation(description, [])
     queue = snapshot.queues.get(job.queue)
@@ -139,6 +141,17 @@ def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     # A job with an ETA becomes scheduled only once a worker has fetched it.
     due = f", and is due in {format_duration(delay)}" if delay > 0 else ""
     return f"is {job.state.value} (priority {job.priority}){due}"
+
+
+def _describe_progress(job: Job, now_ms: int) -> str:
+    """Return a sentence about a job's yield and its progress, or an empty string."""
+    progress = "" if job.progress is None else format_progress(job.progress)
+    if job.has_yielded:
+        age = f" {format_age(job.yielded_at_ms, now_ms)} ago" if job.yielded_at_ms else ""
+        future = "" if job.is_revoked else ", and resumes from its checkpoint"
+        return f". It yielded its slot{age}{progress and f' at {progress}'}{future}"
+    # The description of a failure ends with the exception's message.
+    return f". It is {progress} done" if progress and not job.failure else ""
 
 
 def _describe_key(job: Job) -> str:

@@ -75,6 +75,11 @@ METRICS = {
         ("queue", "task"),
         CounterMetricFamily,
     ),
+    "yields_total": Metric(
+        "Times that jobs gave up their slot at a checkpoint, to resume later.",
+        ("queue", "task"),
+        CounterMetricFamily,
+    ),
     "unique_keys": Metric("Jobs that hold a unique or debounce key.", ("queue",)),
     "partition_up": Metric(
         "On a cluster, 1 if a partition is reachable. If 0, its queues have no totals.",
@@ -232,6 +237,8 @@ class MetricsCollector(Collector):
         for task, activity in queue.activity_by_task.items():
             if activity.totals.merged:
                 yield "merged_calls_total", (queue.name, task), activity.totals.merged
+            if activity.totals.yielded:
+                yield "yields_total", (queue.name, task), activity.totals.yielded
             for outcome in get_args(OutcomeKind):
                 yield (
                     "attempts_total",

@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
-from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit
+from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit, get_percent
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.stats import RUNTIME_BOUNDS
 
@@ -67,6 +67,11 @@ def format_fraction(fraction: float | None) -> str:
     if fraction is None:
         return UNKNOWN
     return "< 0.1 %" if 0 < fraction < 0.001 else f"{100 * fraction:.1f} %"
+
+
+def format_progress(progress: float) -> str:
+    """Format a job's progress, such as ``42 %``."""
+    return f"{get_percent(progress)} %"
 
 
 def format_rate(interval_ms: float) -> str | None:

@@ -13,6 +13,7 @@ from itertools import islice
 from celery import Celery
 
 from celery_strategies.admin.collect import get_consumed_priorities
+from celery_strategies.admin.custom_states import add_custom_states
 from celery_strategies.admin.messages import rewrite_message
 from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
 from celery_strategies.admin.operation import Operation, ProgressCallback
@@ -41,6 +42,9 @@ class Jobs:
 
     A message's body is never deserialized. The operations work in small atomic steps, so an interrupted one has
     changed some jobs and left the others as they were. A job that a worker fetches meanwhile is not changed.
+
+    `list` and `show` also read the app's result backend, for what up to 200 jobs have reported with `update_state()`.
+    They wait for it for at most three seconds, in addition to their `timeout`, and work without it.
 
     Every method raises `StrategiesError` if the selector names an unknown queue.
 
@@ -84,7 +88,7 @@ class Jobs:
         except TimeoutError:
             timed_out = True
         return JobPage(
-            jobs=jobs[:limit],
+            jobs=add_custom_states(self.app, jobs[:limit]),
             has_more=limit is not None and len(jobs) > limit,
             timed_out=timed_out,
             may_be_incomplete=search.may_have_missed_jobs(),
@@ -117,7 +121,7 @@ class Jobs:
                 f"the search timed out after {timeout:g} s; `celery strategies jobs show` has no time limit"
             ) from None
         if job is not None:
-            return job
+            return add_custom_states(self.app, [job])[0]
         if search.may_have_missed_jobs():
             raise StrategiesError(
                 f"job {job_id} not found, but its queue may be being classified or edited. Try again"

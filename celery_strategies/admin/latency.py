@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 
-from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.snapshot import Latency, Queue
 from celery_strategies.broker.operations.browse import (
     MessageReader,
@@ -65,13 +65,26 @@ def _is_waiting(queue: Queue, job_list: JobList) -> bool:
 
 
 def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int) -> Latency | None:
-    """Return the age of a list's first job that is due, or None if its producer has not recorded the time."""
+    """Return the age of a list's oldest job that is due, or None if its producer has not recorded the time.
+
+    That is the first job, with two exceptions. No worker may have put a job with an ETA aside yet. And a job that has
+    yielded is first although it has waited only since then, so it must not hide the older jobs behind it.
+    """
     summary = summarize_message(parse_envelope(first))
-    if (summary.eta_ms or 0) > now_ms:  # No worker has put the job aside yet.
-        batch = [summarize_message(parse_envelope(raw)) for raw in reader.read_front(job_list)]
-        due = [each for each in batch if (each.eta_ms or 0) <= now_ms]
-        if not due:
-            return Latency(0) if len(batch) >= job_list.length else None
-        summary = due[0]
+    if (summary.eta_ms or 0) <= now_ms and not summary.has_yielded:
+        return _get_job_age(summary, now_ms)
+    batch = reader.read_front(job_list)
+    ages: list[Latency | None] = []
+    for raw in batch:
+        summary = summarize_message(parse_envelope(raw))
+        if (summary.eta_ms or 0) <= now_ms:
+            ages.append(_get_job_age(summary, now_ms))
+            if not summary.has_yielded:
+                return get_oldest(ages)
+    return get_oldest(ages if len(batch) >= job_list.length else [*ages, None])
+
+
+def _get_job_age(summary: MessageSummary, now_ms: int) -> Latency | None:
+    """Return for how long a job has been due, or None if that is unknown."""
     since_ms = max(summary.sent_at_ms or 0, summary.eta_ms or 0, summary.due_at_ms or 0)
     return Latency(max(0, now_ms - since_ms) / 1000) if since_ms else None

@@ -20,6 +20,7 @@ from celery_strategies.broker.constants import (
     SEQUENCE_HEADER,
 )
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Envelope
+from celery_strategies.broker.models.checkpoints import Checkpoint
 from celery_strategies.utils import is_number
 
 
@@ -35,11 +36,17 @@ class MessageSummary(NamedTuple):
     eta_ms: int | None
     expires_ms: int | None
     sent_at_ms: int | None
-    #: When the delay of a debounced call, or of a back-off, ends.
+    #: When the delay of a debounced call, or of a back-off, ends. Or when the job has last yielded.
     due_at_ms: int | None
     headers: dict[str, Any]
     #: The exception for which a worker has published this retry.
     last_error: str | None
+    checkpoint: Checkpoint | None
+
+    @property
+    def has_yielded(self) -> bool:
+        """Whether the message was put back by a yield."""
+        return self.checkpoint is not None and self.checkpoint.has_yielded
 
     def get_tenant(self, header: str | None) -> str | None:
         """Return the tenant or group in a header, as ``read_headers`` in ``lua/lib/messages.lua`` does."""
@@ -84,6 +91,7 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
         due_at_ms=due_at_ms,
         headers=headers,
         last_error=str(error) if (error := properties.get(LAST_ERROR_PROPERTY)) else None,
+        checkpoint=Checkpoint.from_envelope({"properties": properties}),
     )
 
 

@@ -57,7 +57,7 @@ class Job:
         eta_ms: Before this time, the job does not start.
         expires_ms: After this time, a worker discards the job.
         worker: The name of the worker that runs the job, or on which it has failed.
-        started_at_ms: When a running job was fetched.
+        started_at_ms: When a running job was fetched. After a yield, that is when it has resumed.
         failure: Set for a failed job.
         is_revoked: Whether a worker will discard the job because its id is revoked.
         unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
@@ -65,6 +65,13 @@ class Job:
         partition: On a cluster, the partition that has the job.
         last_error: For a retry, the exception that has caused it, such as `"Timeout: no reply"`. Only workers with
             `-P strategies` record it.
+        progress: From 0 to 1, as the job has last passed it to `checkpoint()`, or else to Celery's `update_state()`.
+        has_yielded: Whether the job has given up its slot at a checkpoint, and waits to resume.
+        yielded_at_ms: When it has done so.
+        checkpoint_bytes: The size of the state that the job has saved with `checkpoint()`. The state is never decoded.
+        custom_state: The name that the job has passed to `update_state()`, such as `"PROGRESS"`, unless it is one of
+            Celery's own. It is read from the result backend, for a job that is running or has yielded.
+        is_custom_state_unknown: Whether that read has failed, has timed out, or was one too many for a single call.
     """
 
     id: str
@@ -90,18 +97,28 @@ class Job:
     merged_calls: int = 0
     partition: str | None = None
     last_error: str | None = None
+    progress: float | None = None
+    has_yielded: bool = False
+    yielded_at_ms: int | None = None
+    checkpoint_bytes: int | None = None
+    custom_state: str | None = None
+    is_custom_state_unknown: bool = False
 
     @property
     def since_ms(self) -> int | None:
-        """The time from which the job's age counts: its failure, else its start, else its publication."""
-        return self.failure.failed_at_ms if self.failure else self.started_at_ms or self.sent_at_ms
+        """When the job's age began: at its failure, else its start or its yield, else its publication."""
+        if self.failure:
+            return self.failure.failed_at_ms
+        return self.started_at_ms or self.yielded_at_ms or self.sent_at_ms
 
     def has_expired(self, now_ms: int) -> bool:
-        """Return whether a worker would discard the job as expired.
+        """Return whether a worker would discard the job as expired. It does not once the job runs or has yielded.
 
         Args:
             now_ms: The current time.
         """
+        if self.started_at_ms or self.has_yielded:
+            return False
         return self.expires_ms is not None and self.expires_ms < now_ms
 
 
@@ -118,7 +135,7 @@ class JobSelector:
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
         worker: The name of the worker that runs the job, or on which it has failed.
-        older_than: Seconds since the job has failed, else started, else was published.
+        older_than: Seconds since the job has failed, else started or yielded, else was published.
         newer_than: Likewise. A job of unknown age matches neither.
 
     Raises:
@@ -226,6 +243,11 @@ class JobPage:
     examined: int
     unknown_age: int
     now_ms: int
+
+    @property
+    def unknown_custom_states(self) -> int:
+        """The number of jobs for which the result backend could not be read."""
+        return sum(job.is_custom_state_unknown for job in self.jobs)
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from celery_strategies.admin.collect import (
     get_own_priorities,
     mark_blocked,
 )
-from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.models import Job, JobFailure, JobSelector
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, get_queued_state
 from celery_strategies.broker.connection import ConnectionLost
@@ -198,11 +198,15 @@ class StoreSearch:
         """Return the selected running jobs."""
         jobs: list[Job] = []
         if JobState.RUNNING in self.states:
-            for batch in self.reader.iter_reserved():
+            for batch in self.reader.iter_reserved(self._may_have_selected_id):
                 messages = [message for message in batch if message.tag or self.selector.ids]
                 for queue, group in groupby(messages, self._get_queue):
                     jobs += self.select(queue, list(group))
         return jobs
+
+    def _may_have_selected_id(self, raw: bytes) -> bool:
+        """Return whether a message may match the selector's ids. A view that polls one job must not decode all."""
+        return not self._plain_ids or _may_have_id(raw, self._plain_ids)
 
     def _get_queue(self, message: ReservedMessage) -> str:
         """Return a reserved message's queue. If only its routing key is known, assume that it is the selected one."""
@@ -353,6 +357,7 @@ class StoreSearch:
                     worker=message.worker or None,
                     failure=_describe_failure(message),
                 )
+        fields.update(_describe_checkpoint(summary, fields["state"]))
         return Job(
             id=summary.task_id or DERIVED_ID_PREFIX + get_fingerprint(message.raw)[:12],
             task=summary.task,
@@ -381,6 +386,23 @@ class StoreSearch:
     def _workers_by_id(self) -> dict[str, queries.WorkerRecord]:
         """The registered workers."""
         return {worker.id: worker for worker in self.workers}
+
+
+def _describe_checkpoint(summary: MessageSummary, state: JobState) -> dict[str, object]:
+    """Return the fields of a job that come from its checkpoint."""
+    if (checkpoint := summary.checkpoint) is None:
+        return {}
+    fields: dict[str, object] = {
+        "progress": None if checkpoint.progress is None else min(1.0, checkpoint.progress),
+        # Base64 takes four characters for three bytes.
+        "checkpoint_bytes": len(checkpoint.state.rstrip("=")) * 3 // 4 or None,
+    }
+    # A job that has just resumed still has the message of its yield.
+    if checkpoint.has_yielded and state not in (JobState.RUNNING, JobState.FAILED):
+        fields.update(
+            has_yielded=True, yielded_at_ms=summary.due_at_ms, attempts=summary.retries + 1
+        )
+    return fields
 
 
 def _describe_failure(message: FailedMessage) -> JobFailure:

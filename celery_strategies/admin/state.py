@@ -7,6 +7,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain
+from typing import NamedTuple
 from uuid import UUID
 from weakref import WeakSet
 
@@ -15,9 +16,10 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.admin.collect import get_own_priorities
 from celery_strategies.admin.connection import REPLY_TIMEOUT, describe_errors
+from celery_strategies.admin.custom_states import add_custom_states
 from celery_strategies.admin.models import Job, JobSelector
 from celery_strategies.admin.search import Search, StoreSearch
-from celery_strategies.admin.snapshot import JobState
+from celery_strategies.admin.snapshot import JobState, get_percent
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.operations.browse import QueuedMessage
 from celery_strategies.broker.operations.lookup import Backlog, MoveWatcher, count_backlog
@@ -25,13 +27,35 @@ from celery_strategies.broker.operations.queries import get_bound_queues
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
 from celery_strategies.settings import read_settings, validate_name
 
-__all__ = ("Backlog", "QueueState")
+__all__ = ("Backlog", "JobProgress", "QueueState")
 
 #: The default for the time that a search may take, in seconds.
 SEARCH_TIMEOUT = 10
 
 #: The pytest plugin closes these when it changes an app's broker.
 instances: WeakSet[QueueState] = WeakSet()
+
+
+class JobProgress(NamedTuple):
+    """How far a job has come.
+
+    Attributes:
+        state: Whether the job is running, is waiting, has failed, and so on.
+        fraction: From 0 to 1, as the job has last passed it to `checkpoint()`, or else to Celery's `update_state()`.
+            None if it has reported no progress.
+        has_yielded: Whether the job has given up its slot at a checkpoint, and waits to resume.
+        custom_state: The name that the job has passed to `update_state()`, unless it is one of Celery's own.
+    """
+
+    state: JobState
+    fraction: float | None = None
+    has_yielded: bool = False
+    custom_state: str | None = None
+
+    @property
+    def percent(self) -> int | None:
+        """The fraction as a whole number from 0 to 100, rounded down."""
+        return None if self.fraction is None else get_percent(self.fraction)
 
 
 class QueueState:
@@ -162,6 +186,41 @@ class QueueState:
                 return 1 + locator.count_jobs_ahead(job, job.stored)
         return None
 
+    def get_progress(
+        self,
+        task_id: str | UUID,
+        *,
+        queue: str | None = None,
+        tenant: str | int | UUID | None = None,
+        timeout: float = SEARCH_TIMEOUT,
+    ) -> JobProgress | None:
+        """Return how far a job has come, whether it is running, waits to resume or to be retried, or has failed.
+
+        For a job that is running or has yielded, the result backend is asked for its `update_state()` too. If the
+        backend fails, or does not answer within three seconds, the result has only what the job's checkpoint says.
+
+        Args:
+            task_id: The id of the job.
+            queue: Look only in this queue.
+            tenant: Look only at the jobs of this tenant or group. Pass it if the id comes from a user.
+            timeout: In seconds.
+
+        Returns:
+            None if the job has ended, has not been published, or belongs to another tenant.
+
+        Raises:
+            TimeoutError: The search has not finished in time.
+            StrategiesError: The queue is unknown.
+            ValueError: *tenant* is not a valid name.
+        """
+        with self._connect() as store:
+            locator = _Locator(self.app, store, queue, _get_name(tenant), timeout)
+            job = locator.read(str(task_id))
+        if job is None:
+            return None
+        [job] = add_custom_states(self.app, [job], locator.deadline - time.monotonic())
+        return JobProgress(job.state, job.progress, job.has_yielded, job.custom_state)
+
     def close(self) -> None:
         """Disconnect. The next call connects again."""
         if store := self._stores.pop(os.getpid(), None):
@@ -209,11 +268,11 @@ class _Locator:
         timeout: float,
     ) -> None:
         self._app, self._store, self._queue, self._tenant = app, store, queue, tenant
-        self._deadline = time.monotonic() + timeout
+        self.deadline = time.monotonic() + timeout
 
     def _get_seconds_left(self) -> float:
         """Return the time until the deadline, or raise TimeoutError."""
-        if (seconds := self._deadline - time.monotonic()) <= 0:
+        if (seconds := self.deadline - time.monotonic()) <= 0:
             raise TimeoutError
         return seconds
 
@@ -242,6 +301,13 @@ class _Locator:
                     found.setdefault(task_id, JobState(move.state))
         return found
 
+    def read(self, task_id: str) -> Job | None:
+        """Return a job with its message, if it exists. If it was only seen to move, look again."""
+        while True:
+            found = self.find([task_id]).get(task_id)
+            if not isinstance(found, JobState):
+                return found
+
     def _iter_jobs(self, search: Search) -> Iterator[Job]:
         """Yield the selected jobs. The caller must check the deadline afterwards."""
         yield from search.iter_running()
@@ -257,7 +323,7 @@ class _Locator:
         """Return how many of its tenant's queued jobs go before a job."""
         selector = JobSelector(queue=job.queue, tenant=job.tenant)
         store = self._store.partitions.get(job.partition)
-        search = StoreSearch(self._app, store, selector, self._deadline)
+        search = StoreSearch(self._app, store, selector, self.deadline)
         own, count = message.job_list, 0
         lists = chain(search.iter_subqueues(job.queue), search.iter_kombu_lists(job.queue))
         for each in chain.from_iterable(lists):

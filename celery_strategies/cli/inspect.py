@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from dataclasses import asdict
 from itertools import islice
-from typing import get_args
 
 import click
 
@@ -36,7 +35,7 @@ from celery_strategies.admin.formatting import (
     format_time,
 )
 from celery_strategies.admin.snapshot import Activity, Partition, Queue, Stats, Task
-from celery_strategies.broker.stats import OutcomeKind
+from celery_strategies.broker.stats import COUNTERS
 from celery_strategies.cli.options import CLIContext, format_example, json_option, max_rows_option
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table, show_progress
 from celery_strategies.errors import truncate_line
@@ -252,7 +251,16 @@ def explain(context: CLIContext, task_id: str, as_json: bool) -> None:
         job = Jobs(context.app, store).show(task_id)
         explanation = explain_job(store, collect_snapshot(context.app, store), job)
     if as_json:
-        print_json({"task": job.task, "queue": job.queue, "state": job.state, **vars(explanation)})
+        progress = {"progress": job.progress, "has_yielded": job.has_yielded}
+        print_json(
+            {
+                "task": job.task,
+                "queue": job.queue,
+                "state": job.state,
+                **progress,
+                **vars(explanation),
+            }
+        )
     else:
         print_line(f"{job.task or 'A message'} in {job.queue} {explanation.description}")
         for reason in explanation.reasons:
@@ -289,7 +297,7 @@ def _serialize_activity(activity: Activity) -> dict[str, object]:
         "failure_rate": activity.failure_rate,
         "mean_runtime": recent.mean_runtime,
         "p95_runtime": recent.p95_runtime,
-        "totals": {kind: getattr(totals, kind) for kind in (*get_args(OutcomeKind), "merged")},
+        "totals": {kind: getattr(totals, kind) for kind in COUNTERS},
     }
 
 
@@ -304,6 +312,8 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
             note = f"{format_pause(task.paused_until_ms)}, {format_count(task.paused)} set aside"
         elif task.only_retries:
             note = f"only retries ({recent.retried:,})"
+        elif recent.yielded:
+            note = format_count(recent.yielded, "yield")
         rows.append(
             (
                 format_task(task.name),

@@ -25,6 +25,7 @@ from celery_strategies.admin.formatting import (
     format_age,
     format_count,
     format_duration,
+    format_progress,
     format_time,
 )
 from celery_strategies.admin.operation import ProgressCallback
@@ -46,7 +47,9 @@ from celery_strategies.cli.output import (
 )
 from celery_strategies.errors import StrategiesError, truncate_line
 
-AGE_HELP = "30s, 10m, 2h, 1d, etc. since the job has failed, else started, else was published."
+AGE_HELP = (
+    "30s, 10m, 2h, 1d, etc. since the job has failed, else started or yielded, else was published."
+)
 SELECTOR_OPTIONS = (
     click.argument("ids", metavar="[TASK_ID]...", nargs=-1),
     click.option("-Q", "--queue", metavar="NAME", help="Only jobs of this queue."),
@@ -160,6 +163,10 @@ def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json
         )
     if page.unknown_age:
         click.echo(f"Left out {format_count(page.unknown_age)} of unknown age.")
+    if count := page.unknown_custom_states:
+        click.echo(
+            f"Could not read the result backend for {format_count(count)}, so progress from update_state is missing."
+        )
 
 
 def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
@@ -172,12 +179,21 @@ def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
         note = f"on {job.worker or 'a stock worker'}"
     elif job.is_revoked or job.has_expired(now_ms):
         note = f"{'revoked' if job.is_revoked else 'expired'}: will not run"
+    elif job.has_yielded:
+        note = "yielded"
     elif job.eta_ms and job.eta_ms > now_ms:
         note = f"due in {format_duration((job.eta_ms - now_ms) / 1000)}"
-    if job.last_error and job.state is not JobState.RUNNING:
+    if job.last_error and job.state is not JobState.RUNNING and not job.has_yielded:
         cause = f"attempt {job.attempts} raised {job.last_error}"
         note = f"{note}; {cause}" if note else cause
+    note = "; ".join(filter(None, (_describe_progress(job), note)))
     return job.id, job.task or UNKNOWN, job.queue, job.tenant, job.state.value, age, note
+
+
+def _describe_progress(job: Job) -> str | None:
+    """Return a job's progress and custom state, such as ``42 % UPLOADING``, if it has either."""
+    progress = None if job.progress is None else format_progress(job.progress)
+    return " ".join(filter(None, (progress, job.custom_state))) or None
 
 
 def _serialize_job(job: Job) -> dict[str, object]:
@@ -207,12 +223,16 @@ def show(context: CLIContext, task_id: str, as_json: bool) -> None:
         "tenant": job.tenant,
         "priority": job.priority,
         "attempts": job.attempts,
+        "progress": _describe_progress(job)
+        or ("unknown: could not read the result backend" if job.is_custom_state_unknown else None),
+        "checkpoint": job.checkpoint_bytes and format_count(job.checkpoint_bytes, "byte"),
         "last error": job.last_error,
         "worker": job.worker,
         "published": job.sent_at_ms and format_time(job.sent_at_ms),
         "eta": job.eta_ms and format_time(job.eta_ms),
         "expires": job.expires_ms and format_time(job.expires_ms),
         "started": job.started_at_ms and format_time(job.started_at_ms),
+        "yielded": job.yielded_at_ms and format_time(job.yielded_at_ms),
         "failed": job.failure and format_time(job.failure.failed_at_ms),
     }
     click.echo()

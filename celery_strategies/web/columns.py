@@ -16,12 +16,13 @@ DEFINITIONS = {
     "expected exceptions": "Jobs that raised an exception in their task's throws. They don't count as failures.",
     "retries": "Attempts that ended with a retry.",
     "back-offs": "Attempts that raised Backoff, and were put back.",
+    "yields": "How often jobs gave up their slot at a checkpoint, to resume later. A yield ends no attempt.",
     "throttled": "Jobs set aside until a task limit has capacity, or behind such a job in an ordered sequence.",
     "paused": "Queued jobs whose queue or tenant is paused, and jobs that workers have set aside as their task is.",
     "running": "Jobs that a slot has reserved.",
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
     "backlog": "The waiting, throttled and paused jobs.",
-    "latency": "The age of the oldest waiting job, from its publication or its ETA. A wait for a tenant's own limit "
+    "latency": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a tenant's own limit "
     "counts only for that tenant. >= marks a lower bound.",
     "throughput": "Attempts that have ended, over the last five minutes.",
     "failure rate": "Failed jobs as a share of those that succeeded or failed, over the last five minutes.",
@@ -42,7 +43,7 @@ DEFINITIONS = {
     "wait": "The age of the tenant's oldest job that lacks only a slot, even while the queue is at its limit.",
     "concurrency": "The largest number of jobs that may run at once.",
     "rate": "How often a job may start.",
-    "age": "The time since the job has failed, else started, else was published.",
+    "age": "The time since the job has failed, else started or yielded, else was published.",
 }
 #: The unit of each figure that is a plain number. Durations, rates and percentages are formatted with theirs.
 UNITS = {

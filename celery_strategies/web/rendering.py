@@ -10,6 +10,7 @@ from jinja2 import StrictUndefined
 from markupsafe import Markup
 
 from celery_strategies.admin import FetchStep, JobState, formatting
+from celery_strategies.admin.snapshot import get_percent
 from celery_strategies.errors import truncate_line
 from celery_strategies.web.columns import DEFINITIONS, UNITS
 from celery_strategies.web.history import PERIODS
@@ -26,6 +27,7 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
     environment.filters.update(
         {name: value for name, value in vars(formatting).items() if name.startswith("format_")},
         format_number=format_number,
+        get_percent=get_percent,
         truncate_line=truncate_line,
         wrap_at_dots=wrap_at_dots,
     )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from celery_strategies.admin import connect
+from celery_strategies.admin import connect, custom_states
 from celery_strategies.broker.models import (
     DeliveryTag,
     QueueSpec,
@@ -57,3 +57,9 @@ def fake_worker(store: Store) -> Callable[..., FakeWorker]:
         return FakeWorker(store, info)
 
     return register
+
+
+@pytest.fixture
+def patient_backend(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wait for the result backend for as long as an overloaded machine may need."""
+    monkeypatch.setattr(custom_states, "READ_TIMEOUT", 60)

@@ -150,6 +150,7 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         "retried": 1,
         "backoff": 0,
         "merged": 0,
+        "yielded": 0,
     }
     assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 2.5)
     assert task["throughput"] > 0

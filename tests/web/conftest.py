@@ -19,6 +19,7 @@ from tests.web.browser import DashboardPage, DashboardServer, start_browser
 from tests.web.client import DashboardClient
 
 store, fake_worker = admin_fixtures.store, admin_fixtures.fake_worker
+patient_backend = admin_fixtures.patient_backend
 
 
 @pytest.fixture(scope="session")

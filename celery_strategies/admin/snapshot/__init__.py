@@ -16,6 +16,7 @@ from celery_strategies.admin.snapshot.jobs import (
     RunningJob,
     Task,
     Worker,
+    get_percent,
     get_queued_state,
 )
 from celery_strategies.admin.snapshot.limits import UNUSED_RATE_WINDOW_MS, Limit
@@ -41,5 +42,6 @@ __all__ = [
     "Task",
     "TenantState",
     "Worker",
+    "get_percent",
     "get_queued_state",
 ]

@@ -40,7 +40,7 @@ QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED
 
 
 class Latency(NamedTuple):
-    """The age of the oldest waiting or due job, counted from its publication or its ETA. Without one, it is 0.
+    """The age of the oldest waiting or due job, counted from its publication, ETA or yield. Without one, it is 0.
 
     A job that waits for its tenant's own limit counts for the latency of that tenant, but not for that of the queue.
     """
@@ -167,6 +167,11 @@ class Worker:
     is_stuck: bool = False
     #: Whether a job's priority counts before the strategy.
     priority_across_queues: bool = False
+
+
+def get_percent(progress: float) -> int:
+    """Return a job's progress as a percentage. It is rounded down, so that 100 means that all work is done."""
+    return int(round(100 * progress, 6))  # 100 * 0.29 is 28.999...
 
 
 def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId]) -> JobState:

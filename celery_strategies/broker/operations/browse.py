@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched
@@ -235,8 +235,14 @@ class MessageReader:
             start += len(fields)
             yield from filter(None, map(_parse_reserved, zip(fields, records, strict=True)))
 
-    def iter_reserved(self) -> Iterator[list[ReservedMessage]]:
-        """Yield batches of the reserved messages of all queues, including those of stock workers."""
+    def iter_reserved(
+        self, may_match: Callable[[bytes], bool] = bool
+    ) -> Iterator[list[ReservedMessage]]:
+        """Yield batches of the reserved messages of all queues, including those of stock workers.
+
+        Args:
+            may_match: Receives JSON text that contains a message. If it returns False, the message is not decoded.
+        """
         cursor, seen = b"0", set[bytes]()
         while True:
             key = self.store.keys.unacked
@@ -244,7 +250,8 @@ class MessageReader:
             records = {tag: record for tag, record in _pairs(flat) if tag not in seen}
             seen.update(records)
             self._adapt(flat[1::2])
-            yield list(filter(None, map(_parse_reserved, records.items())))
+            candidates = [(tag, record) for tag, record in records.items() if may_match(record)]
+            yield list(filter(None, map(_parse_reserved, candidates)))
             if cursor == b"0":
                 return
 

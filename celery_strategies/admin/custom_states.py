@@ -1,0 +1,178 @@
+"""Read what tasks have reported with Celery's ``update_state``.
+
+The result backend is read when jobs are shown, so a task pays nothing for it. Only a state's name and a fraction are
+taken from there, because the rest of the metadata may be private. No fault of the backend is an error here: an operator
+needs the list of jobs most when something is broken.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from threading import Event, Thread
+from typing import Any, NamedTuple
+
+from celery import Celery, states
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
+
+from celery_strategies import upstream
+from celery_strategies.admin.models import Job
+from celery_strategies.admin.snapshot import JobState
+from celery_strategies.utils import is_number
+
+logger = logging.getLogger(__name__)
+
+#: The most jobs for which one call reads the backend, and the most seconds for which it waits.
+MAX_READS, READ_TIMEOUT = 200, 3
+#: A longer name of a state is cut.
+MAX_NAME_LENGTH = 60
+#: The keys under which tasks commonly report a count that goes with ``total``, and a percentage.
+COUNT_KEYS = ("current", "done", "completed", "processed", "progress")
+PERCENT_KEYS = ("percent", "percentage", "process_percent")
+#: The metadata of these states is a result or an exception, of an attempt that has ended.
+ENDED_STATES = states.READY_STATES | {states.RETRY, states.IGNORED, states.REJECTED}
+
+#: The reads that have outlasted their callers.
+_overdue: list[_Read] = []
+
+
+class Report(NamedTuple):
+    """What is shown of a task's call of ``update_state``."""
+
+    name: str | None = None
+    progress: float | None = None
+
+
+def add_custom_states(app: Celery, jobs: Sequence[Job], timeout: float | None = None) -> list[Job]:
+    """Return jobs with what the result backend says about those that are running or have yielded.
+
+    For any other job, the backend has nothing, or the state of an attempt that has ended.
+
+    Args:
+        app: The app whose backend is read.
+        jobs: The jobs.
+        timeout: Seconds to wait at most, if that is less than ``READ_TIMEOUT``.
+    """
+    started = [job.id for job in jobs if _is_under_way(job)]
+    if not started or not (app.backend_cls or app.conf.result_backend):
+        return list(jobs)
+    seconds = READ_TIMEOUT if timeout is None else min(timeout, READ_TIMEOUT)
+    reports = _read_reports(app, started, seconds)
+    return [_add_report(job, reports.get(job.id)) if _is_under_way(job) else job for job in jobs]
+
+
+def _is_under_way(job: Job) -> bool:
+    """Return whether an attempt at a job has begun and has not ended."""
+    return job.state is JobState.RUNNING or job.has_yielded
+
+
+def _add_report(job: Job, report: Report | None) -> Job:
+    """Return a job with its report. The progress of a checkpoint takes precedence."""
+    if report is None:
+        return replace(job, is_custom_state_unknown=True)
+    progress = report.progress if job.progress is None else job.progress
+    return replace(job, custom_state=report.name, progress=progress)
+
+
+def _read_reports(app: Celery, task_ids: list[str], seconds: float) -> dict[str, Report]:
+    """Return the reports that could be read in time."""
+    for read in list(_overdue):
+        if not read.is_alive():
+            with suppress(ValueError):  # Another thread has removed it.
+                _overdue.remove(read)
+        elif read.app is app and time.monotonic() - read.started_at >= READ_TIMEOUT:
+            return {}  # The backend hangs. Each further caller would wait, and leave a thread behind.
+    read = _Read(app, task_ids)
+    read.start()
+    try:
+        read.join(seconds)
+    finally:
+        read.is_abandoned.set()
+    if read.is_alive():
+        _overdue.append(read)
+    elif read.backend is not None:
+        upstream.set_backend(app, read.backend)  # The next read reuses its connection.
+    return dict(read.reports)
+
+
+class _Read(Thread):
+    """Reads the backend for a waiting caller. Backends have no common timeout, and that of Redis is two minutes."""
+
+    def __init__(self, app: Celery, task_ids: list[str]) -> None:
+        super().__init__(name="strategies-custom-states", daemon=True)
+        self.app, self._task_ids = app, task_ids
+        #: The caller's backend, if it has one. Creating one may already connect, so that is left to this thread.
+        self.backend: Any = upstream.get_existing_backend(app)
+        self.reports: dict[str, Report] = {}
+        self.started_at, self.is_abandoned = time.monotonic(), Event()
+
+    def run(self) -> None:
+        """Fill ``reports``."""
+        try:
+            self._read_all()
+        except Exception:
+            logger.debug("Cannot create the result backend", exc_info=True)
+        finally:
+            # Django opens a connection for each thread, and closes only those of requests.
+            if django_db := sys.modules.get("django.db"):
+                with suppress(Exception):
+                    django_db.connections.close_all()
+
+    def _read_all(self) -> None:
+        """Read one job after the other, until the caller stops waiting."""
+        if self.backend is None:
+            self.backend = self.app.backend
+        # With rpc://, states are messages to the job's producer. A read would take them from this process's queue.
+        if isinstance(self.backend, DisabledBackend | RPCBackend):
+            self.reports = dict.fromkeys(self._task_ids, Report())
+            return
+        for task_id in self._task_ids[:MAX_READS]:
+            if self.is_abandoned.is_set():
+                return
+            try:
+                self.reports[task_id] = parse_report(
+                    self.backend.get_task_meta(task_id, cache=False)
+                )
+            except Exception:  # It may concern only this job, whose metadata cannot be decoded.
+                logger.debug("Cannot read the state of %s", task_id, exc_info=True)
+
+
+def parse_report(meta: Mapping[str, Any]) -> Report:
+    """Return what is shown of a backend's record of a job."""
+    name, details = meta.get("status"), meta.get("result")
+    if name in ENDED_STATES:
+        return Report()
+    is_custom = bool(name) and name not in states.ALL_STATES
+    progress = None
+    if isinstance(details, Mapping):
+        progress = _find_progress(
+            {
+                key: value
+                for key, value in details.items()
+                if is_number(value) and 0 <= value <= sys.float_info.max
+            }
+        )
+    return Report(
+        str(name)[:MAX_NAME_LENGTH] if is_custom else None,
+        None if progress is None else min(1.0, progress),
+    )
+
+
+def _find_progress(numbers: Mapping[str, float]) -> float | None:
+    """Return the fraction that the numbers in a state's metadata describe, if they have one of the common shapes."""
+    for key in PERCENT_KEYS:
+        if key in numbers:
+            return numbers[key] / 100
+    if total := numbers.get("total"):
+        for key in COUNT_KEYS:
+            if key in numbers:
+                return numbers[key] / total
+    if (progress := numbers.get("progress")) is None:
+        return None
+    # Both 0.42 and 42 are in use. A task that counts in percent passes 1 as an integer.
+    return progress / 100 if progress > 1 or isinstance(progress, int) else progress

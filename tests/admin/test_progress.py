@@ -1,0 +1,155 @@
+"""The progress of checkpoints, and jobs that wait after a yield, in the commands, the API and the figures."""
+
+from __future__ import annotations
+
+import base64
+import json
+import time
+from contextlib import closing
+from unittest.mock import patch
+
+import pytest
+
+from celery_strategies import JobProgress, JobState, QueueState
+from celery_strategies.admin import Jobs, JobSelector, collect_snapshot
+from celery_strategies.admin.search import Search
+from celery_strategies.admin.snapshot import Latency
+from celery_strategies.broker.models import RaisedError
+from tests.admin.test_exporter import scrape
+from tests.support.progress import STATE, set_checkpoint
+
+pytestmark = pytest.mark.usefixtures("clock", "patient_backend")
+
+
+@pytest.fixture
+def queues(app):
+    with closing(QueueState(app)) as queues:
+        yield queues
+
+
+@pytest.fixture
+def every_state(clock, redis, send, store, fake_worker):
+    """One job of acme in each state, named after it."""
+    progress = {"failed": 0.1, "scheduled": 0.29, "running": 0.42, "yielded": 0.999, "new": None}
+    for name, fraction in progress.items():
+        send("a", task_id=name, tenant="acme")
+        if fraction:
+            set_checkpoint(redis, name, fraction, yielded_ago=30 if name == "yielded" else None)
+    worker = fake_worker()
+    store.keep_failed(worker.fetch().tag, RaisedError("KeyError", "no page", ""))
+    store.schedule(worker.fetch(1).tag, time.time() + 600)
+    worker.fetch(2)
+
+
+@pytest.mark.usefixtures("every_state")
+def test_a_view_gets_the_progress_of_a_job_in_any_state(queues):
+    assert queues.get_progress("running") == JobProgress(JobState.RUNNING, 0.42)
+    assert queues.get_progress("yielded") == JobProgress(JobState.WAITING, 0.999, has_yielded=True)
+    names = ("failed", "scheduled", "running", "yielded", "new")
+    assert [queues.get_progress(name).percent for name in names] == [10, 29, 42, 99, None]
+    assert queues.get_progress("ended") is None
+
+
+def test_a_view_gets_no_progress_of_another_tenant(app, queues, redis, send):
+    app.conf.strategies_fair_share = True
+    send("a", task_id="export", tenant="acme")
+    set_checkpoint(redis, "export", 0.5)
+    assert queues.get_progress("export", queue="jobs", tenant="acme").percent == 50
+    assert queues.get_progress("export", queue="jobs", tenant="bolt") is None
+
+
+def test_a_job_that_resumes_during_the_search_keeps_its_progress(queues, redis, send, fake_worker):
+    send("a", task_id="export")
+    set_checkpoint(redis, "export", 0.5, yielded_ago=1)
+    worker, iter_running = fake_worker(), Search.iter_running
+
+    def resume_afterwards(search):
+        jobs = iter_running(search)
+        worker.fetch()
+        return jobs
+
+    with patch.object(Search, "iter_running", resume_afterwards):
+        assert queues.get_progress("export") == JobProgress(JobState.RUNNING, 0.5)
+
+
+@pytest.mark.usefixtures("every_state")
+def test_the_list_shows_progress_and_yields(command):
+    rows = {line.split()[0]: line for line in command("jobs list").splitlines()}
+    assert rows["running"].endswith("42 %; on web1")
+    assert rows["yielded"].endswith("30.0 s  99 %; yielded")
+    assert "29 %; due in" in rows["scheduled"]
+    assert rows["failed"].endswith("10 %; KeyError: no page")
+    assert "%" not in rows["new"]
+
+
+@pytest.mark.usefixtures("every_state")
+def test_only_the_size_of_a_state_is_shown(command):
+    text, data = command("jobs show yielded"), command("jobs show yielded --json")
+    assert "It yielded its slot 30.0 s ago at 99 %, and resumes from its checkpoint" in text
+    assert f"progress   99 %\ncheckpoint {len(STATE)} bytes\n" in text
+    expected = {"progress": 0.999, "has_yielded": True, "checkpoint_bytes": 16, "attempts": 1}
+    assert json.loads(data).items() >= expected.items()
+    assert STATE.decode() not in text + data
+    assert base64.b64encode(STATE).decode() not in text + data
+
+
+@pytest.mark.usefixtures("every_state")
+def test_explain_tells_the_progress(command):
+    assert "It is 42 % done" in command("explain running")
+    assert command("explain failed").endswith("KeyError: no page\n")
+    assert json.loads(command("explain yielded --json"))["has_yielded"]
+
+
+def test_a_job_that_has_yielded_or_is_running_has_not_expired(
+    redis, send, command, clock, fake_worker
+):
+    for name in ("running", "yielded", "new"):
+        send("a", task_id=name, expires=10)
+    set_checkpoint(redis, "running", None, yielded_ago=0)
+    set_checkpoint(redis, "yielded", None, yielded_ago=0)
+    fake_worker().fetch()
+    clock.advance(60)
+    _, running, yielded, new = command("jobs list").splitlines()
+    assert (running[-7:], yielded[-7:]) == ("on web1", "yielded")
+    assert new.endswith("expired: will not run")
+    assert "expired" not in command("explain yielded")
+
+
+def test_the_age_of_a_job_counts_from_its_yield(app, redis, send, store):
+    send("a", task_id="export", sent_at=time.time() - 3600)
+    set_checkpoint(redis, "export", 0.5, yielded_ago=2)
+    assert collect_snapshot(app, store).queues["jobs"].latency.seconds == pytest.approx(2, abs=0.01)
+    assert not Jobs(app, store).list(JobSelector(older_than=60)).jobs
+
+
+def test_jobs_that_have_yielded_do_not_hide_the_latency_of_those_behind_them(
+    app, redis, send, store
+):
+    for name in ("first", "second", "old"):
+        send("a", task_id=name, sent_at=time.time() - (600 if name == "old" else 3600))
+    for name in ("first", "second"):
+        set_checkpoint(redis, name, 0.5, yielded_ago=1)
+    latency = collect_snapshot(app, store).queues["jobs"].latency
+    assert latency == Latency(pytest.approx(600, abs=0.01))
+
+
+def test_the_latency_behind_very_many_yielded_jobs_is_a_lower_bound(app, redis, send, store):
+    send("a", task_id="export")
+    set_checkpoint(redis, "export", 0.5, yielded_ago=1)
+    redis.client.lpush("jobs", *[redis.client.lindex("jobs", 0)] * 100)
+    assert collect_snapshot(app, store).queues["jobs"].latency.is_lower_bound
+
+
+@pytest.mark.parametrize("value", [None, "x", {"progress": 0.5}, {"state": 1}])
+def test_a_malformed_checkpoint_is_not_shown(app, send, store, value):
+    send("a", task_id="export", strategies_checkpoint=value)
+    assert Jobs(app, store).show("export").progress is None
+
+
+def test_yields_are_counted_but_are_no_attempts(app, redis, store, make_worker, command):
+    make_worker().drain()
+    redis.client.hset(store.keys.stats("jobs"), "yielded::work", 3)
+    assert "3 yields" in command("tasks")
+    task = json.loads(command("tasks --json"))["work"]
+    assert (task["totals"]["yielded"], task["throughput"]) == (3, 0)
+    assert scrape(app)["yields_total", "jobs", "work"] == 3
