@@ -14,7 +14,12 @@ from kombu import Connection
 from kombu.asynchronous.timer import Entry
 
 from celery_strategies.broker.connect import close_idle_connections
-from celery_strategies.broker.connection import OutOfMemoryError, ReadOnlyError, ResponseError
+from celery_strategies.broker.connection import (
+    REDIS_ERRORS,
+    OutOfMemoryError,
+    ReadOnlyError,
+    ResponseError,
+)
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.operations.diagnostics import get_server_info
 from celery_strategies.broker.store import Store
@@ -182,8 +187,14 @@ def _is_unreachable(worker: WorkerState) -> bool:
 
 
 def fail_over_if_unreachable(consumer: Consumer) -> None:
-    """Choose a server anew if the sidecar cannot reach Redis. Without remote control, Celery would not notice."""
-    if _is_unreachable(consumer.pool.table.worker):
+    """Choose a server anew if Redis is unreachable. Without remote control, Celery would not notice."""
+    if not _is_unreachable(consumer.pool.table.worker):
+        return
+    # A sidecar is also late while it starts, or on a busy machine. A new connection would be no test: a server at
+    # maxclients refuses it, and Kombu would then move the worker away from its jobs.
+    try:
+        consumer.pool.context.store.connection.execute("PING")
+    except REDIS_ERRORS:
         consumer.connection_for_read().release()
 
 
