@@ -29,7 +29,10 @@ from celery_strategies.utils import override_item
 from celery_strategies.worker import upstream
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
-from celery_strategies.worker.reconnect import shorten_reconnect_delay
+from celery_strategies.worker.reconnect import (
+    reconnect_on_temporary_errors,
+    shorten_reconnect_delay,
+)
 from celery_strategies.worker.restore import StateRestorer
 
 logger = get_logger(__name__)
@@ -58,6 +61,7 @@ class SlotsStep(bootsteps.StartStopStep):
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
         # Celery would end the worker if a full or demoted server refuses a bootstep's write after a reconnect.
         consumer.connection_errors += (OutOfMemoryError, ReadOnlyError)
+        consumer.blueprint.start = reconnect_on_temporary_errors()(consumer.blueprint.start)
         ensure_connected = consumer.ensure_connected
         self.restorer = StateRestorer(consumer, self._restore_revokes)
 
@@ -227,7 +231,8 @@ def run_with_reconnect(
     """
     while consumer.blueprint.state == bootsteps.RUN:
         try:
-            pidbox_loop(consumer)
+            with reconnect_on_temporary_errors():
+                pidbox_loop(consumer)
             return
         except consumer.connection_errors as error:
             logger.warning("Remote control lost its connection (%s). Reconnecting", error)

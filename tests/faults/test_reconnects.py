@@ -153,6 +153,9 @@ def test_jobs_resume_once_redis_stops_replying_with_an_error(
     redis.client.set("gate", 1)
     assert log.wait(2) == ["a", "a done"]
     wait_until(lambda: "Cannot " in worker.log(), "the error is logged")
+    if error == "MISCONF":
+        # Redis also refuses the PING that checks the connection for remote control.
+        worker.wait_for_line("Cannot connect to")
     client.config_set(*setting)
     assert log.wait(4)[2:] == ["b", "b done"]
     wait_until_done(broker)

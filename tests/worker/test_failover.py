@@ -1,12 +1,16 @@
-"""When a worker without remote control chooses a server of its failover list anew."""
+"""When a worker's main process reconnects, or chooses a server of its failover list anew."""
 
 from __future__ import annotations
 
 from unittest.mock import Mock
 
 import pytest
+from celery import bootsteps
+from redis import ResponseError
 
-from celery_strategies.worker.slots import fail_over_if_unreachable
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.worker.reconnect import reconnect_on_temporary_errors
+from celery_strategies.worker.slots import fail_over_if_unreachable, run_with_reconnect
 
 
 @pytest.fixture
@@ -36,3 +40,22 @@ def test_a_server_that_is_down_is_left(server, consumer):
     fail_over_if_unreachable(consumer)
     server.start()
     assert consumer.connection_for_read.called
+
+
+def test_only_a_temporary_refusal_counts_as_a_lost_connection(server):
+    server.client.set("text", "a")
+    with pytest.raises(ResponseError, match="WRONGTYPE"), reconnect_on_temporary_errors():
+        server.client.lpush("text", "b")
+    server.client.config_set("min-replicas-to-write", 1)
+    with pytest.raises(ConnectionLost, match="NOREPLICAS"), reconnect_on_temporary_errors():
+        server.client.set("text", "b")
+    with pytest.raises(ConnectionLost, match="NOREPLICAS"), reconnect_on_temporary_errors():
+        server.client.pipeline().set("text", "b").execute()
+
+
+def test_a_green_workers_remote_control_restarts_after_a_temporary_refusal(monkeypatch):
+    monkeypatch.setattr("celery_strategies.worker.slots.time", Mock())
+    loop = Mock(side_effect=[ResponseError("MISCONF Errors writing to the AOF file"), None])
+    consumer = Mock(blueprint=Mock(state=bootsteps.RUN), connection_errors=(OSError,))
+    run_with_reconnect(loop, Mock(), consumer)
+    assert loop.call_count == 2
