@@ -18,6 +18,12 @@ from tests.support.project import LOG, app
 client = redis.Redis.from_url(json.loads(os.environ["TEST_PROJECT"])["log_url"])
 
 
+def wait_for_gate() -> None:
+    """Block until the test sets the key "gate"."""
+    while not client.exists("gate"):
+        time.sleep(0.02)
+
+
 @app.task(name="early", ignore_result=False)
 def early(name: str, seconds: float = 0) -> None:
     """Log the PID, then sleep. Acknowledged early."""
@@ -26,11 +32,15 @@ def early(name: str, seconds: float = 0) -> None:
 
 
 @app.task(name="ordered", acks_late=True, reject_on_worker_lost=True)
-def ordered(name: str, seconds: float = 0) -> None:
-    """Log the start, with the fencing token and PID, and the end. Only the first attempt sleeps."""
+def ordered(name: str, seconds: float = 0, is_gated: bool = False) -> None:
+    """Log the start, with the fencing token and PID, and the end. Only the first attempt sleeps or is gated."""
+    # Counted first, because the test may kill the process as soon as it sees the start.
+    is_first = client.incr(f"tries of {name}") == 1
     client.rpush(LOG, f"{name} begins {fencing_token()} {os.getpid()}")
-    if client.incr(f"tries of {name}") == 1:
+    if is_first:
         time.sleep(seconds)
+        if is_gated:
+            wait_for_gate()
     client.rpush(LOG, f"{name} ends")
 
 
@@ -38,8 +48,7 @@ def ordered(name: str, seconds: float = 0) -> None:
 def gated(name: str, seconds: float = 0) -> None:
     """Log the start, block until the test sets the key "gate", sleep, and log the end."""
     client.rpush(LOG, name)
-    while not client.exists("gate"):
-        time.sleep(0.02)
+    wait_for_gate()
     time.sleep(seconds)
     client.rpush(LOG, f"{name} done")
 

@@ -12,6 +12,7 @@ from celery.exceptions import NotRegistered, WorkerLostError
 
 from tests.faults.test_kills import get_dead_letter_reasons
 from tests.support.waiting import wait_until
+from tests.support.worker import STARTUP_TIMEOUT
 
 
 @pytest.fixture
@@ -29,12 +30,16 @@ def test_scheduled_jobs_survive_container_kills_while_they_are_set_aside(redis, 
     for _ in range(2):
         before = redis.client.llen("jobs")
         worker = start(
+            wait=False,  # It must die while messages are left.
             slots=4,
             strategies_stale_after=2,
             strategies_lost_job_grace=0,
             task_annotations={"*": {"acks_late": False}},
         )
-        wait_until(lambda before=before: redis.client.llen("jobs") < before - 300)
+        wait_until(
+            lambda before=before: redis.client.llen("jobs") < max(before - 300, 1),
+            timeout=STARTUP_TIMEOUT,
+        )
         worker.crash()
     wait_until(lambda: redis.client.zcard("strategies:workers") == 1, "both are recovered")
     assert redis.client.llen("jobs") + redis.client.zcard("strategies:{jobs}:scheduled") == 20_000

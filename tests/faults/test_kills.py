@@ -117,8 +117,7 @@ def test_kills_during_shutdown_do_not_count_towards_max_deliveries(redis, start_
     for times in range(1, 4):
         worker = start_worker(strategies_max_deliveries=2)
         log.wait(times)
-        worker.process.terminate()
-        wait_until(lambda log=worker.log: "Warm shutdown" in log(), "the shutdown has begun")
+        worker.begin_shutdown()
         worker.process.kill()
         worker.wait()
     assert redis.client.llen("jobs") == 1
@@ -153,7 +152,7 @@ def test_jobs_of_a_crashed_worker_are_recovered_by_another_worker(redis, start_w
 
 def test_frozen_worker_loses_its_job_and_resumes_when_thawed(redis, app, start_worker, send, log):
     frozen = start_worker(strategies_stale_after=2, project=PROJECT)
-    app.send_task("ordered", ("a", 8), queue="jobs")  # Only the first attempt sleeps.
+    app.send_task("ordered", ("a",), {"is_gated": True}, queue="jobs")
     log.wait(1)
     other = start_worker(strategies_stale_after=2, project=PROJECT)
     pids = frozen.processes()
@@ -161,6 +160,7 @@ def test_frozen_worker_loses_its_job_and_resumes_when_thawed(redis, app, start_w
         os.kill(pid, signal.SIGSTOP)
     assert [entry.split()[:2] for entry in log.wait(3)] == [["a", "begins"]] * 2 + [["a", "ends"]]
     other.end()
+    redis.client.set("gate", 1)
     for pid in pids:
         os.kill(pid, signal.SIGCONT)
     send("b")  # The thawed worker finishes its job and fetches again.

@@ -9,7 +9,6 @@ from threading import Event
 
 from tests.faults.conftest import wait_until_done
 from tests.faults.test_kills import get_dead_letter_reasons
-from tests.faults.test_shutdown import begin_shutdown
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
@@ -64,7 +63,7 @@ def test_scheduled_jobs_survive_a_warm_shutdown_that_turns_cold(redis, start_wor
     send(" ".join(names), countdown=4)
     send("running", "jobs", "work", 100)
     wait_until(lambda: "running" in log.read(), "the slot is busy")
-    begin_shutdown(worker, signal.SIGTERM)
+    worker.begin_shutdown(signal.SIGTERM)
     worker.end(signal.SIGQUIT)
     start_worker()
     assert sorted(log.wait(21)) == sorted([*names, "running"])

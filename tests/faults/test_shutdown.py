@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from itertools import groupby
 
@@ -10,18 +9,11 @@ import pytest
 from celery import VERSION
 
 from tests.faults.conftest import get_worker_keys, wait_until_done
+from tests.faults.test_kills import ALL_EARLY
 from tests.support.waiting import wait_until
 
 PROJECT = "tests.faults.project"
 POOLS = ["prefork", "threads", "solo", "gevent", "asyncio"]
-
-
-def begin_shutdown(worker, signum):
-    """Signal a worker and wait until it has logged the start of its shutdown."""
-    worker.process.send_signal(signum)
-    wait_until(
-        lambda: re.search("Warm shutdown|Soft Shutdown", worker.log()), "the shutdown has begun"
-    )
 
 
 @pytest.fixture
@@ -58,7 +50,7 @@ def test_warm_shutdown_finishes_running_jobs_and_leaves_waiting_ones(
     redis, start_busy_worker, log, drain_queue, pool
 ):
     worker, slots = start_busy_worker(pool, "gated", 0.5)
-    begin_shutdown(worker, signal.SIGTERM)
+    worker.begin_shutdown(signal.SIGTERM)
     redis.client.set("gate", 1)
     worker.wait()
     entries = log.read()
@@ -72,7 +64,7 @@ def test_warm_shutdown_finishes_running_jobs_and_leaves_waiting_ones(
 def test_shutdown_requeues_interrupted_late_ack_jobs(
     redis, start_busy_worker, log, drain_queue, pool, seconds
 ):
-    worker, slots = start_busy_worker(pool, "late", 4, worker_soft_shutdown_timeout=seconds)
+    worker, slots = start_busy_worker(pool, "late", 600, worker_soft_shutdown_timeout=seconds)
     worker.end(signal.SIGQUIT)
     assert len(log.read()) == slots
     assert not get_worker_keys(redis)
@@ -122,7 +114,7 @@ def test_a_job_that_is_fetched_but_not_started_is_requeued_by_a_cold_shutdown(
 
 def test_soft_shutdown_lets_short_jobs_finish(redis, start_busy_worker, log):
     worker, slots = start_busy_worker("prefork", "gated", 0.5, worker_soft_shutdown_timeout=4)
-    begin_shutdown(worker, signal.SIGQUIT)
+    worker.begin_shutdown(signal.SIGQUIT)
     redis.client.set("gate", 1)
     worker.wait()
     assert len(log.read()) == 2 * slots
@@ -134,9 +126,12 @@ def test_soft_shutdown_lets_short_jobs_finish(redis, start_busy_worker, log):
 def test_a_cold_shutdown_repeats_no_job_that_was_acknowledged_early(
     redis, start_busy_worker, log, pool
 ):
-    worker, slots = start_busy_worker(pool, "work", 4)
-    worker.end(signal.SIGQUIT)
-    assert len(log.read()) == slots
+    worker, slots = start_busy_worker(pool, "gated", 0, **ALL_EARLY)
+    worker.begin_shutdown(signal.SIGQUIT)
+    if pool == "threads":  # Python waits for threads at its exit.
+        redis.client.set("gate", 1)
+    worker.wait()
+    assert len([entry for entry in log.read() if not entry.endswith("done")]) == slots
     assert not get_worker_keys(redis)
     assert redis.client.llen("jobs") == 6 - slots
 

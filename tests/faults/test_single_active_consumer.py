@@ -17,9 +17,9 @@ WORKER_OPTIONS = {"strategies_single_active_consumer": ["jobs"], "project": "tes
 def jobs(app):
     """Send jobs with these numbers."""
 
-    def send(numbers, seconds=0.0):
+    def send(numbers, seconds=0.0, is_gated=False):
         for number in numbers:
-            app.send_task("ordered", (number, seconds), queue="jobs")
+            app.send_task("ordered", (number, seconds, is_gated), queue="jobs")
 
     return send
 
@@ -85,11 +85,13 @@ def test_order_survives_a_kill_and_fencing_tokens_increase(redis, start_worker, 
 
 def test_stopping_worker_hands_over_after_its_running_job(redis, start_worker, jobs, log):
     workers = [start_worker(slots=2, **WORKER_OPTIONS) for _ in range(2)]
-    jobs([0], 1)
+    jobs([0], is_gated=True)
     jobs(range(1, 5))
     log.wait(1)
     active, (other,) = find_active_worker(workers, log)
-    active.end()
+    active.begin_shutdown(signal.SIGTERM)
+    redis.client.set("gate", 1)
+    active.wait()
     log.wait(10)
     story = History(log)
     assert story.order == list(range(5))
@@ -100,7 +102,7 @@ def test_stopping_worker_hands_over_after_its_running_job(redis, start_worker, j
 def test_thawed_worker_starts_no_job_out_of_order(redis, start_worker, jobs, log):
     workers = [start_worker(strategies_stale_after=2, **WORKER_OPTIONS) for _ in range(2)]
     jobs([0], 6)
-    jobs([1], 2)
+    jobs([1], is_gated=True)
     jobs(range(2, 6))
     log.wait(3)
     active, _ = find_active_worker(workers, log)
@@ -108,6 +110,7 @@ def test_thawed_worker_starts_no_job_out_of_order(redis, start_worker, jobs, log
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     log.wait(13)
+    redis.client.set("gate", 1)
     for pid in pids:
         os.kill(pid, signal.SIGCONT)
     wait_until(lambda: log.read().count("1 ends") == 2, "the thawed worker finishes its job")

@@ -11,10 +11,11 @@ import os
 import signal
 import time
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import redis
-from celery import Celery, Task
+from celery import Celery, Task, signals
 
 from tests.support.waiting import sleep
 
@@ -92,7 +93,15 @@ def make_app(  # noqa: C901  # Each nested task counts as a branch.
     return app
 
 
+def share_slot_table(sender: Any, **_: object) -> None:
+    """Tell the test's ``Worker`` where it can watch the sidecar and the slots."""
+    if (table := getattr(sender.pool, "table", None)) and "TEST_TABLE_FILE" in os.environ:
+        location = [f"/proc/{os.getpid()}/fd/{table.fd}", table.capacity]
+        Path(os.environ["TEST_TABLE_FILE"]).write_text(json.dumps(location))
+
+
 if "TEST_PROJECT" in os.environ:
+    signals.worker_ready.connect(share_slot_table)
     _project = json.loads(os.environ["TEST_PROJECT"])
     app = make_app(**_project)
     app.set_current()

@@ -19,6 +19,7 @@ from kombu.exceptions import OperationalError
 from kombu.pidbox import Mailbox
 from redis import RedisError
 
+from celery_strategies.ipc.table import Phase, SlotTable
 from tests.support.waiting import wait_for_exit, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,9 +28,10 @@ PYTHONPATH = os.pathsep.join(map(str, (ROOT, ROOT / "tests/support/fast_start"))
 GREEN_POOLS = ("gevent", "eventlet")
 #: In seconds. A start takes several seconds of CPU time, and a dozen workers may start on two CPUs at once.
 STARTUP_TIMEOUT = 90
-#: Environments in which a worker sees only the system calls of another platform.
+#: Environments in which a worker sees only the system calls of another platform. Python loads only the first
+#: ``sitecustomize`` on its path.
 MACOS, WINDOWS = (
-    {"PYTHONPATH": os.pathsep.join(map(str, (PYTHONPATH, ROOT / "tests/support" / name)))}
+    {"PYTHONPATH": os.pathsep.join(map(str, (ROOT / "tests/support" / name, PYTHONPATH)))}
     for name in ("macos", "windows")
 )
 #: Options of workers. In the last two, Celery's consumer reads nothing, and so does not notice a restart of Redis.
@@ -111,6 +113,7 @@ class Worker:
     ) -> None:
         self.name = f"{uuid.uuid4().hex[:8]}@test"
         self.log_file = folder / f"{self.name}.log"
+        self._table_file = folder / f"{self.name}.table"
         self.pool = pool
         self._settings = settings
         self._has_answered = False
@@ -139,6 +142,7 @@ class Worker:
                 env={
                     **project_environment(log_url, settings, stock=stock),
                     "TEST_WORKER": self.name,
+                    "TEST_TABLE_FILE": str(self._table_file),
                     **(env or {}),
                 },
             )
@@ -157,13 +161,44 @@ class Worker:
         """
         log = self.log()
         assert self.process.poll() is None, log
-        if " ready.\n" not in log:
+        if " ready.\n" not in log or not self._have_parts_started():
             return False
         is_busy = self.pool == "solo" and "] received" in log
         if is_busy or not can_ping(self._settings):
             return True
         self._has_answered = self._has_answered or self._ping() is not False
         return self._has_answered
+
+    def _have_parts_started(self) -> bool:
+        """Return whether the sidecar has sent its first heartbeat, and all slots have started.
+
+        On a busy machine, that is seconds after "ready". A test that breaks Redis, or counts connections or commands,
+        would meet the startup at a random point. The wait also ends at an error of Redis, after which that point may
+        never come, and at the first job, which the test may have to catch while it runs.
+        """
+        if (table := self._open_table()) is None:
+            return True
+        worker = table.worker
+        if worker.next_error_log_at or worker.next_connect_log_at:
+            return True
+        if any(slot.job for slot in table.slots):
+            return True
+        return bool(worker.heartbeat_at) and Phase.STARTING not in table.phases.tobytes()
+
+    def _open_table(self) -> SlotTable | None:
+        """Map the worker's shared memory. None for a stock worker, for another project, and after the worker's exit."""
+        with suppress(OSError):
+            path, capacity = json.loads(self._table_file.read_text())
+            with Path(path).open("r+b") as file:
+                return SlotTable(capacity, fd=file.fileno())
+        return None
+
+    def begin_shutdown(self, signum: int = signal.SIGTERM) -> None:
+        """Signal the main process, and wait until the slots have stopped fetching. Celery logs a shutdown earlier."""
+        table = self._open_table()
+        assert table is not None
+        self.process.send_signal(signum)
+        wait_until(lambda: table.worker.stopping, f"{self.name} has begun to shut down")
 
     def wait_for_ping(self) -> None:
         """Wait until remote control works again after a reconnect."""

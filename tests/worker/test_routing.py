@@ -111,9 +111,6 @@ def test_bindings_are_restored_only_on_the_selected_server(start_redis, start_wo
     worker = start_worker(
         broker_url=f"{first.url};{second.url}", worker_enable_remote_control=False
     )
-    wait_until(
-        lambda: first.client.info("clients")["tracking_clients"], "the sidecar has connected"
-    )
     first.client.config_set("maxclients", 1)
     first.client.flushall()
     worker.wait_for_line("Cannot restore the bindings")
