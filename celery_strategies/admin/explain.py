@@ -325,7 +325,7 @@ class _Explainer:
                 costs = f", as jobs use its {format_rate(limit.interval_ms)} by their costs"
                 yield f"{limit.name} allows the next start in {delay}{'' if limit.total_cost is None else costs}"
         if self.job_list.blocked_by:
-            yield "the jobs run in order, and an earlier one waits for a limit or for its retry"
+            yield "the jobs run in order, and an earlier one waits for a limit, for its retry or to resume"
         elif self.job_list.is_blocked and self.snapshot.get_capacity(self.queue, self.job_list):
             yield "other jobs are ahead on the limit's wait list"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from celery_strategies.admin.messages import MessageSummary, summarize_message
@@ -21,10 +21,8 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_
     fingerprint, next_since_ms = record.next_job or (None, now_ms)
     stalled_seconds, by_tenant = 0.0, defaultdict[str | None, list[Latency | None]](list)
     ages: list[Latency | None] = []
-    for job_list, raw in reader.peek(
-        [each for each in queue.job_lists if _is_waiting(queue, each)]
-    ):
-        age = _get_age(reader, job_list, raw, now_ms)
+    for job_list, raw, recorded_age in _iter_ages(reader, queue, now_ms):
+        age = recorded_age
         # A tenant that exceeds its own limit delays only itself, which is the purpose of that limit.
         if not job_list.is_subqueue or queue.tenants[job_list.tenant].limit.get_capacity(now_ms):
             is_next = fingerprint and get_fingerprint(raw) == fingerprint
@@ -57,9 +55,22 @@ def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
     return Latency(max(each.seconds for each in known), is_lower_bound)
 
 
-def _is_waiting(queue: Queue, job_list: JobList) -> bool:
-    """Return whether a list's jobs are neither throttled nor paused."""
-    if job_list.waits_for or queue.limit.paused_until_ms:
+def _iter_ages(
+    reader: MessageReader, queue: Queue, now_ms: int
+) -> Iterator[tuple[JobList, bytes, Latency | None]]:
+    """Yield each list that counts for the latency, with its first message and its age."""
+    for job_list, raw in reader.peek([each for each in queue.job_lists if _may_start(queue, each)]):
+        if not job_list.waits_for:
+            yield job_list, raw, _get_age(reader, job_list, raw, now_ms)
+        elif (summary := summarize_message(parse_envelope(raw))).has_yielded:
+            # It is in a throttled subqueue only to keep its place in a limit or a group. It waits for a slot.
+            yield job_list, raw, _get_job_age(summary, now_ms)
+
+
+def _may_start(queue: Queue, job_list: JobList) -> bool:
+    """Return whether neither a pause, a task limit nor an earlier job holds back a list's first job."""
+    is_held = job_list.waits_for and (job_list.blocked_by or job_list.is_blocked)
+    if is_held or queue.limit.paused_until_ms:
         return False
     return not (job_list.is_subqueue and queue.tenants[job_list.tenant].limit.paused_until_ms)
 
