@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from celery_strategies.errors import (
+    CheckpointError,
     FairShareError,
     ImproperlyConfigured,
     LimitError,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from celery_strategies.admin.state import Backlog, JobProgress, QueueState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.execution.backoff import Backoff
+    from celery_strategies.execution.checkpoints import checkpoint, checkpointed, last_checkpoint
     from celery_strategies.execution.coroutines import lifespan
     from celery_strategies.execution.current import fencing_token
 
@@ -39,7 +41,11 @@ __all__ = (
     "NO_TENANT",
     "Backlog",
     "Backoff",
+    "CheckpointError",
     "FairShareError",
+    "checkpoint",
+    "checkpointed",
+    "last_checkpoint",
     "ImproperlyConfigured",
     "JobProgress",
     "JobState",
@@ -71,6 +77,9 @@ _LAZY_IMPORTS = {
     "QueueState": "celery_strategies.admin.state",
     "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
+    "checkpoint": "celery_strategies.execution.checkpoints",
+    "checkpointed": "celery_strategies.execution.checkpoints",
+    "last_checkpoint": "celery_strategies.execution.checkpoints",
     "lifespan": "celery_strategies.execution.coroutines",
     "fencing_token": "celery_strategies.execution.current",
 }

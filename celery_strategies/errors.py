@@ -34,6 +34,10 @@ class UniqueKeyError(StrategiesError, ValueError):
     """A call of a unique or debounced task was not published, because of its key or its options."""
 
 
+class CheckpointError(StrategiesError, ValueError):
+    """A job's state or progress cannot be saved, or its saved state cannot be read."""
+
+
 class ImproperlyConfigured(celery.exceptions.ImproperlyConfigured, click.ClickException):
     """The configuration is invalid.
 

@@ -53,6 +53,8 @@ TEMPLATES = {
     "dead": "{<queue>}:dead",
     "consumers": "{<queue>}:consumers",
     "wakeup": "{<queue>}:wakeup",
+    "yield_claim": "{<queue>}:yield_claim",
+    "yield_candidate": "{<queue>}:yield_candidate",
     "classifier": "{<queue>}:classifier",
     "editor": "{<queue>}:editor",
     "run_times": "{<queue>}:run_times",

@@ -34,6 +34,7 @@ from celery_strategies.consumer.outcomes import (
     Requeued,
     Scheduled,
     Throttled,
+    Yielded,
 )
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.ipc.table import Phase
@@ -64,6 +65,8 @@ class Delivery:
     reject_as: DeadLettered | None = None
     #: When the job has started, in ``time.monotonic()`` seconds.
     started_at: float | None = None
+    #: The seconds for which the job has run before it has yielded.
+    earlier_run_time = 0.0
 
     def __init__(self, slot: Slot, reservation: Reservation) -> None:
         self.slot = slot
@@ -134,11 +137,15 @@ class Delivery:
         # The producer's clock may be ahead of this one.
         return max(0, time.time() - due_at) if 0 < due_at < math.inf else None
 
+    @property
+    def run_time(self) -> float:
+        """The seconds for which a job that has started has run so far."""
+        assert self.started_at is not None
+        return self.earlier_run_time + time.monotonic() - self.started_at
+
     def count_as(self, kind: OutcomeKind, task_name: str = "") -> None:
         """Note under which figure of the statistics Redis counts this attempt when it is settled."""
-        assert self.started_at is not None
-        runtime = time.monotonic() - self.started_at
-        self.slot.state.stats_entry = encode_stats_entry(kind, task_name, runtime)
+        self.slot.state.stats_entry = encode_stats_entry(kind, task_name, self.run_time)
 
     def ack(self) -> None:
         """Handle ``message.ack()``."""
@@ -172,7 +179,7 @@ class Delivery:
             self.slot.pending_ack = self.reservation.tag
         else:
             self.slot.call_with_retry(lambda store: self._write(store, outcome))
-            if isinstance(outcome, (Scheduled, Throttled, BackedOff)):
+            if isinstance(outcome, (Scheduled, Throttled, BackedOff, Yielded)):
                 self.context.sidecar_wakeup.notify()  # It may have to promote the job earlier.
         self.outcome = outcome
 
@@ -188,6 +195,8 @@ class Delivery:
                 store.schedule(tag, due_at, placement)
             case BackedOff(message, delay, target):
                 store.back_off(tag, message, delay, target, counted_as)
+            case Yielded(message):
+                store.yield_job(tag, message, counted_as)
             case Failed(error, with_arguments):
                 store.keep_failed(tag, error, counted_as, with_arguments=with_arguments)
             case DeadLettered(reason, cause, traceback):

@@ -66,6 +66,13 @@ class BackedOff(Outcome):
 
 
 @dataclass
+class Yielded(Outcome):
+    """The job has stopped at a checkpoint, and resumes later from this message."""
+
+    message: bytes
+
+
+@dataclass
 class Failed(Outcome):
     """The job has run, and Celery has recorded its failure. The message is kept, so that it can be retried."""
 

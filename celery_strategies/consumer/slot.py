@@ -51,6 +51,8 @@ class Slot:
         #: What the next fetch acks, and the last ack that Redis has confirmed.
         self.pending_ack: DeliveryTag | None = None
         self.last_ack: DeliveryTag | None = None
+        #: The queue for which the last job has yielded. The next fetch tries it first.
+        self.waiting_queue: str | None = None
         self._woken = False
 
     @property

@@ -78,7 +78,7 @@ def admit(delivery: TaskDelivery, call: Call, gates: Iterable[Gate]) -> Outcome 
 
 def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Stop a job that Celery will discard, so that it waits for nothing. Celery itself checks revoked stamps."""
-    expires_at = _parse_time(call.fields, "expires")
+    expires_at = None if delivery.resumes else _parse_time(call.fields, "expires")
     has_expired = expires_at is not None and expires_at < time.time()
     task_id = call.fields.get("id")
     # This process may have missed the command, or have forgotten it while the job was waiting.
@@ -117,7 +117,8 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
         # A call during a run must not start before that run has ended.
         limits.append(TaskLimit(f"debounce of {call.task_name}[{marker.key}]", LimitRule(1)))
     # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
-    return _acquire(delivery, limits) if limits or delivery.reservation.throttled_by else None
+    is_needed = limits or delivery.reservation.throttled_by or delivery.resumes
+    return _acquire(delivery, limits) if is_needed else None
 
 
 def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
@@ -203,7 +204,7 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
     envelope = delivery.envelope
     task_id = envelope["headers"].get("id") or envelope["properties"].get("correlation_id")
     is_acquired = delivery.slot.call_with_retry(
-        lambda store: store.acquire_limits(delivery.reservation.tag, limits, task_id)
+        lambda store: store.acquire_limits(delivery.reservation.tag, limits, task_id, resumes=delivery.resumes)
     )
     return None if is_acquired else Throttled()
 

@@ -6,6 +6,7 @@ coroutine instead.
 
 from __future__ import annotations
 
+from celery.app.task import Context
 import asyncio
 import concurrent.futures
 import os
@@ -41,6 +42,8 @@ LIFESPAN_EXIT_TIMEOUT = 5
 BLOCKING_THRESHOLD = 0.5
 
 _current_coroutine: ContextVar[CoroutineJob | None] = ContextVar("current_coroutine", default=None)
+#: Set in the coroutine of a task that a job has called directly. Celery pops the call's request before that runs.
+directly_called_request: ContextVar[object] = ContextVar("directly_called_request", default=None)
 
 
 class CoroutineJob:
@@ -167,12 +170,10 @@ def wrap_async_task(task: Task) -> None:
     def run(*args: object, **kwargs: object) -> object:
         """Return the coroutine's result to the tracer, and the coroutine itself to any other caller."""
         coroutine = function(*args, **kwargs)
-        if (
-            not iscoroutine(coroutine)
-            or task.request.called_directly
-            or upstream.has_context_stacks()
-        ):
+        if not iscoroutine(coroutine):
             return coroutine
+        if task.request.called_directly or upstream.has_context_stacks():
+            return _await_direct_call(coroutine) if current_delivery.get() else coroutine
         job = CoroutineJob(coroutine, f"{task.name}[{task.request.id}]")
         try:
             with upstream.copy_stacks_to_context():
@@ -181,6 +182,16 @@ def wrap_async_task(task: Task) -> None:
             job.finish()
 
     vars(task).update({attribute: run, "strategies_async": iscoroutinefunction(function)})
+
+
+async def _await_direct_call(coroutine: Coroutine[object, object, T]) -> T:
+    """Await the coroutine of a task that a job has called, so that its checkpoints are not taken for the job's."""
+    outer = directly_called_request.get()
+    directly_called_request.set(Context())
+    try:
+        return await coroutine
+    finally:
+        directly_called_request.set(outer)
 
 
 def _ignore_once_over(task: Task, method_name: str) -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from celery_strategies.broker.pool import StorePool
+from celery_strategies.execution.checkpointer import Checkpointer, get_checkpoint_timeout, is_interruption
+from celery_strategies.broker.stats import encode_yield_entry
 import json
 import math
 import os
@@ -19,9 +22,10 @@ from celery.utils.log import get_logger
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 
-from celery_strategies.broker.constants import DUE_AT_PROPERTY
+from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     BACKOFF_SINCE_PROPERTY,
+    Checkpoint,
     FailureCause,
     LimitId,
     RequeueReason,
@@ -37,6 +41,7 @@ from celery_strategies.consumer.outcomes import (
     Lost,
     Outcome,
     Requeued,
+    Yielded,
 )
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution import upstream
@@ -68,6 +73,8 @@ HANDLES_EXIT = CELERY_VERSION >= (5, 7)
 TraceResult: TypeAlias = tuple[int, Any, float]
 #: Celery's tracer, bound to the arguments of one job.
 Trace: TypeAlias = Callable[[], TraceResult]
+#: Takes the place of a result if a checkpoint has stopped the job. Celery's tracer lets that exception pass.
+INTERRUPTED: TraceResult = (1, object(), 0)
 
 
 class TimeLimits(NamedTuple):
@@ -83,6 +90,8 @@ class TaskDelivery(Delivery):
     #: Set when Celery submits the job to its pool.
     request: Request
     time_limits: TimeLimits
+    #: The seconds after which the slot's hard deadline ends the job: its hard time limit, or its checkpoint timeout.
+    time_limit: float | None = None
     #: The Unix time in seconds before which the job must not start, if any. Set by admission.
     eta: float | None = None
     #: The limits that the task declares for this job. Set by admission.
@@ -95,6 +104,31 @@ class TaskDelivery(Delivery):
     raised: BaseException | None = None
     #: The exception that Celery has reported, which may also be a ``Retry``, ``Reject`` or ``Ignore``.
     _reported: BaseException | None = None
+    #: None until the job needs one.
+    checkpointer: Checkpointer | None = None
+    #: Whether the job has yielded, and goes on now.
+    resumes = False
+    #: The ``expires`` of such a job, which its request does not have.
+    expires: str | None = None
+    #: Whether the task has stopped running.
+    _has_ended = False
+
+    def open(self) -> Outcome | None:
+        """Also note whether the job resumes after a yield."""
+        outcome = super().open()
+        if outcome is None and CHECKPOINT_PROPERTY in self.envelope["properties"]:
+            run_time = (Checkpoint.from_envelope(self.envelope) or Checkpoint()).run_time
+            self.resumes, self.earlier_run_time = run_time is not None, run_time or 0
+        return outcome
+
+    def get_checkpointer(self) -> Checkpointer:
+        """Return the job's checkpointer. If several threads create one at once, they all get the same."""
+        return self.checkpointer or vars(self).setdefault("checkpointer", Checkpointer(self))
+
+    @property
+    def blocking_stores(self) -> StorePool:
+        """The connections on which the task's own threads may call Redis."""
+        return self.slot.stores
 
     @property
     def pid(self) -> int:
@@ -121,13 +155,29 @@ class TaskDelivery(Delivery):
         """Run a job that has started, and find its outcome."""
         try:
             try:
-                result = self.execute(partial(call_as_current, self, trace))
+                result = self.execute(partial(self._trace_until_checkpoint, trace))
             finally:
+                self._has_ended = True
+                if self.checkpointer is not None:
+                    self.checkpointer.close()
                 self.slot.state.soft_deadline = self.slot.state.hard_deadline = math.inf
         except BaseException as error:
             self._report_escaped(error)
         else:
-            self._report_result(result)
+            if result is INTERRUPTED:
+                self._report_interruption()
+            else:
+                self._report_result(result)
+
+    def _trace_until_checkpoint(self, trace: Trace) -> TraceResult:
+        """Call the tracer as the current job. Return ``INTERRUPTED`` if a checkpoint has stopped the job."""
+        try:
+            return call_as_current(self, trace)
+        except BaseException as error:
+            if self.checkpointer is None or not is_interruption(error):
+                raise
+            drop_tracebacks(error)
+            return INTERRUPTED
 
     def _start(self) -> Outcome | None:
         """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
@@ -135,11 +185,13 @@ class TaskDelivery(Delivery):
         slot.table.set_label(slot.index, f"{request.type}[{request.id}]")
         if not request.task.acks_late and not self.ack_early():
             return Lost()
-        now = time.monotonic()
         state.started_at = time.time()
-        state.time_limit = self.time_limits.hard or math.inf
-        state.soft_deadline = now + (self.time_limits.soft or math.inf)
-        state.hard_deadline = now + state.time_limit
+        # Time limits apply to the whole job, without the time for which it has waited after a yield.
+        started_at = time.monotonic() - self.earlier_run_time
+        state.soft_deadline = started_at + (self.time_limits.soft or math.inf)
+        self._hard_deadline = started_at + (self.time_limits.hard or math.inf)
+        self._checkpoint_timeout = get_checkpoint_timeout(request.task)
+        self.restart_checkpoint_timeout()
         slot.table.record_start(slot.index, request.type)
         self.mark_started()
         # Only now, because a cold shutdown first sets this flag and then cancels the jobs that are running.
@@ -147,6 +199,9 @@ class TaskDelivery(Delivery):
             self.started_at = None
             slot.set_phase(Phase.FETCHED)
             return Requeued(RequeueReason.NOT_STARTED)
+        if CHECKPOINT_PROPERTY in self.envelope["properties"]:
+            # If this run fails, the next one is a new attempt. The message must no longer say that the job has yielded.
+            self.get_checkpointer().flush()
         self.start_run(self.eta or 0)
         request.on_accepted(self.pid, time.monotonic())
         if self.is_acked and request.task.acks_late and not self.ack_early():
@@ -154,6 +209,16 @@ class TaskDelivery(Delivery):
                 Lost()
             )  # A custom request class has acked. The job has been announced, and runs.
         return None
+
+    def restart_checkpoint_timeout(self) -> None:
+        """Set the slot's hard deadline: the end of the time limit, or of the wait for a checkpoint if that is earlier."""
+        state, deadline = self.slot.state, time.monotonic() + self._checkpoint_timeout
+        if self._has_ended:
+            return
+        is_timeout_first = deadline < self._hard_deadline
+        self.time_limit = self._checkpoint_timeout if is_timeout_first else self.time_limits.hard
+        state.time_limit = self.time_limit or math.inf
+        state.hard_deadline = min(deadline, self._hard_deadline)
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
@@ -206,6 +271,24 @@ class TaskDelivery(Delivery):
             self.count_as("expected", request.type)
         else:
             self.record_failure(value)
+
+    def _report_interruption(self) -> None:
+        """End a job that a checkpoint has stopped: as revoked if it was cancelled, or else so that it resumes."""
+        request, checkpointer = self.request, self.get_checkpointer()
+        task_ready(request)
+        if self.has_retried:  # On its way out, the task has published a retry, which has the state.
+            self._preserve_retry_order()
+            self.count_as("retried", request.type)
+            request.acknowledge()
+        elif checkpointer.is_cancelled:
+            logger.info("Task %s[%s] is cancelled at a checkpoint", request.type, request.id)
+            upstream.discard(request, "cancelled")
+        else:
+            logger.info("Task %s[%s] yields at a checkpoint", request.type, request.id)
+            due_at = {DUE_AT_PROPERTY: round(time.time(), 3)}
+            self.slot.state.stats_entry = encode_yield_entry(request.type)
+            self.settle(Yielded(checkpointer.build_message(self.run_time, **due_at)))
+            self.slot.waiting_queue = checkpointer.waiting_queue
 
     def _report_escaped(self, error: BaseException) -> None:
         """Tell the request about an exception that has escaped the tracer. Call this while handling the exception."""
@@ -262,7 +345,8 @@ class TaskDelivery(Delivery):
                     task.name,
                     backoff.limit,
                 )
-        envelope = json.loads(self.reservation.message or b"")  # Typed values stay as they are.
+        message = self.checkpointer.build_message() if self.checkpointer else self.reservation.message
+        envelope = json.loads(message or b"")  # Typed values stay as they are.
         envelope["properties"].setdefault(BACKOFF_SINCE_PROPERTY, time.time())
         envelope["properties"][DUE_AT_PROPERTY] = round(time.time() + backoff.delay, 3)
         target = [LimitId.for_task(each.name) for each in own] or task.name
@@ -272,6 +356,13 @@ class TaskDelivery(Delivery):
         """If the job is ordered, put any retry that it has published first, while the job still blocks the rest."""
         if self.reservation.sequence_id:
             self.slot.call_with_retry(lambda store: store.classify_retry(self.reservation.tag))
+
+    def settle(self, outcome: Outcome) -> None:
+        """Also save the last checkpoint of a job that may run again."""
+        may_run_again = isinstance(outcome, (Requeued, Failed, DeadLettered))
+        if self.checkpointer is not None and may_run_again and self.outcome is None:
+            self.checkpointer.flush()
+        super().settle(outcome)
 
     def close(self) -> None:
         """Also free the task's exception, whose traceback refers to the task's variables and to this object."""

@@ -13,7 +13,7 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
-from celery_strategies.broker.constants import LAST_ERROR_PROPERTY
+from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
 from celery_strategies.broker.full_redis import allow_continuations_when_full
 from celery_strategies.broker.margin import continues_job
 from celery_strategies.broker.models import with_sequence_header
@@ -103,12 +103,14 @@ def get_first_key(app: Celery, setting: str) -> str:
 
 
 def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a job's retry, with the job's ordered sequence and the exception that has caused it."""
+    """Return the options of a job's retry, with the job's ordered sequence, its checkpoint, and the retry's cause."""
     # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
     sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
     options = {**options, "headers": with_sequence_header(options.get("headers"), sequence_id)}
     if (cause := upstream.find_retry_cause()) is not None:
         options[LAST_ERROR_PROPERTY] = describe_retry(delivery.request.task, cause)
+    if delivery.checkpointer is not None:
+        options[CHECKPOINT_PROPERTY] = delivery.checkpointer.get_latest()._asdict()
     return options
 
 

@@ -53,6 +53,13 @@ def get_task_fields(message: Message) -> Mapping[str, Any]:
     return {**message.payload, **message.headers} if is_hybrid(message) else message.headers
 
 
+def clear_expiry(message: Message) -> None:
+    """Make a request that is built from a task message never expire, in any task protocol."""
+    for fields in (message.headers, message.payload):
+        if isinstance(fields, dict) and "expires" in fields:
+            fields["expires"] = None
+
+
 def to_protocol_2(message: Message) -> tuple[Any, Any, bool, bool]:
     """Return the ``body``, ``headers``, ``decoded`` and ``utc`` of a request, for a message in any task protocol."""
     if "task" not in message.headers:

@@ -63,7 +63,7 @@ from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace
 from celery_strategies.execution.events import SlotEventDispatcher
 from celery_strategies.execution.failures import report_failure
 from celery_strategies.execution.forks import reset_signals_in_forks
-from celery_strategies.execution.requests import get_task_fields, verify_body
+from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -262,6 +262,10 @@ class TaskRunner(Consumer):
         if outcome and not isinstance(outcome, Discarded):
             delivery.settle(outcome)
             return
+        if delivery.resumes:
+            # The job has started in time. Its request must not expire, but its retries inherit the expiry.
+            delivery.expires = fields.get("expires")
+            clear_expiry(message)
         celery_strategy(message, *rest)
         if fields.get("eta") and not outcome:
             # Celery registers the request as scheduled after the timer call, by which time the job has run.
@@ -405,6 +409,8 @@ class TaskRunner(Consumer):
             body, content_type = request.message.payload, None
         delivery = get_task_delivery(request.message)
         delivery.request = request
+        if delivery.expires:
+            cast("dict[str, object]", fields)["expires"] = delivery.expires
         delivery.time_limits = TimeLimits(
             soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard
         )

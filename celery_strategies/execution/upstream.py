@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from kombu.serialization import registry
 import sys
 import threading
 import time
@@ -38,6 +39,36 @@ def find_retry_cause() -> BaseException | None:
                 return cause
             break
     return sys.exc_info()[1]
+
+
+def has_task_ended() -> bool:
+    """Return whether the caller is a handler or a receiver that Celery's tracer calls after the task's function."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_globals.get("__name__") == trace.__name__:
+            if frame.f_code.co_name == "trace_task":
+                return frame.f_locals.get("state") is not None
+            if frame.f_code.co_name == "on_error":
+                return True
+    return False
+
+
+def is_nested(task: Task) -> bool:
+    """Return whether the caller runs in a task that a job of *task* has called directly, or has applied."""
+    stack = task_stack.stack
+    if not stack:  # A thread that has a copy of the job's context.
+        return False
+    # A class's own __call__ may call Celery's, which pushes the task again unless the worker has prevented that.
+    is_pushed_twice = trace.task_has_custom(task, "__call__") and not hasattr(Task, "_stackprotected")
+    if stack[0] is not task or stack[-1] is not task or len(stack) > 1 + is_pushed_twice:
+        return True
+    return bool(task.request.is_eager or (len(stack) == 1 and task.request.called_directly))
+
+
+def get_unsigned_serializer(name: str) -> str:
+    """Return the serializer whose output Celery's ``auth`` signs, if that is the given one, or else the given one."""
+    signer = getattr(vars(registry)["_encoders"][name].encoder, "__self__", None)
+    is_auth = type(signer).__module__ == "celery.security.serialization"
+    return vars(signer)["_serializer"] if is_auth else name
 
 
 def get_function_attribute(task: Task) -> str:

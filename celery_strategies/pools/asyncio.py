@@ -6,6 +6,7 @@ code waits, for Redis or for a task, the greenlet switches to the event loop. Sy
 
 from __future__ import annotations
 
+from celery_strategies.broker.models import Reservation
 import asyncio
 import math
 import threading
@@ -123,6 +124,15 @@ class AsyncDelivery(CancellableDelivery):
     #: Whether a cold shutdown has given up waiting for that thread.
     is_abandoned = False
 
+    def __init__(self, slot: Slot, reservation: Reservation, blocking_stores: StorePool) -> None:
+        super().__init__(slot, reservation)
+        self._blocking_stores = blocking_stores
+
+    @property
+    def blocking_stores(self) -> StorePool:
+        """Not the slots' connections, which work only in a slot's greenlet."""
+        return self._blocking_stores
+
     def execute(self, trace: Trace) -> TraceResult | None:
         """Trace an ``async def`` task in this greenlet, and any other in a thread. Return None if cancelled."""
         try:
@@ -146,12 +156,17 @@ class AsyncDelivery(CancellableDelivery):
         if self.cancelled_by:
             job.cancel(GreenletExit())
             task.cancel()  # So that the coroutine never starts.
-        soft, hard = self.slot.state.soft_deadline, self.slot.state.hard_deadline
-        if soft < hard and not wait_for_task(task, soft):
-            job.cancel(SoftTimeLimitExceeded())
-        if not wait_for_task(task, hard):
-            task.cancel()
-            raise TimeLimitExceeded(self.time_limits.hard)
+        state = self.slot.state
+        soft_deadline = state.soft_deadline
+        # A checkpoint may move the hard deadline.
+        while not wait_for_task(task, min(soft_deadline, state.hard_deadline)):
+            now = time.monotonic()
+            if soft_deadline <= now and soft_deadline < state.hard_deadline:
+                job.cancel(SoftTimeLimitExceeded())
+                soft_deadline = math.inf
+            elif state.hard_deadline <= now:
+                task.cancel()
+                raise TimeLimitExceeded(self.time_limit)
         return job.result()
 
     def cancel(self) -> None:
@@ -179,6 +194,7 @@ class AsyncPool(CancellablePool):
     def create_store_pool(self) -> StorePool:
         """Return connections that yield to the event loop, and make all other waits of slots yield too."""
         self.context.slot_wakeup = AsyncWakeupPipe(self.loop, self.context.slot_wakeup)
+        self._blocking_stores = StorePool(self.context.broker, CONNECTION_COUNT)
         self._cleanup.enter_context(offload_publishing(self.app))
         self.loop.call_soon_threadsafe(offload_backends, self.app)
         return StorePool(
@@ -193,7 +209,8 @@ class AsyncPool(CancellablePool):
             self.runner.stores,
             sleep=lambda seconds: await_result(asyncio.sleep(seconds)),
         )
-        consumer = TaskConsumer(self.runner, slot, AsyncDelivery)
+        create_delivery = partial(AsyncDelivery, blocking_stores=self._blocking_stores)
+        consumer = TaskConsumer(self.runner, slot, create_delivery)
 
         def run() -> None:
             coroutines.job_runner.set(run_coroutine)

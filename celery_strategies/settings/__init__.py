@@ -22,6 +22,7 @@ from celery_strategies.settings.validators import (
     validate_name,
     validate_partition_name,
     validate_task_rule,
+    validate_time_slice,
 )
 
 __all__ = (
@@ -41,4 +42,5 @@ __all__ = (
     "validate_name",
     "validate_partition_name",
     "validate_task_rule",
+    "validate_time_slice",
 )

@@ -134,6 +134,7 @@ class Settings:
         heartbeat_interval: Seconds between two renewals of the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
+        time_slice: Seconds for which a job runs before it gives way at a checkpoint.
         fair_share: The tenant resolver, called with a ``Publication``, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
         fair_key_header: Header that holds the tenant.
@@ -164,6 +165,7 @@ class Settings:
     heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     lost_job_grace: float = 300.0
     unknown_task_grace: float = 15.0
+    time_slice: float = 30.0
     fair_share: Callable[[Any], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"
     fair_key_header: str = "fair_key"

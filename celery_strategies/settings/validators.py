@@ -161,6 +161,13 @@ def _validate_seconds(setting: str, value: object, minimum: float, maximum: floa
     raise invalid_setting(setting, value, requirement)
 
 
+def validate_time_slice(setting: str, value: object) -> float:
+    """Require a number of seconds of at least 0. With infinity, a job never gives way."""
+    if is_number(value) and value >= 0:
+        return float(value)
+    raise invalid_setting(setting, value, "must be a number of seconds of at least 0, or math.inf")
+
+
 def _validate_boolean(setting: str, value: object) -> bool:
     """Require True or False; other truthy values, such as the string "false", are rejected."""
     if not isinstance(value, bool):
@@ -313,6 +320,7 @@ VALIDATORS: dict[str, Validator] = {
     "heartbeat_interval": partial(_validate_seconds, minimum=MIN_HEARTBEAT_INTERVAL, maximum=10),
     "lost_job_grace": partial(_validate_seconds, minimum=0, maximum=86400),
     "unknown_task_grace": partial(_validate_seconds, minimum=0, maximum=86400),
+    "time_slice": validate_time_slice,
     "fair_share": lambda setting, value: value is True or _resolve_callable(setting, value),
     "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),
     "fair_key_header": _validate_header_name,

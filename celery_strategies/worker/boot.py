@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from celery_strategies.execution.checkpointer import get_checkpoint_timeout, get_time_slice
 import pickle
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -122,6 +123,8 @@ def validate_tasks(app: Celery, settings: Settings) -> None:
     """Raise ImproperlyConfigured for an option or a decorator of a task that is invalid or would have no effect."""
     for task in app.tasks.values():
         get_max_backoff(task)
+        get_time_slice(task, settings)
+        get_checkpoint_timeout(task)
         validate_limits(task, settings)
     validate_wrappers(app.tasks.values(), (LIMITS_ATTRIBUTE, unique.UNIQUE_ATTRIBUTE))
 

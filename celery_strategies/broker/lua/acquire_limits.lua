@@ -1,7 +1,8 @@
 -- Acquire all task limits of a reserved job, or none. If one has no capacity, end the reservation and throttle the job.
 -- The given rules replace the stored ones, unless an operator has overridden those.
+-- A job that resumes has paid for its start. It is charged to no rate, and goes before the jobs that wait.
 -- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
---   `models`), task id
+--   `models`), task id, 1 if the job resumes after a yield
 -- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
 -- Safe to repeat: a job that was admitted is admitted again.
 local call = require('commands').call
@@ -18,6 +19,7 @@ local settlement = require('settlement')
 local QUEUE_TTL_MS = 60000
 
 local reservation, requests, job_id = reservations.find(ARGV[2]), cjson.decode(ARGV[3]), ARGV[4]
+local resumes = ARGV[5] == '1'
 if not reservation then
   return 0
 elseif reservation.admitted then
@@ -80,6 +82,7 @@ end
 
 local requested, to_acquire, expiry, charged = {}, {}, {}, {}
 for _, request in ipairs(requests) do
+  request.cost = not resumes and request.cost or nil
   if request.per_worker then
     scale_by_workers(request.id, request.rule)
   end
@@ -91,7 +94,9 @@ for _, request in ipairs(requests) do
     if request.cost and not request.state.has_capacity then
       costs.preempt(request.id, request.state, job_id, request.cost)
     end
-    if not request.state.has_capacity or has_earlier_waiters(request.id) then
+    if resumes and request.state.is_blocked then
+      return give_up(settlement.throttle_first, request.id)
+    elseif not resumes and (not request.state.has_capacity or has_earlier_waiters(request.id)) then
       return give_up(settlement.throttle, request.id)
     end
     table.insert(to_acquire, request)
@@ -118,18 +123,24 @@ end
 if throttled_by and not requested[throttled_by] then
   limit_rules.set(throttled_by, {}, 'default') -- The limit was removed from the code.
 end
+if resumes then
+  for _, limit_id in ipairs(reservation.limits or {}) do
+    limits.refund(limit_id, 1) -- The fetch has charged it.
+    charged[limit_id] = 0
+  end
+end
 if #to_acquire > 0 or next(expiry) then
   reservation.limits = reservation.limits or {}
   for _, limit in ipairs(to_acquire) do
-    charged[limit.id] = limit.cost and costs.settle(limit.id, limit.state, job_id, limit.cost)
+    charged[limit.id] = resumes and 0 or limit.cost and costs.settle(limit.id, limit.state, job_id, limit.cost)
     limits.acquire(limit.id, reservation, limit.state, charged[limit.id])
     table.insert(reservation.limits, limit.id)
   end
-  reservation.limit_expiry, reservation.costs = next(expiry) and expiry or nil, next(charged) and charged or nil
+  reservation.limit_expiry = next(expiry) and expiry or nil
   -- If the job is requeued, it goes before the jobs that wait for this limit.
   reservation.subqueue = ids.throttled_subqueue(tenant, throttled_by or to_acquire[1].id)
 end
-reservation.admitted = true
+reservation.admitted, reservation.costs = true, next(charged) and charged or nil
 reservations.save(reservation)
 reservations.plan_refresh(reservation)
 limits.finish()

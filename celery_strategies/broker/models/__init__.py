@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celery_strategies.broker.models.checkpoints import Checkpoint, with_checkpoint
+from celery_strategies.broker.models.checkpoints import Checkpoint, Competition, Verdict, with_checkpoint
 from celery_strategies.broker.models.failures import (
     Disposal,
     Failure,
@@ -54,6 +54,10 @@ from celery_strategies.broker.models.workers import (
 )
 
 __all__ = [
+    "Checkpoint",
+    "Competition",
+    "Verdict",
+    "with_checkpoint",
     "ALL_PRIORITIES",
     "BACKOFF_SINCE_PROPERTY",
     "GENERATION_HEADER",

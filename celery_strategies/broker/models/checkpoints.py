@@ -6,6 +6,9 @@ or to another queue. It also ends with the job, and no script has to delete it.
 
 from __future__ import annotations
 
+from enum import Enum
+from collections.abc import Sequence
+from celery_strategies.broker.models.ids import QueueSpec
 import json
 import math
 from typing import NamedTuple
@@ -43,6 +46,30 @@ class Checkpoint(NamedTuple):
         has_texts = all(isinstance(each, str) for each in found[:3])
         has_numbers = all(is_number(each) and 0 <= each < math.inf for each in numbers)
         return found if has_texts and has_numbers else None
+
+
+class Verdict(Enum):
+    """What Redis tells a job at a checkpoint."""
+
+    CONTINUE = "continue"
+    #: Another job waits, and this one must give its slot to that.
+    YIELD = "yield"
+    #: The job is revoked.
+    CANCEL = "cancel"
+    #: Redis has taken the job back, or has lost it. Nothing was saved.
+    LOST = "lost"
+
+
+class Competition(NamedTuple):
+    """Which waiting jobs compete with a running one for its slot. See ``lua/lib/preemption.lua``."""
+
+    #: The job's time slice, in seconds.
+    time_slice: float
+    #: The queues of the job's worker, in rank order.
+    queues: Sequence[QueueSpec]
+    #: Whether the worker prefers a queue of a lower rank, and whether priorities count across its queues.
+    by_rank: bool = True
+    across_queues: bool = False
 
 
 def with_checkpoint(message: bytes, checkpoint: Checkpoint | None, **properties: object) -> bytes:

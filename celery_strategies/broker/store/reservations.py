@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import Any
 import json
 import logging
 import time
@@ -10,6 +11,8 @@ from collections.abc import Iterable, Sequence
 from kombu.utils import json as kombu_json
 
 from celery_strategies.broker.models import (
+    Competition,
+    Verdict,
     DeliveryTag,
     Disposal,
     Envelope,
@@ -83,11 +86,12 @@ class ReservationOperations(BaseStore):
         )
 
     def acquire_limits(
-        self, tag: DeliveryTag, limits: Iterable[TaskLimit], task_id: object = ""
+        self, tag: DeliveryTag, limits: Iterable[TaskLimit], task_id: object = "", *, resumes: bool = False
     ) -> bool:
         """Acquire all of a reserved job's task limits, or none.
 
-        *task_id* identifies what the job has paid in advance toward a limit with costs.
+        *task_id* identifies what the job has paid in advance toward a limit with costs. A job that *resumes* after a
+        yield has paid for its start already, and is charged to no rate.
 
         Returns:
             True if the job may start. Otherwise the reservation has ended, and the job is throttled in Redis.
@@ -102,9 +106,8 @@ class ReservationOperations(BaseStore):
             }
             for limit in limits
         ]
-        return bool(
-            self.run_script("acquire_limits", tag.encode(), json.dumps(requests), ascii(task_id))
-        )
+        arguments = (tag.encode(), json.dumps(requests), ascii(task_id), int(resumes))
+        return bool(self.run_script("acquire_limits", *arguments))
 
     def start_unique(self, tag: DeliveryTag) -> bool:
         """Free the unique key of a job that is about to start. Return False if the reservation has ended instead."""
@@ -143,6 +146,38 @@ class ReservationOperations(BaseStore):
         )
         arguments = (tag.encode(), message, delay * 1000, stats_entry, task)
         return bool(self.run_script("back_off", *arguments, *(limit.encode() for limit in limits)))
+
+    def checkpoint(
+        self,
+        tag: DeliveryTag,
+        number: int,
+        task_id: str,
+        message: bytes | None = None,
+        competition: Competition | None = None,
+    ) -> tuple[Verdict, str | None]:
+        """Save a running job's checkpoint, and ask whether the job may go on.
+
+        Args:
+            tag: The reservation.
+            number: Numbers the job's calls from 1, so that Redis can ignore a message that arrives after a newer one.
+            task_id: The id under which the job would be revoked.
+            message: Replaces the reserved one.
+            competition: Given if the job is ready to yield.
+
+        Returns:
+            The verdict, and for ``YIELD`` the queue of the job that waits.
+        """
+        arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), message]
+        if competition:
+            time_slice, queues, by_rank, across_queues = competition
+            arguments += (time_slice * 1000, int(by_rank), int(across_queues))
+            arguments += encode_queues(self.keys.names, tuple(queues))[1]
+        verdict, *queue = self.run_script("checkpoint", *arguments)
+        return Verdict(verdict.decode()), queue[0].decode() if queue else None
+
+    def yield_job(self, tag: DeliveryTag, message: bytes, stats_entry: bytes = b"") -> bool:
+        """End the reservation of a job that has stopped at a checkpoint, and make *message* the first of its tenant."""
+        return bool(self.run_script("yield", tag.encode(), message, stats_entry))
 
     def admit_suspect(self, tag: DeliveryTag, max_deliveries: int) -> bool:
         """Return whether a redelivered job may start beside its worker's other jobs: see ``admit_suspect.lua``."""

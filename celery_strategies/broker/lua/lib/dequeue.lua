@@ -7,6 +7,7 @@ local ids = require('ids')
 local keys = require('keys')
 local limits = require_lazily('limits')
 local queues = require('queues')
+local reservations = require('reservations')
 local subqueues = require('subqueues')
 local wait_lists = require_lazily('wait_lists')
 
@@ -100,10 +101,10 @@ local function acquire_limits(reservation, states)
   end
 end
 
--- Pop the next job of the tenant whose turn it is, or else block the subqueue that has the job. Returns the message, a
--- partial reservation and the states of the limits to acquire, or nil. Either way, marks the limits that it checks as
--- changed.
-local function serve_tenant(turn, options, tag)
+-- Return the subqueue with the next job of the tenant whose turn it is, and the states of the limits that the job must
+-- acquire. If the job must wait, block its subqueue and return nil. Marks the limits that it checks as changed, unless
+-- the job may run and the caller `only_looks`.
+local function check_turn(turn, options, only_looks)
   local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
   local subqueue, unblocked = turn.subqueue, turn.subqueue
   if not subqueue then
@@ -114,16 +115,28 @@ local function serve_tenant(turn, options, tag)
   if queues.has_tenant_limits(options) and tenant ~= ids.NO_TENANT then
     limit_ids[#limit_ids + 1] = ids.tenant_limit(queue, tenant)
   end
-  for _, limit_id in ipairs(limit_ids) do
-    limits.mark_changed(limit_id) -- Whether or not this job starts, the next waiter may have to be unblocked.
-  end
   local states, exhausted = check_limits(limit_ids, options)
+  if exhausted or not only_looks then
+    for _, limit_id in ipairs(limit_ids) do
+      limits.mark_changed(limit_id) -- Whether or not this job starts, the next waiter may have to be unblocked.
+    end
+  end
   if exhausted then
     -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
     block(queue, priority, unblocked or subqueue, exhausted)
   elseif not throttled_by and subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else
+    return subqueue, states
+  end
+end
+
+-- Pop the next job of the tenant whose turn it is, unless check_turn() blocks it. Returns the message, a partial
+-- reservation and the states of the limits to acquire, or nil.
+local function serve_tenant(turn, options, tag)
+  local queue, tenant = turn.queue, turn.tenant
+  local subqueue, states = check_turn(turn, options)
+  if subqueue then
     -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
     local is_counted = options.tenant_header or (states[ids.tenant_limit(queue, tenant)] or {}).has_rule
     local message, reservation = pop_and_charge(turn, subqueue, tag, is_counted)
@@ -208,6 +221,37 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
       return message, reservation
     end
   end
+end
+
+-- Look for the job of one priority of a queue that a slot would fetch if it gave up a reservation. Returns the turn of
+-- that job's tenant (see fair_share.peek), true for a job in Kombu's list, or nil. Takes no job, but classifies and
+-- blocks as pop() does, so the caller must call limits.finish().
+function dequeue.peek(reservation, queue, priority)
+  local list = keys.kombu_list(queue, priority)
+  if redis.call('EXISTS', list, keys.subqueues(queue, priority)) == 0 then
+    return nil
+  end
+  local options = queues.get_options(queue) or {}
+  local state = options.has_limits and limits.get_state(ids.queue_limit(queue), options)
+  -- The reservation itself may be what uses up its queue's concurrency.
+  if state and (state.available_at > clock.now_ms or state.saturated and queue ~= reservation.queue) then
+    return nil
+  elseif options.single_active and not require('locks').check(queue, (reservations.parse_tag(reservation.tag))) then
+    return nil
+  elseif options.tenant_header then
+    classify_new(queue, priority, { list }, options)
+  end
+  local turn = fair_share.peek(queue, priority)
+  while turn and blocks_left > 0 do
+    if check_turn(turn, options, true) then
+      return turn
+    end
+    subqueues.remove_tenant_if_idle(queue, priority, turn.tenant)
+    limits.unblock_changed()
+    turn, blocks_left = fair_share.peek(queue, priority), blocks_left - 1
+  end
+  local is_listed = not options.tenant_header and (commands.call_list('LLEN', list) or 0) > 0
+  return is_listed and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) or nil
 end
 
 return dequeue

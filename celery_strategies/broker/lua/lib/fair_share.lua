@@ -65,7 +65,8 @@ end
 --   priorities    the digits of the priorities in which the queue has had tenants
 --   overdue       the priority's overdue subqueue, or false
 --   share_by_time
-local function get_state(queue, priority, tenant)
+-- Redis forgets the header when a tenant has no waiting job. A reservation then gives it as `known_header`.
+local function get_state(queue, priority, tenant, known_header)
   priority = '' .. priority
   local field, header_field = entry_field(priority, tenant), weight_field(priority, tenant)
   local override_field, time_field, overdue = 'weight_override:' .. tenant, 'time:' .. priority, 'overdue:' .. priority
@@ -77,7 +78,7 @@ local function get_state(queue, priority, tenant)
     queue = queue,
     priority = priority,
     tenant = tenant,
-    weight = override and stored[3] or header and stored[2] or '1',
+    weight = override and stored[3] or header and stored[2] or known_header and '' .. known_header or '1',
     header = header,
     entry = stored[1],
     field = field,
@@ -325,6 +326,12 @@ function fair_share.get_score(queue, priority, subqueue)
   return call('ZSCORE', keys.subqueues(queue, priority), subqueue)
 end
 
+-- Return the finish time with which a tenant becomes eligible. See activate().
+local function get_first_finish_time(state)
+  local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
+  return math.max(state.virtual_time - TIE_RANGE, 0) + compute_stride(state) + tie_breaker
+end
+
 -- Make a tenant eligible, one stride after the current virtual time: the tenant neither waits for another's backlog
 -- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
 -- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
@@ -335,8 +342,7 @@ function fair_share.activate(queue, priority, tenant, resume)
     delete_entry(queue, priority, tenant)
     state.entry = false
   end
-  local tie_breaker = math.min(call('ZCARD', keys.subqueues(queue, priority)), TIE_RANGE - 1)
-  local finish_time = math.max(state.virtual_time - TIE_RANGE, 0) + compute_stride(state) + tie_breaker
+  local finish_time = get_first_finish_time(state)
   local turn = resume and call('HGET', keys.state(queue), turn_field(priority, tenant)) or ''
   local kept_time, lag = turn:match('^(%-?%d+) (%d+)$')
   if kept_time then
@@ -439,6 +445,48 @@ function fair_share.charge_run_time(reservation)
     call('HSET', run_times, field, mean + (run_time_ms - mean) / constants.RUN_TIME_SMOOTHING)
   end
   call('PEXPIRE', run_times, clock.DAY_MS)
+end
+
+-- Return the turn (see build_turn) that the tenant of a running job would have if that job waited.
+local function build_running_turn(reservation)
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  local turn = get_state(reservation.queue, reservation.priority, tenant, reservation.weight)
+  turn.finish_time, turn.count = get_finish_time(turn) or get_first_finish_time(turn), count_running(turn) - 1
+  return turn
+end
+
+-- Return the load of a running job's tenant.
+function fair_share.get_load(reservation)
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  local state = get_state(reservation.queue, reservation.priority, tenant, reservation.weight)
+  return count_running(state) / state.weight
+end
+
+-- Compare a running job, as if it waited, with the `turn` from peek(). Returns whether that turn would go first. If it
+-- would not, the second result says whether the job keeps its slot by its turn, and not by its load.
+function fair_share.compete(reservation, turn)
+  local own = build_running_turn(reservation)
+  if turn.tenant == own.tenant then
+    return false, call('ZCOUNT', keys.subqueues(own.queue, own.priority), '-inf', '(inf') > 1
+  elseif fair_share.is_passed_over(own.count / own.weight, (turn.count + 1) / turn.weight) then
+    return true
+  elseif fair_share.is_passed_over(turn.count / turn.weight, (own.count + 1) / own.weight) then
+    return false, false
+  end
+  return turn.finish_time <= own.finish_time, true
+end
+
+-- Charge the tenant of a running job one more turn, for a time slice. The caller must save the reservation.
+function fair_share.charge_time_slice(reservation, time_slice_ms)
+  local turn = build_running_turn(reservation)
+  local finish_time, stride = turn.finish_time, compute_stride(turn, time_slice_ms)
+  if finish_time > turn.virtual_time then
+    call('HSET', keys.state(turn.queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
+  end
+  reposition(turn, stride)
+  if reservation.share_by_time and reservation.stride then
+    reservation.stride = reservation.stride + stride -- So that charge_run_time() does not charge the time again.
+  end
 end
 
 return fair_share

@@ -162,6 +162,15 @@ function limits.mark_count_changed(limit_id)
   changed[limit_id] = true
 end
 
+-- Return some units to a limit's rate, and mark the limit as changed.
+function limits.refund(limit_id, units)
+  local state = limits.get_state(limit_id)
+  if state.interval_ms > 0 and state.next_start > 0 then -- A job may count without having been charged.
+    call('HSET', keys.limit(limit_id), 'next_start', state.next_start - units * state.interval_ms)
+  end
+  changed[limit_id] = true
+end
+
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
 -- the limit as changed: finish() unblocks the waiters.
 function limits.release(limit_id, reservation, refund)
@@ -171,9 +180,8 @@ function limits.release(limit_id, reservation, refund)
   else
     running.remove(limit_id, tenant, reservation.tag)
   end
-  local state = refund and limits.get_state(limit_id)
-  if state and state.interval_ms > 0 and state.next_start > 0 then -- A job may count without having been charged.
-    call('HSET', keys.limit(limit_id), 'next_start', state.next_start - refund * state.interval_ms)
+  if refund then
+    limits.refund(limit_id, refund)
   end
   changed[limit_id] = true
 end

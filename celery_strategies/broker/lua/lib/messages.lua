@@ -131,8 +131,15 @@ function messages.mark_redelivered(message)
   return front .. '"' .. constants.REDELIVERED_AT_FIELD .. '": ' .. require('clock').now_ms .. ', ' .. rest
 end
 
--- Return a hash of a redelivered message that is the same for each of its redeliveries.
+-- Return a hash of a redelivered message that is the same for each of its redeliveries. It leaves out the checkpoint,
+-- or a job that crashes after saving the time would never be found to be poison.
 function messages.get_digest(message)
+  local opening = '"' .. constants.CHECKPOINT_PROPERTY .. '": {'
+  local start = find_after_last(message, opening)
+  local _, last = message:find('}, ', start or #message, true)
+  if start and last then
+    message = message:sub(1, start - #opening - 1) .. message:sub(last + 1)
+  end
   local front, rest = split_at_delivery_info(message)
   return redis.sha1hex(front .. (rest or ''))
 end

@@ -15,6 +15,8 @@
 --   stride, weight the virtual time that the fetch charged the tenant, and the tenant's weight header
 --   ordered        true if the job is the first of an ordered sequence
 --   detached       true if the job had started when its worker lost the lease; see unregister.lua
+--   checkpoint     the number of the last call that has saved a checkpoint
+--   charged_at     when the job has last used a turn to keep its slot (ms); see preemption.lua
 --   suspect, isolated   see admit_suspect.lua
 --   digest         of a suspect's message, which names its crash count
 -- The message itself is in Kombu's `unacked` hash, in Kombu's format, so that stock workers can restore it.
@@ -91,6 +93,11 @@ function reservations.store_message(reservation, message, visibility_seconds)
   redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
   -- Whole seconds, because parsing a fractional score takes Redis longer than the rest of the command.
   redis.call('ZADD', keys.unacked_index, ('%d'):format(clock.now_seconds + visibility_seconds), reservation.tag)
+end
+
+-- Overwrite the message of a reservation. The caller must check that a stock worker has not restored it.
+function reservations.replace_message(reservation, message)
+  redis.call('HSET', keys.unacked, reservation.tag, '[' .. message .. record_suffix(reservation.queue))
 end
 
 -- Restart the visibility timeout after which stock workers would restore a reserved message, unless it is acked.

@@ -83,6 +83,7 @@ function settlement.detach(reservation)
     subqueue = reservation.subqueue,
     unique = reservation.unique,
     digest = reservation.digest,
+    checkpoint = reservation.checkpoint,
     ordered = is_awaited,
     detached = true,
   })

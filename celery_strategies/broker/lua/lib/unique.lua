@@ -151,6 +151,14 @@ function unique.on_settled(reservation)
   end
 end
 
+-- Note that a reserved job waits again after a yield. It has started, so it can no longer expire.
+function unique.on_yielded(reservation)
+  local key, hash = unique.find(reservation.unique)
+  if key then
+    call('HDEL', hash, 'expires_at')
+  end
+end
+
 -- Free the key of a reserved job that has ended. If the job was called again since its fetch and has not started, as
 -- when it becomes a dead letter, that call is scheduled in its place. A message that `is_kept` may be retried later.
 function unique.finish(reservation, is_kept)

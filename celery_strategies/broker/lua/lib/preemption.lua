@@ -1,0 +1,155 @@
+-- Decide whether a job that has had its time slice gives its slot to a waiting job.
+--
+-- The job competes for its own slot, as if it were the first waiting job of its tenant. It yields if a fetch would
+-- prefer another job, and no free slot is about to take that one. Two keys keep the yields to those that are needed:
+--   yield_claim      names the slot that is being vacated for a queue. No other job yields until that slot has fetched.
+--   yield_candidate  names the job of a queue that should yield first. Suppose that `acme` holds three slots and `bolt`
+--                    one. If `bolt` yielded to a third tenant, `acme` would then have to yield to `bolt`.
+local clock = require('clock')
+local commands = require('commands')
+local dequeue = require('dequeue')
+local fair_share = require('fair_share')
+local ids = require('ids')
+local keys = require('keys')
+local queues = require('queues')
+local reservations = require('reservations')
+local workers = require('workers')
+
+local call = commands.call
+
+local preemption = {}
+
+-- A job whose cleanup takes longer than this no longer keeps others from yielding.
+local CLAIM_MS = 5000
+-- A candidate that has not reached a checkpoint for this long is not waited for.
+local CANDIDATE_MS = 1000
+local KEY_TTL_MS = 60000
+-- How many of a queue's workers are searched for a free slot.
+local MAX_WORKERS = 100
+
+-- Return the record in one of the two keys, unless it is older than `max_age_ms`.
+local function read_record(key, max_age_ms)
+  local record = commands.decode(call('GET', key), key)
+  return record and math.abs(clock.now_ms - (record.at or 0)) < max_age_ms and record or nil
+end
+
+-- Store a record with the current time.
+local function write_record(key, record)
+  record.at = clock.now_ms
+  call('SET', key, cjson.encode(record), 'PX', KEY_TTL_MS)
+end
+
+-- Return the number of the last fetch of a delivery tag's slot, or false if its worker is gone.
+local function get_call_number(tag)
+  local worker_id, slot = reservations.parse_tag(tag)
+  return call('HGET', keys.worker(worker_id), slot .. ':call_number')
+end
+
+-- Return whether the slot of another job is being vacated for a queue.
+local function is_claimed(queue, tag)
+  local claim = read_record(keys.yield_claim(queue), CLAIM_MS)
+  return claim and claim.tag ~= tag and get_call_number(claim.tag) == claim.call_number
+end
+
+-- Return whether a worker that serves a queue has a slot without a job. Standby workers do not count.
+local function has_free_slot(queue)
+  local consumers = keys.consumers(queue)
+  local highest = call('ZREVRANGE', consumers, 0, 0, 'WITHSCORES')[2] or 0
+  for _, worker_id in ipairs(call('ZRANGEBYSCORE', consumers, highest, highest, 'LIMIT', 0, MAX_WORKERS)) do
+    local free = tonumber(call('HGET', keys.worker(worker_id), 'slots')) or 0
+    for _, field in ipairs(call('HKEYS', keys.worker(worker_id))) do
+      free = free - (field:find('^%d+$') and 1 or 0)
+    end
+    if free > 0 and workers.has_recent_heartbeat(worker_id) then
+      return true
+    end
+  end
+  return false
+end
+
+-- Make a job its queue's candidate, unless that has a lower priority, or belongs to another tenant with a higher load.
+-- Returns the id of the candidate's worker in those cases, else nil.
+local function find_better_candidate(reservation)
+  local key, tenant = keys.yield_candidate(reservation.queue), ids.parse_subqueue(reservation.subqueue)
+  local priority, load = tonumber(reservation.priority), fair_share.get_load(reservation)
+  local other = read_record(key, CANDIDATE_MS)
+  local has_higher_load = other and other.tenant ~= tenant and other.load * constants.LOAD_TOLERANCE > load
+  if other and (other.priority > priority or other.priority == priority and has_higher_load) then
+    return other.worker_id
+  end
+  local worker_id = reservations.parse_tag(reservation.tag)
+  write_record(key, { worker_id = worker_id, tenant = tenant, priority = priority, load = load })
+end
+
+-- Return those of a queue's `priorities` that go before a reserved job. `outranks` says whether the queue does.
+local function select_priorities(reservation, queue, priorities, outranks, across_queues)
+  local own = tonumber(reservation.priority)
+  local is_compared = across_queues or queue == reservation.queue
+  local selected = {}
+  for priority in priorities:gmatch('%d') do
+    local difference = is_compared and tonumber(priority) - own or 0
+    if difference < 0 or difference == 0 and outranks then
+      selected[#selected + 1] = priority
+    end
+  end
+  return selected
+end
+
+-- Return the first queue with a job that may run, and that goes before a reserved job by its rank or priority.
+local function find_urgent_queue(reservation, selection, standby)
+  local outranks = selection.by_rank
+  for _, each in ipairs(selection) do
+    local queue = each.queue
+    outranks = outranks and queue ~= reservation.queue
+    local priorities = select_priorities(reservation, queue, each.priorities, outranks, selection.across_queues)
+    for _, priority in ipairs(standby[queue] and {} or priorities) do
+      if dequeue.peek(reservation, queue, priority) then
+        return queue
+      end
+    end
+  end
+end
+
+-- Return whether fair share prefers another tenant to a reserved job. A job that keeps its slot while others wait uses
+-- a turn for each time slice. Otherwise a tenant with a high weight would never come to the end of its turns.
+local function loses_turn(reservation, time_slice_ms)
+  local options = queues.get_options(reservation.queue) or {}
+  local turn = options.tenant_header and dequeue.peek(reservation, reservation.queue, reservation.priority)
+  if not turn then
+    return false
+  end
+  local loses, by_turn = fair_share.compete(reservation, turn)
+  local since_ms = math.abs(clock.now_ms - (reservation.charged_at or 0))
+  if not loses and by_turn and since_ms >= time_slice_ms then
+    fair_share.charge_time_slice(reservation, time_slice_ms)
+    reservation.charged_at = clock.now_ms
+    reservations.save(reservation)
+  end
+  return loses
+end
+
+-- Return the queue for which a reserved job must yield, or nil. `selection` is an array of the worker's queues in rank
+-- order, each {queue, priorities}, and has the flags `by_rank` and `across_queues`. Like a fetch, this may classify new
+-- messages and block subqueues, so the caller must call limits.finish().
+function preemption.decide(reservation, selection, time_slice_ms)
+  local worker_id = reservations.parse_tag(reservation.tag)
+  local worker_key = keys.worker(worker_id)
+  local standby = (commands.decode(call('HGET', worker_key, 'standby'), worker_key) or {}).queues or {}
+  local is_served = call('ZSCORE', keys.consumers(reservation.queue), worker_id) and not standby[reservation.queue]
+  local candidate_worker = is_served and find_better_candidate(reservation)
+  if candidate_worker == worker_id then
+    return nil
+  end
+  local queue = find_urgent_queue(reservation, selection, standby)
+  if candidate_worker and (not queue or queue == reservation.queue) then
+    return nil -- The candidate's worker may not consume this worker's other queues.
+  end
+  queue = queue or is_served and loses_turn(reservation, time_slice_ms) and reservation.queue
+  if not queue or is_claimed(queue, reservation.tag) or has_free_slot(queue) then
+    return nil
+  end
+  write_record(keys.yield_claim(queue), { tag = reservation.tag, call_number = get_call_number(reservation.tag) })
+  return queue
+end
+
+return preemption
