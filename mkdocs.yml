@@ -64,6 +64,7 @@ nav:
       - Scheduling:
           - Share workers fairly between tenants: how-to/fair-share.md
           - Set the tenant of a job: how-to/tenants.md
+          - Run long jobs: how-to/long-jobs.md
           - Run urgent tasks first: how-to/priority.md
           - Choose a queue strategy: how-to/queue-order.md
           - Write your own strategy: how-to/weighted-queues.md

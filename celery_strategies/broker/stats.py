@@ -39,6 +39,11 @@ def encode_stats_entry(kind: OutcomeKind, task: str, runtime: float) -> bytes:
     return prefix.encode() + task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
 
 
+def encode_yield_entry(task: str) -> bytes:
+    """Return the entry that counts a yield. The run time is counted with the job's last run."""
+    return b"0 yielded::" + task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
+
+
 @dataclass
 class Stats:
     """How some attempts have ended. A job that is retried twice and then succeeds makes three attempts.

@@ -204,7 +204,9 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
     envelope = delivery.envelope
     task_id = envelope["headers"].get("id") or envelope["properties"].get("correlation_id")
     is_acquired = delivery.slot.call_with_retry(
-        lambda store: store.acquire_limits(delivery.reservation.tag, limits, task_id, resumes=delivery.resumes)
+        lambda store: store.acquire_limits(
+            delivery.reservation.tag, limits, task_id, resumes=delivery.resumes
+        )
     )
     return None if is_acquired else Throttled()
 

@@ -9,25 +9,26 @@ import threading
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from celery import Task
 from celery.exceptions import TaskPredicate
+from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed, DecodeError, EncodeError
-from kombu.serialization import dumps, loads, registry
+from kombu.serialization import dumps, loads
 from kombu.utils.encoding import ensure_bytes
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import Checkpoint, Competition, Verdict, with_checkpoint
+from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
+from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.errors import CheckpointError, invalid_setting, truncate_line
 from celery_strategies.execution import coroutines, upstream
 from celery_strategies.settings import Settings, validate_time_slice
 from celery_strategies.utils import is_number
-
-if TYPE_CHECKING:
-    from celery_strategies.execution.delivery import TaskDelivery
 
 #: The largest serialized state, in bytes.
 MAX_STATE_SIZE = 64 * 1024
@@ -43,7 +44,7 @@ STOPS = (Verdict.YIELD, Verdict.CANCEL)
 
 
 class Interruption(BaseException):
-    """Raised by ``checkpoint()`` to stop the job. It is not an ``Exception``, so that tasks do not catch it by chance."""
+    """Raised by ``checkpoint()`` to stop the job. Not an ``Exception``, so that tasks do not catch it by chance."""
 
 
 class Serialized(NamedTuple):
@@ -79,7 +80,15 @@ DONE = Reply()
 
 
 class Checkpointer:
-    """Save the checkpoints of a job that has started, and interrupt it. Any of the job's threads may call this."""
+    """Save the checkpoints of a job that has started, and interrupt it. Any of the job's threads may call this.
+
+    Args:
+        delivery: The job.
+        request: Its request.
+        stores: The connections on which the task's own threads may call Redis.
+        on_checkpoint: Called at each checkpoint, until :meth:`close`.
+        may_yield: Returns False if nothing could, or must, resume the job.
+    """
 
     #: Whether the job has begun a ``checkpointed`` loop.
     has_loop = False
@@ -92,11 +101,19 @@ class Checkpointer:
     _has_seen_stop = False
     _is_closed = False
 
-    def __init__(self, delivery: TaskDelivery) -> None:
-        self._delivery = delivery
-        self._task_id = str(delivery.request.id)
-        self._time_slice = get_time_slice(delivery.request.task, delivery.context.settings)
-        self._serializer = _select_serializer(delivery)
+    def __init__(
+        self,
+        delivery: Delivery,
+        request: Request,
+        stores: StorePool,
+        on_checkpoint: Callable[[], None],
+        may_yield: Callable[[], bool],
+    ) -> None:
+        self._delivery, self._stores = delivery, stores
+        self._on_checkpoint, self._may_yield = on_checkpoint, may_yield
+        self._task_id = str(request.id)
+        self._time_slice = get_time_slice(request.task, delivery.context.settings)
+        self._serializer = upstream.select_serializer(request.task, delivery.message)
         self._unsigned_serializer = upstream.get_unsigned_serializer(self._serializer)
         self._initial = Checkpoint.from_envelope(delivery.envelope) or Checkpoint()
         self._progress = self._initial.progress
@@ -118,7 +135,7 @@ class Checkpointer:
             if not self._is_closed:
                 self._state = serialized
                 self._progress = self._progress if progress is None else progress
-                self._delivery.restart_checkpoint_timeout()
+                self._on_checkpoint()
             is_due = not self._is_closed and self._verdict not in STOPS and self._take_call()
         if is_due and coroutines.event_loop.is_current():
             call = asyncio.get_running_loop().run_in_executor(None, self._call_redis)
@@ -178,14 +195,14 @@ class Checkpointer:
         return True
 
     def _call_redis(self) -> None:
-        """Save the checkpoint, and get Redis' verdict. If Redis fails, the job runs on, as it would in a stock worker."""
+        """Save the checkpoint, and get Redis' verdict. If Redis fails, the job runs on, as in a stock worker."""
         delivery = self._delivery
         if not self._call_lock.acquire(blocking=False):
             return
         try:
             is_stopping = delivery.slot.should_stop
             competition = None if is_stopping else self._get_competition()
-            with delivery.blocking_stores.acquire() as store:
+            with self._stores.acquire() as store:
                 verdict, queue = self._write(store, competition)
             # Only if Redis still has the job. Otherwise nothing could resume it.
             if is_stopping and verdict is Verdict.CONTINUE and self._can_resume():
@@ -193,7 +210,7 @@ class Checkpointer:
             self._verdict, self.waiting_queue = verdict, queue
         except REDIS_ERRORS as error:
             self._next_call_at = time.monotonic() + ERROR_DELAY
-            delivery.context.log_redis_error(error, delivery.blocking_stores.acquire)
+            delivery.context.log_redis_error(error, self._stores.acquire)
         finally:
             self._call_lock.release()
 
@@ -208,10 +225,7 @@ class Checkpointer:
 
     def _can_resume(self) -> bool:
         """Return whether another run could take over from this one."""
-        delivery = self._delivery
-        has_state = self._state not in (None, NO_STATE)
-        # A broadcast copy has no other worker to go to, and a retry has taken over already.
-        return has_state and not delivery.is_broadcast_copy and not delivery.has_retried
+        return self._state not in (None, NO_STATE) and self._may_yield()
 
     def _get_competition(self) -> Competition | None:
         """Return what Redis needs in order to make the job give way, or None if the job is not ready to."""
@@ -232,7 +246,7 @@ class Checkpointer:
         )
 
     def _interrupt_if_told(self) -> None:
-        """Raise if Redis has told the job to stop. A task that catches the exception gets it again at each checkpoint."""
+        """Raise if Redis has told the job to stop. A task that catches that gets it again at each checkpoint."""
         if self._verdict not in STOPS:
             return
         # Code that runs after the task has decided its outcome, such as `on_success`, must not cause a second one.
@@ -256,14 +270,23 @@ class Checkpointer:
             return self._initial._replace(run_time=None)
         data, content_type, encoding = state
         if data and self._serializer != self._unsigned_serializer:
-            content_type, encoding, data = dumps([self._task_id, state.decode()], self._serializer)
-        text = b64encode(ensure_bytes(data)).decode()
-        return Checkpoint(text, content_type, encoding, self._progress)
+            content_type, encoding, signed = dumps(
+                [self._task_id, state.decode()], self._serializer
+            )
+            data = ensure_bytes(signed)
+        return Checkpoint(b64encode(data).decode(), content_type, encoding, self._progress)
 
     def build_message(self, run_time: float | None = None, **properties: object) -> bytes:
-        """Return the job's message with the latest checkpoint. *run_time* marks it as that of a job that has yielded."""
+        """Return the job's message with the latest checkpoint. *run_time* marks the job as one that has yielded."""
         latest = self.get_latest()._replace(run_time=run_time)
         return with_checkpoint(self._delivery.reservation.message or b"", latest, **properties)
+
+    def note_start(self) -> None:
+        """Record that a job which has yielded runs again. If it fails now, its next run is a new attempt."""
+        if self._initial.has_yielded:
+            # The first checkpoint or the job's end saves this too.
+            with suppress(*REDIS_ERRORS), self._delivery.slot.stores.acquire() as store:
+                self._write(store, None)
 
     def flush(self) -> None:
         """Make sure that Redis has the latest checkpoint. Only the job's slot may call this."""
@@ -299,11 +322,3 @@ def get_checkpoint_timeout(task: Task) -> float:
         rule = "must be a positive number of seconds"
         raise invalid_setting(f"{task.name}: checkpoint_timeout", value, rule)
     return value
-
-
-def _select_serializer(delivery: TaskDelivery) -> str:
-    """Return the task's serializer if the worker accepts it, and otherwise the one of the job's message."""
-    message, name = delivery.message, str(delivery.request.task.serializer)
-    if registry.name_to_type.get(name) in (message.accept or ()):
-        return name
-    return registry.type_to_name.get(message.content_type or "", "json")

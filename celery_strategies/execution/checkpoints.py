@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from celery_strategies.execution.coroutines import directly_called_request
-from celery_strategies.execution.delivery import TaskDelivery
 from collections.abc import (
     AsyncIterable,
     AsyncIterator,
@@ -18,7 +16,9 @@ from typing import Any, Generic, TypeVar
 from celery_strategies.errors import CheckpointError
 from celery_strategies.execution import upstream
 from celery_strategies.execution.checkpointer import DONE, Checkpointer
+from celery_strategies.execution.coroutines import directly_called_request
 from celery_strategies.execution.current import get_current_delivery
+from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.upstream import task_stack
 from celery_strategies.utils import is_number
 
@@ -139,7 +139,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 "Join the loops with itertools.chain() or itertools.product()"
             )
         checkpointer.has_loop = True
-        self._finished = checkpointer.load()
+        self._finished: Any = checkpointer.load()
         if self._total is None and may_count and isinstance(self._items, Sized):
             self._total = len(self._items)
 
@@ -156,7 +156,9 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
 
     def _save(self) -> Awaitable[None]:
         """Record that the latest item is done."""
-        return checkpoint(self._position, min(1, self._count / self._total) if self._total else None)
+        return checkpoint(
+            self._position, min(1, self._count / self._total) if self._total else None
+        )
 
 
 async def _to_async(items: Iterable[T]) -> AsyncIterator[T]:

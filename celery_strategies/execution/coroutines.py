@@ -6,7 +6,6 @@ coroutine instead.
 
 from __future__ import annotations
 
-from celery.app.task import Context
 import asyncio
 import concurrent.futures
 import os
@@ -22,6 +21,7 @@ from inspect import iscoroutine, iscoroutinefunction, unwrap
 from typing import Any, TypeVar
 
 from celery import Task
+from celery.app.task import Context
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from celery_strategies.broker.pool import StorePool
-from celery_strategies.execution.checkpointer import Checkpointer, get_checkpoint_timeout, is_interruption
-from celery_strategies.broker.stats import encode_yield_entry
 import json
 import math
 import os
@@ -32,6 +29,8 @@ from celery_strategies.broker.models import (
     TaskLimit,
     is_broadcast_queue,
 )
+from celery_strategies.broker.pool import StorePool
+from celery_strategies.broker.stats import encode_yield_entry
 from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.consumer.outcomes import (
     BackedOff,
@@ -46,6 +45,11 @@ from celery_strategies.consumer.outcomes import (
 from celery_strategies.errors import truncate_line
 from celery_strategies.execution import upstream
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
+from celery_strategies.execution.checkpointer import (
+    Checkpointer,
+    get_checkpoint_timeout,
+    is_interruption,
+)
 from celery_strategies.execution.current import (
     call_as_current,
     get_current_delivery,
@@ -123,7 +127,19 @@ class TaskDelivery(Delivery):
 
     def get_checkpointer(self) -> Checkpointer:
         """Return the job's checkpointer. If several threads create one at once, they all get the same."""
-        return self.checkpointer or vars(self).setdefault("checkpointer", Checkpointer(self))
+        if self.checkpointer is not None:
+            return self.checkpointer
+        created = Checkpointer(
+            self,
+            self.request,
+            self.blocking_stores,
+            on_checkpoint=self._set_hard_deadline,
+            # A broadcast copy has no other worker to go to, and a retry has taken over already.
+            may_yield=lambda: not self.is_broadcast_copy and not self.has_retried,
+        )
+        if self._has_ended:
+            created.close()
+        return vars(self).setdefault("checkpointer", created)
 
     @property
     def blocking_stores(self) -> StorePool:
@@ -191,7 +207,7 @@ class TaskDelivery(Delivery):
         state.soft_deadline = started_at + (self.time_limits.soft or math.inf)
         self._hard_deadline = started_at + (self.time_limits.hard or math.inf)
         self._checkpoint_timeout = get_checkpoint_timeout(request.task)
-        self.restart_checkpoint_timeout()
+        self._set_hard_deadline()
         slot.table.record_start(slot.index, request.type)
         self.mark_started()
         # Only now, because a cold shutdown first sets this flag and then cancels the jobs that are running.
@@ -200,8 +216,7 @@ class TaskDelivery(Delivery):
             slot.set_phase(Phase.FETCHED)
             return Requeued(RequeueReason.NOT_STARTED)
         if CHECKPOINT_PROPERTY in self.envelope["properties"]:
-            # If this run fails, the next one is a new attempt. The message must no longer say that the job has yielded.
-            self.get_checkpointer().flush()
+            self.get_checkpointer().note_start()
         self.start_run(self.eta or 0)
         request.on_accepted(self.pid, time.monotonic())
         if self.is_acked and request.task.acks_late and not self.ack_early():
@@ -210,11 +225,9 @@ class TaskDelivery(Delivery):
             )  # A custom request class has acked. The job has been announced, and runs.
         return None
 
-    def restart_checkpoint_timeout(self) -> None:
-        """Set the slot's hard deadline: the end of the time limit, or of the wait for a checkpoint if that is earlier."""
+    def _set_hard_deadline(self) -> None:
+        """Make the job end at its time limit, or if it does not reach a checkpoint within its timeout from now."""
         state, deadline = self.slot.state, time.monotonic() + self._checkpoint_timeout
-        if self._has_ended:
-            return
         is_timeout_first = deadline < self._hard_deadline
         self.time_limit = self._checkpoint_timeout if is_timeout_first else self.time_limits.hard
         state.time_limit = self.time_limit or math.inf
@@ -345,7 +358,9 @@ class TaskDelivery(Delivery):
                     task.name,
                     backoff.limit,
                 )
-        message = self.checkpointer.build_message() if self.checkpointer else self.reservation.message
+        message = (
+            self.checkpointer.build_message() if self.checkpointer else self.reservation.message
+        )
         envelope = json.loads(message or b"")  # Typed values stay as they are.
         envelope["properties"].setdefault(BACKOFF_SINCE_PROPERTY, time.time())
         envelope["properties"][DUE_AT_PROPERTY] = round(time.time() + backoff.delay, 3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
@@ -16,7 +17,7 @@ from kombu.exceptions import OperationalError
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
 from celery_strategies.broker.full_redis import allow_continuations_when_full
 from celery_strategies.broker.margin import continues_job
-from celery_strategies.broker.models import with_sequence_header
+from celery_strategies.broker.models import Checkpoint, with_sequence_header
 from celery_strategies.broker.stalls import DefaultTimeout, wait_for_stalls
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
@@ -44,6 +45,9 @@ DEFAULT_PUBLISH_RETRY_POLICY = {
 }
 #: Seconds to wait before each further attempt to publish a retry.
 REPUBLISH_DELAYS = (0, 1, 3)
+
+#: Set while the main process reports the death of a child, whose job ``retry_on_worker_lost`` may retry.
+lost_job_checkpoint: ContextVar[Checkpoint | None] = ContextVar("lost_job_checkpoint", default=None)
 
 
 @contextmanager
@@ -114,6 +118,13 @@ def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) 
     return options
 
 
+def _annotate_lost_job(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a call, with the job's checkpoint if the call retries the job of a dead child."""
+    if not options.get("retries") or (checkpoint := lost_job_checkpoint.get()) is None:
+        return options
+    return {**options, CHECKPOINT_PROPERTY: checkpoint._replace(run_time=None)._asdict()}
+
+
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
     """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry.
 
@@ -157,7 +168,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         # Before the publish, after which another slot may run the retry under the same id.
         delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
         if delivery is None:
-            return send_task_persistently(name, *args, **options)
+            return send_task_persistently(name, *args, **_annotate_lost_job(options))
         options = _annotate_retry(delivery, name, options)
         publish = partial(send_task_persistently, name, *args, **options)
         if defer_retry(partial(delivery.publish_retry, publish)):

@@ -55,7 +55,8 @@ def get_task_fields(message: Message) -> Mapping[str, Any]:
 
 def clear_expiry(message: Message) -> None:
     """Make a request that is built from a task message never expire, in any task protocol."""
-    for fields in (message.headers, message.payload):
+    candidates: tuple[Any, ...] = message.headers, message.payload
+    for fields in candidates:
         if isinstance(fields, dict) and "expires" in fields:
             fields["expires"] = None
 

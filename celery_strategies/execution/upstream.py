@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from kombu.serialization import registry
 import sys
 import threading
 import time
@@ -23,9 +22,14 @@ from celery.app import trace
 from celery.worker.consumer import Consumer
 from celery.worker.consumer import consumer as consumer_module
 from celery.worker.request import Request
+from kombu import serialization
+from kombu.transport.virtual.base import Message
 from kombu.utils import functional
 
 from celery_strategies.upstream import task_stack
+
+#: Kombu's registry, which the stubs lack.
+_serializers: Any = vars(serialization)["registry"]
 
 
 def find_retry_cause() -> BaseException | None:
@@ -58,15 +62,24 @@ def is_nested(task: Task) -> bool:
     if not stack:  # A thread that has a copy of the job's context.
         return False
     # A class's own __call__ may call Celery's, which pushes the task again unless the worker has prevented that.
-    is_pushed_twice = trace.task_has_custom(task, "__call__") and not hasattr(Task, "_stackprotected")
-    if stack[0] is not task or stack[-1] is not task or len(stack) > 1 + is_pushed_twice:
+    is_pushed_twice = trace.task_has_custom(task, "__call__") and not hasattr(
+        Task, "_stackprotected"
+    )
+    if stack[0] is not task or stack[-1] is not task or len(stack) > (2 if is_pushed_twice else 1):
         return True
     return bool(task.request.is_eager or (len(stack) == 1 and task.request.called_directly))
 
 
+def select_serializer(task: Task, message: Message) -> str:
+    """Return a task's serializer if the worker accepts it, and otherwise the serializer of a job's message."""
+    if _serializers.name_to_type.get(task.serializer) in (message.accept or ()):
+        return str(task.serializer)
+    return _serializers.type_to_name.get(message.content_type, "json")
+
+
 def get_unsigned_serializer(name: str) -> str:
     """Return the serializer whose output Celery's ``auth`` signs, if that is the given one, or else the given one."""
-    signer = getattr(vars(registry)["_encoders"][name].encoder, "__self__", None)
+    signer = getattr(_serializers._encoders[name].encoder, "__self__", None)
     is_auth = type(signer).__module__ == "celery.security.serialization"
     return vars(signer)["_serializer"] if is_auth else name
 

@@ -6,7 +6,6 @@ code waits, for Redis or for a task, the greenlet switches to the event loop. Sy
 
 from __future__ import annotations
 
-from celery_strategies.broker.models import Reservation
 import asyncio
 import math
 import threading
@@ -21,6 +20,7 @@ from typing import TypeAlias
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from greenlet import GreenletExit, greenlet
 
+from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.slot import Slot

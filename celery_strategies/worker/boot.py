@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from celery_strategies.execution.checkpointer import get_checkpoint_timeout, get_time_slice
+import math
 import pickle
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
 
 import cloudpickle
-from celery import Celery, bootsteps, concurrency, signals
+from celery import Celery, Task, bootsteps, concurrency, signals
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
@@ -30,6 +30,8 @@ from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
+from celery_strategies.execution.checkpointer import get_checkpoint_timeout, get_time_slice
+from celery_strategies.execution.coroutines import has_async_function
 from celery_strategies.execution.upstream import look_up_tracer_late
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.publishing import unique
@@ -119,12 +121,23 @@ def _stop_fetching_at_cold_shutdown(worker: WorkController) -> None:
     worker.wait_for_soft_shutdown = begin_cold_shutdown
 
 
+def _has_time_limits(task: Task, pool: str | None) -> bool:
+    """Return whether a pool can end a job of this task at its hard time limit."""
+    return pool in ("prefork", "gevent") or (pool == "asyncio" and has_async_function(task))
+
+
 def validate_tasks(app: Celery, settings: Settings) -> None:
     """Raise ImproperlyConfigured for an option or a decorator of a task that is invalid or would have no effect."""
     for task in app.tasks.values():
         get_max_backoff(task)
         get_time_slice(task, settings)
-        get_checkpoint_timeout(task)
+        if get_checkpoint_timeout(task) < math.inf and not _has_time_limits(task, settings.pool):
+            # Not an error, because the task's jobs may go to other workers.
+            logger.warning(
+                "The checkpoint_timeout of task %s has no effect in this worker, whose %s pool cannot stop its jobs",
+                task.name,
+                settings.pool,
+            )
         validate_limits(task, settings)
     validate_wrappers(app.tasks.values(), (LIMITS_ATTRIBUTE, unique.UNIQUE_ATTRIBUTE))
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from celery_strategies.broker.models.checkpoints import Checkpoint, Competition, Verdict, with_checkpoint
+from celery_strategies.broker.models.checkpoints import (
+    Checkpoint,
+    Competition,
+    Verdict,
+    with_checkpoint,
+)
 from celery_strategies.broker.models.failures import (
     Disposal,
     Failure,
@@ -54,16 +59,14 @@ from celery_strategies.broker.models.workers import (
 )
 
 __all__ = [
-    "Checkpoint",
-    "Competition",
-    "Verdict",
-    "with_checkpoint",
     "ALL_PRIORITIES",
     "BACKOFF_SINCE_PROPERTY",
     "GENERATION_HEADER",
     "INDEFINITELY",
     "STARVATION_REMEDY",
     "STARVATION_SECONDS",
+    "Checkpoint",
+    "Competition",
     "DeliveryTag",
     "Disposal",
     "Envelope",
@@ -88,11 +91,13 @@ __all__ = [
     "TaskLimit",
     "UniqueMarker",
     "UniqueMode",
+    "Verdict",
     "WorkerInfo",
     "decode_envelope",
     "get_broadcast_queue",
     "is_broadcast_queue",
     "parse_scheduled_entry",
     "serialize_rule",
+    "with_checkpoint",
     "with_sequence_header",
 ]

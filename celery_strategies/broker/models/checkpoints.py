@@ -6,14 +6,14 @@ or to another queue. It also ends with the job, and no script has to delete it.
 
 from __future__ import annotations
 
-from enum import Enum
-from collections.abc import Sequence
-from celery_strategies.broker.models.ids import QueueSpec
 import json
 import math
+from collections.abc import Sequence
+from enum import Enum
 from typing import NamedTuple
 
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
+from celery_strategies.broker.models.ids import QueueSpec
 from celery_strategies.broker.models.messages import Envelope
 from celery_strategies.utils import is_number
 
@@ -41,7 +41,7 @@ class Checkpoint(NamedTuple):
         fields = envelope["properties"].get(CHECKPOINT_PROPERTY)
         if not isinstance(fields, dict):
             return None
-        found = cls(*map(fields.get, cls._fields))
+        found = cls._make(map(fields.get, cls._fields))
         numbers = [each for each in (found.progress, found.run_time) if each is not None]
         has_texts = all(isinstance(each, str) for each in found[:3])
         has_numbers = all(is_number(each) and 0 <= each < math.inf for each in numbers)

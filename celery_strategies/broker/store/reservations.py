@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
 import json
 import logging
 import time
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from kombu.utils import json as kombu_json
 
 from celery_strategies.broker.models import (
     Competition,
-    Verdict,
     DeliveryTag,
     Disposal,
     Envelope,
@@ -26,6 +25,7 @@ from celery_strategies.broker.models import (
     Reservation,
     SubqueueId,
     TaskLimit,
+    Verdict,
     serialize_rule,
 )
 from celery_strategies.broker.store.base import BaseStore, encode_queues
@@ -86,7 +86,12 @@ class ReservationOperations(BaseStore):
         )
 
     def acquire_limits(
-        self, tag: DeliveryTag, limits: Iterable[TaskLimit], task_id: object = "", *, resumes: bool = False
+        self,
+        tag: DeliveryTag,
+        limits: Iterable[TaskLimit],
+        task_id: object = "",
+        *,
+        resumes: bool = False,
     ) -> bool:
         """Acquire all of a reserved job's task limits, or none.
 

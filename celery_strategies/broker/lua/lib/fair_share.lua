@@ -455,11 +455,10 @@ local function build_running_turn(reservation)
   return turn
 end
 
--- Return the load of a running job's tenant.
-function fair_share.get_load(reservation)
+-- Return the weight of a running job's tenant, as a number.
+function fair_share.get_running_weight(reservation)
   local tenant = ids.parse_subqueue(reservation.subqueue)
-  local state = get_state(reservation.queue, reservation.priority, tenant, reservation.weight)
-  return count_running(state) / state.weight
+  return tonumber(get_state(reservation.queue, reservation.priority, tenant, reservation.weight).weight)
 end
 
 -- Compare a running job, as if it waited, with the `turn` from peek(). Returns whether that turn would go first. If it

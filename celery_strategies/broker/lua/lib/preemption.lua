@@ -13,6 +13,7 @@ local ids = require('ids')
 local keys = require('keys')
 local queues = require('queues')
 local reservations = require('reservations')
+local running = require('running')
 local workers = require('workers')
 
 local call = commands.call
@@ -67,18 +68,24 @@ local function has_free_slot(queue)
   return false
 end
 
+-- Return the current load of a candidate's tenant.
+local function get_load(queue, candidate)
+  return running.count(ids.tenant_limit(queue, candidate.tenant)) / candidate.weight
+end
+
 -- Make a job its queue's candidate, unless that has a lower priority, or belongs to another tenant with a higher load.
 -- Returns the id of the candidate's worker in those cases, else nil.
 local function find_better_candidate(reservation)
   local key, tenant = keys.yield_candidate(reservation.queue), ids.parse_subqueue(reservation.subqueue)
-  local priority, load = tonumber(reservation.priority), fair_share.get_load(reservation)
-  local other = read_record(key, CANDIDATE_MS)
-  local has_higher_load = other and other.tenant ~= tenant and other.load * constants.LOAD_TOLERANCE > load
-  if other and (other.priority > priority or other.priority == priority and has_higher_load) then
+  local priority, weight = tonumber(reservation.priority), fair_share.get_running_weight(reservation)
+  local own =
+    { worker_id = reservations.parse_tag(reservation.tag), tenant = tenant, priority = priority, weight = weight }
+  local other = read_record(key, CANDIDATE_MS) or own
+  local is_higher = get_load(reservation.queue, other) * constants.LOAD_TOLERANCE > get_load(reservation.queue, own)
+  if other.priority > priority or other.priority == priority and other.tenant ~= tenant and is_higher then
     return other.worker_id
   end
-  local worker_id = reservations.parse_tag(reservation.tag)
-  write_record(key, { worker_id = worker_id, tenant = tenant, priority = priority, load = load })
+  write_record(key, own)
 end
 
 -- Return those of a queue's `priorities` that go before a reserved job. `outranks` says whether the queue does.
