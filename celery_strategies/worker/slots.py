@@ -197,7 +197,7 @@ def fail_over_if_unreachable(consumer: Consumer) -> None:
     # A sidecar is also late while it starts, or on a busy machine. A new connection would be no test: a server at
     # maxclients refuses it, and Kombu would then move the worker away from its jobs.
     try:
-        consumer.pool.context.store.connection.execute("PING")
+        consumer.pool.context.store.ping()
     except REDIS_ERRORS:
         consumer.connection_for_read().release()
 

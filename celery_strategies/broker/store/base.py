@@ -50,6 +50,10 @@ class BaseStore:
         """Disconnect. The next call reconnects."""
         self.connection.close()
 
+    def ping(self) -> None:
+        """Raise ConnectionLost if the server does not answer, or ResponseError if it refuses to."""
+        self.connection.execute("PING")
+
     def get_maxmemory(self) -> int | None:
         """Return the server's ``maxmemory`` in bytes: 0 if it has no limit, and None if it does not tell."""
         [info] = self.connection.pipeline(("INFO", "memory"))
