@@ -2,8 +2,10 @@
 
     python3 benchmarks/fairness.py [--log FILE [--every 16] [--speed 4000] [--slots 64]] [--plot FILE] [CASE ...]
 
-The built-in cases take about three minutes, and need a machine that does nothing else. FILE is a CSV file with the
+The built-in cases take about four minutes, and need a machine that does nothing else. FILE is a CSV file with the
 columns submit_s, tenant and run_s, as for `celery strategies simulate`. Its jobs sleep on one worker's thread slots.
+
+In the third run of each case, the jobs call `checkpoint()` every 0.1 s of real time, and may yield at each.
 
 A light tenant uses less than an equal part of all run time. A job that has not started when the log ends counts with
 its wait until then, so a long wait is a lower bound.
@@ -39,10 +41,25 @@ from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402
 
 STARTS_KEY = "benchmark:starts"
-#: The label and the colour of each worker, by its name in ``speed.build_tools``.
-WORKERS = {"celery": ("stock Celery", "#9aa0a6"), "tenants": ("celery-strategies", "#2f6fde")}
 #: The seconds for which the built-in cases publish.
 DURATION = 25
+
+
+class Contender(NamedTuple):
+    """One way to run a log."""
+
+    label: str
+    color: str
+    #: The name of the worker in ``speed.build_tools``, and of the task in ``jobs.py``.
+    worker: str
+    task: str = "logged_job"
+
+
+CONTENDERS = (
+    Contender("stock Celery", "#9aa0a6", "celery"),
+    Contender("celery-strategies", "#2f6fde", "tenants"),
+    Contender("with checkpoints", "#e07b00", "tenants", "sliced_job"),
+)
 
 
 class Case(NamedTuple):
@@ -100,7 +117,7 @@ def build_cases() -> dict[str, Case]:
     return {name: Case(title, sorted(light + jobs)) for name, (title, jobs) in heavy.items()}
 
 
-def publish(app: Celery, case: Case) -> list[float]:
+def publish(app: Celery, case: Case, task: str) -> list[float]:
     """Publish each job at its time, and return the Unix times at which that has happened."""
     began, first, times = time.time(), case.jobs[0].submitted_at, []
     for number, job in enumerate(case.jobs):
@@ -108,15 +125,15 @@ def publish(app: Celery, case: Case) -> list[float]:
         times.append(time.time())
         headers = {"fair_key": job.tenant, "fair_weight": job.weight}
         arguments = (number, job.run_time / case.speed)
-        app.send_task("logged_job", arguments, queue="jobs", headers=headers)
+        app.send_task(task, arguments, queue="jobs", headers=headers)
     if (delay := times[-1] - began - (case.jobs[-1].submitted_at - first) / case.speed) > 1:
         sys.exit(f"The producer fell behind by {delay:.1f} s: lower --speed, or raise --every")
     return times
 
 
-def measure(case: Case, worker: str) -> Result:
+def measure(case: Case, contender: Contender) -> Result:
     """Replay a case on a new Redis server and a new worker."""
-    tool = speed.build_tools(case.slots)[f"{worker} {case.pool}"]
+    tool = speed.build_tools(case.slots)[f"{contender.worker} {case.pool}"]
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         server = stack.enter_context(closing(RedisServer(folder)))
@@ -125,7 +142,7 @@ def measure(case: Case, worker: str) -> Result:
         app.send_task("logged_job", (-1, 0), queue="jobs")
         wait_until(lambda: server.client.exists(STARTS_KEY), "the worker runs jobs", 30)
         wait_until(lambda: speed.is_idle(process), "the worker has finished starting", 30)
-        published = publish(app, case)
+        published = publish(app, case, contender.task)
         time.sleep(0.1)  # So that the last job can start.
         end, started = time.time(), server.client.hgetall(STARTS_KEY)
     starts = [min(end, float(started.get(str(number), end))) for number in range(len(case.jobs))]
@@ -150,7 +167,7 @@ def format_time(seconds: float) -> str:
     return f"{seconds / length:.{int(seconds < 10 * length)}f} {name}"
 
 
-def draw(results: Mapping[str, Mapping[str, Result]], path: Path) -> None:
+def draw(results: Mapping[str, Mapping[Contender, Result]], path: Path) -> None:
     """Save a plot with a panel for each title, and in each a dot for each job of a light tenant."""
     from matplotlib.figure import Figure  # Not installed with --no-plot.
 
@@ -160,8 +177,7 @@ def draw(results: Mapping[str, Mapping[str, Result]], path: Path) -> None:
         points = [point for result in by_worker.values() for point in result.points]
         x_unit = select_unit(max(point.submitted_at for point in points))
         y_unit = select_unit(max(point.wait for point in points))
-        for worker, result in by_worker.items():
-            label, color = WORKERS[worker]
+        for (label, color, *_), result in by_worker.items():
             p50, p95 = map(format_time, result.percentiles)
             panel.scatter(
                 [point.submitted_at / x_unit[1] for point in result.points],
@@ -218,12 +234,12 @@ def main() -> None:
     results = {}
     for case in selected:
         print(f"{case.title}, on {case.slots} slots. The light tenants have waited:", flush=True)
-        results[case.title] = {worker: measure(case, worker) for worker in WORKERS}
-        for worker, result in results[case.title].items():
+        results[case.title] = {each: measure(case, each) for each in CONTENDERS}
+        for contender, result in results[case.title].items():
             p50, p95 = map(format_time, result.percentiles)
             started = sum(point.has_started for point in result.points)
             used = f"{started:,} of {len(result.points):,} started, slots used {result.utilization:.0%}"
-            print(f"  {WORKERS[worker][0]:18} p50 {p50:13} p95 {p95:13} {used}", flush=True)
+            print(f"  {contender.label:18} p50 {p50:13} p95 {p95:13} {used}", flush=True)
     if args.plot:
         draw(results, args.plot)
         print(f"Wrote {args.plot}")

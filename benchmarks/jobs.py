@@ -13,6 +13,8 @@ URL = os.environ["BENCHMARK_REDIS"]
 TIMES_KEY = "benchmark:times"
 #: The Redis hash with the start time of each job of a replayed log, by its number.
 STARTS_KEY = "benchmark:starts"
+#: The Redis list to which long jobs append each of their runs and steps.
+STEPS_KEY = "benchmark:steps"
 
 #: Production settings store each job's result, and acknowledge a job after it has run.
 PRODUCTION = "BENCHMARK_PRODUCTION" in os.environ
@@ -62,6 +64,40 @@ else:
         """Record the start of a job of a replayed log, and sleep."""
         client.hset(STARTS_KEY, str(number), str(time.time()))
         time.sleep(seconds)
+
+    if "BENCHMARK_SETTINGS" in os.environ:  # A stock worker must not load the package.
+        from celery_strategies import checkpoint, last_checkpoint
+
+        @app.task(name="sliced_job", time_slice=0)
+        def sliced_job(number: int, seconds: float) -> None:
+            """Do what ``logged_job`` does, with a checkpoint every 0.1 s."""
+            if not (slept := last_checkpoint(0)):
+                client.hset(STARTS_KEY, str(number), str(time.time()))
+            began = time.monotonic() - slept
+            while (remaining := began + seconds - time.monotonic()) > 0.1:
+                time.sleep(0.1)
+                checkpoint(time.monotonic() - began)
+            time.sleep(max(0, remaining))
+
+        @app.task(name="long_job", time_slice=1, acks_late=True)
+        def long_job(number: int, steps: int, seconds: float) -> None:
+            """Record each run, and each step of some *seconds*."""
+            client.rpush(STEPS_KEY, f"{number}:run")
+            for step in range(last_checkpoint(0), steps):
+                client.rpush(STEPS_KEY, f"{number}:{step}")
+                time.sleep(seconds)
+                checkpoint(step + 1, (step + 1) / steps)
+
+        @app.task(name="tight_loop")
+        def tight_loop(count: int) -> None:
+            """Record how long *count* checkpoints take, and how many of them have reached Redis."""
+            began = time.monotonic()
+            for step in range(count):
+                checkpoint(step, step / count)
+            seconds = time.monotonic() - began
+            [key] = client.keys("strategies:worker:*")
+            [record] = (value for field, value in client.hgetall(key).items() if field.isdigit())
+            client.rpush(TIMES_KEY, seconds, json.loads(record)["checkpoint"])
 
     if "BENCHMARK_MARK_READY" in os.environ:
         signals.worker_ready.connect(lambda **_: job(mark=True), weak=False)

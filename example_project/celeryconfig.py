@@ -13,6 +13,8 @@ task_routes = {
     "proj.tasks.send_email": "emails",
     "proj.tasks.sync_contact": "emails",
     "proj.tasks.export_data": "exports",
+    "proj.tasks.export_pages": "exports",
+    "proj.tasks.export_archive": "exports",
     "proj.tasks.post_entry": "ledger",
 }
 

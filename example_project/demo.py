@@ -71,6 +71,23 @@ def show_fair_share() -> None:
             print_order(label, len(customers))
 
 
+def show_long_job() -> None:
+    """Let a long job give way to another customer, and move to a new worker in a deploy."""
+    print("\nLong job: Acme exports 12 pages on the only slot. Then Bolt queues one job.")
+    tasks.export_pages.delay("Acme", 12)
+    with run_worker("exports", name="old") as old:
+        entries = read_journal(1)
+        tasks.export_data.delay("Bolt")
+        while "B" not in entries:
+            entries += read_journal(1)
+        old.process.terminate()
+        old.process.wait()
+    entries += read_journal(tasks.redis.llen(tasks.JOURNAL))
+    print(f"  {'old worker':<18}", *entries)
+    with run_worker("exports", name="new"):
+        print_order("after a deploy", 13 - len(entries))
+
+
 def show_failover() -> None:
     """Kill the active consumer of an ordered queue, so that the standby worker takes over."""
     print("\nOrdered queue: 6 ledger entries, and two workers with 2 slots each.")

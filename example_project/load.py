@@ -13,7 +13,7 @@ def publish_load(second: int) -> None:
     if second % 60 == 0:
         # Acme's long exports take three slots. It has no backlog, but the others must share the fourth.
         for _ in range(3):
-            tasks.export_data.delay("Acme", 40)
+            tasks.export_archive.delay("Acme", 40)
         # The rate limit of this task always keeps some of these jobs throttled.
         for _ in range(20 if second else 30):
             tasks.sync_contact.delay()

@@ -55,6 +55,7 @@ def main() -> None:
             demo.show_priorities()
             demo.show_fair_share()
             demo.show_failover()
+            demo.show_long_job()
             demo.show_kombu_program()
         if options.dashboard:
             demo.serve_dashboard(options.port, state / "history.db", cluster=options.cluster)

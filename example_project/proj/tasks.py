@@ -6,7 +6,7 @@ import time
 from celery import Task
 from redis import Redis
 
-from celery_strategies import limit
+from celery_strategies import checkpoint, checkpointed, limit
 from proj.celery import app
 
 #: The Redis list from which ``run.py`` reads the order of the jobs.
@@ -52,6 +52,22 @@ def sync_contact() -> None:
 def export_data(customer: str, seconds: float = 0.02) -> None:
     """Export a customer's data."""
     simulate_work(customer[0], seconds)
+
+
+@app.task(acks_late=True, time_slice=0.5)
+def export_pages(customer: str, pages: int, seconds: float = 0.2) -> None:
+    """Export a customer's data page by page. After each page, the job may give way, move or be cancelled."""
+    for page in checkpointed(range(1, pages + 1)):
+        simulate_work(f"{customer[0]}{page}", seconds)
+
+
+@app.task
+def export_archive(customer: str, seconds: int) -> None:
+    """Export in one piece. Without a state, the job never gives way, but it shows its progress and can be cancelled."""
+    for second in range(seconds):
+        checkpoint(None, progress=second / seconds)
+        time.sleep(1)
+    simulate_work(customer[0])
 
 
 @app.task(bind=True, acks_late=True, reject_on_worker_lost=True)

@@ -90,3 +90,4 @@ def test_the_fairness_benchmark_replays_a_log_on_both_workers(tmp_path):
         ("stock Celery", "0"),
         ("celery-strategies", "1"),
     ]
+    assert re.search("with checkpoints .* 1 of 1 started", table)

@@ -47,6 +47,8 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
             )
             assert read_documented_output() in log.read_text()
             assert "refund A1 B1 A2 B2 A3" in log.read_text()  # From the Kombu program.
+            scene = " ".join(re.findall(r"(?:old worker|after a deploy) +(.*)", log.read_text()))
+            assert scene.replace("B ", "").split() == [f"A{page}" for page in range(1, 13)]
             for pattern in (
                 "Scheduled [1-9]",
                 "Throttled [1-9]",
