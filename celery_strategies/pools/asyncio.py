@@ -28,6 +28,7 @@ from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import current_delivery
 from celery_strategies.execution.delivery import Trace, TraceResult
 from celery_strategies.execution.runner import TaskConsumer
+from celery_strategies.pools.base import is_revoking
 from celery_strategies.pools.greenlet_bridge import (
     AsyncConnection,
     AsyncQueue,
@@ -170,12 +171,13 @@ class AsyncDelivery(CancellableDelivery):
         return job.result()
 
     def cancel(self) -> None:
-        """Cancel the running coroutine. A thread cannot be cancelled, but a stopping worker abandons it."""
+        """Cancel the running coroutine. A thread cannot be cancelled, but a cold shutdown abandons it."""
         coroutine_job = self.coroutine_job
         if coroutine_job is not None and not coroutine_job.has_finished:
             coroutine_job.cancel(GreenletExit())
             return
-        self.is_abandoned = self.thread_job is not None and self.slot.table.worker.stopping
+        is_cold = self.slot.table.worker.stopping and not is_revoking.get()
+        self.is_abandoned = self.thread_job is not None and is_cold
         if self.cancelled_by == "shutdown" and (coroutine_job or self.is_abandoned):
             # The job is storing its result or is still running, so it must not be requeued.
             self.cancelled_by = None

@@ -8,6 +8,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
+from contextvars import ContextVar
 from functools import cached_property
 from typing import Generic, Protocol, TypeVar
 
@@ -38,6 +39,9 @@ MIN_CAPACITY = 256
 COLD_SHUTDOWN_TIMEOUT = 1
 #: Seconds for which Celery's event loop may fail to supervise before the watchdog thread takes over.
 WATCHDOG_DELAY = 0.3
+
+#: True while a revoke command is handled. A cold shutdown calls ``terminate_job`` too, but requeues the job.
+is_revoking = ContextVar("is_revoking", default=False)
 
 
 class SlotHandle(Protocol):

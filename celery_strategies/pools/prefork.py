@@ -44,7 +44,7 @@ from celery_strategies.execution.failures import (
 from celery_strategies.execution.overrides import lost_job_checkpoint
 from celery_strategies.execution.requests import DetachedJob
 from celery_strategies.ipc.table import Phase
-from celery_strategies.pools.base import SlotPool
+from celery_strategies.pools.base import SlotPool, is_revoking
 from celery_strategies.pools.child import Child
 from celery_strategies.pools.process_slot import ChildConfig, SlotWorker
 from celery_strategies.system import create_anonymous_file
@@ -181,11 +181,13 @@ class ProcessPool(SlotPool[Child]):
         super().sync_worker_state()
         jobs = filter(None, map(self.get_running_job, list(self.slots.values())))
         active = {job.request.id: job.request for job in jobs}
-        worker_state.requests.clear()
+        # Nothing is cleared, because in a warm shutdown another thread may be looking for a job to terminate.
         worker_state.requests.update(active)
+        for task_id in worker_state.requests.keys() - active.keys():
+            worker_state.requests.pop(task_id, None)
         for requests in (worker_state.active_requests, worker_state.reserved_requests):
-            requests.clear()
             requests.update(active.values())
+            requests.intersection_update(active.values())
         totals = {name: count for name, count in self.table.get_start_counts().items() if count}
         worker_state.total_count.clear()
         worker_state.total_count.update(totals)
@@ -202,6 +204,8 @@ class ProcessPool(SlotPool[Child]):
         """Send a signal, SIGTERM by default, to a child if it still runs the job that Celery last saw it run."""
         for child in list(self.slots.values()):
             if child.process.pid == pid:
+                if is_revoking.get():
+                    child.revoked_job_id = child.job_id
                 child.signal_job(child.job_id, signal or TERM_SIGNAL)
 
     # Exited children
@@ -317,9 +321,8 @@ class ProcessPool(SlotPool[Child]):
         """Return whether a cold shutdown has ended a child's job, for which Celery records no failure."""
         was_signalled = child.job_id in child.sent_signal and child.exceeded_time_limit is None
         is_cold = was_signalled or worker_state.should_terminate
-        return bool(
-            self.table.worker.stopping and is_cold and request.id not in worker_state.revoked
-        )
+        is_revoked = child.revoked_job_id == child.job_id or request.id in worker_state.revoked
+        return bool(self.table.worker.stopping and is_cold and not is_revoked)
 
     def on_terminate(self) -> None:
         """End all children (cold shutdown). Their unacked jobs are requeued, and do not count as failed."""

@@ -20,7 +20,7 @@ from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import upstream
 from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.execution.runner import TaskConsumer
-from celery_strategies.pools.base import SlotPool
+from celery_strategies.pools.base import SlotPool, is_revoking
 
 T = TypeVar("T")
 
@@ -88,7 +88,7 @@ class CancellablePool(ThreadPool):
         for consumer in list(self.slots.values()):
             delivery: CancellableDelivery | None = consumer.delivery
             if delivery and delivery.started_at is not None and delivery.pid == pid:
-                is_revoked = delivery.request.id in state.revoked
+                is_revoked = is_revoking.get() or delivery.request.id in state.revoked
                 is_shutdown = self.table.worker.stopping and not is_revoked
                 delivery.cancelled_by = "shutdown" if is_shutdown else "revoke"
                 delivery.cancel()

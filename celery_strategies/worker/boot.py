@@ -44,6 +44,7 @@ from celery_strategies.worker import upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.differences import DifferencesStep
 from celery_strategies.worker.locks import RedisLockStep
+from celery_strategies.worker.shutdown import RevokeListenerStep
 from celery_strategies.worker.slots import SlotsStep
 
 logger = get_logger(__name__)
@@ -88,7 +89,9 @@ def configure_worker(worker: WorkController) -> None:
         worker.pool_cls = _create_failing_pool_class(error)
         return
 
-    worker.Blueprint = _add_steps(worker.Blueprint, RedisLockStep, DifferencesStep)
+    worker.Blueprint = _add_steps(
+        worker.Blueprint, RedisLockStep, RevokeListenerStep, DifferencesStep
+    )
     worker.consumer_cls = _subclass(
         consumer_class, Blueprint=_add_steps(consumer_class.Blueprint, SlotsStep)
     )

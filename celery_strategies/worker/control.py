@@ -34,7 +34,7 @@ from celery_strategies.ipc.control_log import (
     SetEvents,
     UpdateTask,
 )
-from celery_strategies.pools.base import SlotHandle, SlotPool
+from celery_strategies.pools.base import SlotHandle, SlotPool, is_revoking
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.settings import parse_limit_rule, validate_name
 from celery_strategies.utils import is_number
@@ -48,15 +48,10 @@ ETA_TIMER_PRIORITY = 6
 MAX_SCHEDULED_JOBS, MAX_SCHEDULED_BYTES = 1000, 10_000_000
 #: Commands that workers and monitors such as Flower send all the time.
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
+#: Commands that revoke jobs, and may terminate them.
+REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate")
 #: Commands that concern jobs or tasks rather than the worker that receives them.
-FLEET_COMMANDS = (
-    "limit",
-    "pause_tenant",
-    "resume_tenant",
-    "revoke",
-    "revoke_by_stamped_headers",
-    "terminate",
-)
+FLEET_COMMANDS = ("limit", "pause_tenant", "resume_tenant", *REVOKE_COMMANDS)
 
 
 @control_command(
@@ -153,6 +148,11 @@ class ControlHandlers:
             # Slots keep fetching while the handler calls the result backend for each id, and the handler may raise.
             task_ids = set(maybe_list(arguments.get("task_id")) or ())
             self.context.control_log.broadcast(RevokeTasks(list(task_ids)))
+            if self.context.table.worker.stopping:
+                # The worker exits as soon as the handler has terminated its last job, so store the ids first.
+                state.revoked.update(task_ids)
+                with suppress(*REDIS_ERRORS):  # They are stored again below.
+                    self.propagate_changes()
         elif command == "add_consumer":
             self._validate_new_queue(**arguments)
         self.pool.sync_worker_state()
@@ -161,10 +161,12 @@ class ControlHandlers:
         # Tasks that were registered since the last command have not changed.
         self._task_limits.update(get_task_limits(self.pool.app) | self._task_limits)
         reply: object = None
+        token = is_revoking.set(command in REVOKE_COMMANDS)
         try:
             reply = handler(panel, **arguments)
             return reply
         finally:  # A handler may raise after it has made its change.
+            is_revoking.reset(token)
             if command == "hello":  # Brings the revokes of another worker.
                 self.propagate_changes(extend_revokes=False)
             elif not _is_builtin_inspect_command(command):

@@ -53,6 +53,14 @@ def forget_closed_sockets(cycle: Any) -> None:
         cycle.poller.unregister(descriptor)
 
 
+def unshare_fanout_queues(channel: Any) -> None:
+    """Give a channel of Kombu's Redis transport its own record of fanout queues, so that another thread can use it.
+
+    By default, all channels share one dictionary, over which each iterates when it closes.
+    """
+    vars(channel)["_fanout_queues"] = {}
+
+
 class ReentrantMutex:
     """A replacement for an event dispatcher's ``mutex`` that one thread may acquire twice."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -51,6 +52,19 @@ def gated(name: str, seconds: float = 0) -> None:
     wait_for_gate()
     time.sleep(seconds)
     client.rpush(LOG, f"{name} done")
+
+
+@app.task(name="endless", acks_late=True, reject_on_worker_lost=True, ignore_result=False)
+def endless(name: str) -> None:
+    """Log the start, and run until terminated."""
+    client.rpush(LOG, name)
+    time.sleep(3600)
+
+
+@app.task(name="endless_coroutine", acks_late=True, ignore_result=False)
+async def endless_coroutine(name: str) -> None:
+    client.rpush(LOG, name)
+    await asyncio.sleep(3600)
 
 
 @signals.task_received.connect

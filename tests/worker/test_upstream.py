@@ -17,7 +17,7 @@ from kombu.mixins import ConsumerMixin
 
 from celery_strategies.execution import upstream
 from celery_strategies.upstream import task_stack
-from celery_strategies.worker.upstream import ReentrantMutex
+from celery_strategies.worker.upstream import ReentrantMutex, unshare_fanout_queues
 
 
 def test_the_users_function_is_found_with_and_without_autoretry(app):
@@ -124,3 +124,13 @@ def test_closing_an_event_dispatcher_does_not_release_a_reentrant_mutex(app):
         with mutex, mutex:
             assert not mutex.locked()
             dispatcher.close()
+
+
+def test_a_channel_can_have_fanout_queues_of_its_own(app):
+    with app.connection_for_read() as connection:
+        own, other = connection.channel(), connection.channel()
+        unshare_fanout_queues(own)
+        queue = app.control.mailbox.get_queue("unshared")
+        queue(own).declare()
+        assert queue.name in own._fanout_queues
+        assert queue.name not in other._fanout_queues

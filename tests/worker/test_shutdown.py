@@ -1,0 +1,64 @@
+"""The listener for revokes, without a worker. ``tests/faults/test_revokes_in_shutdown.py`` has real ones."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from threading import Thread
+from unittest.mock import Mock
+
+import pytest
+
+from celery_strategies.worker import shutdown
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def listen(app, redis, make_worker, monkeypatch):
+    """Run a listener in a ``with`` block, which gets the names of the commands that it has passed on."""
+    monkeypatch.setattr(shutdown, "RETRY_DELAY", 0.01)
+    monkeypatch.setattr(shutdown, "POLL_INTERVAL", 0.01)
+
+    @contextmanager
+    def listen():
+        context, commands = make_worker().context, []
+        node = Mock(mailbox=app.control.mailbox)
+        node.handle_message = lambda body, _: commands.append(body["method"])
+        thread = Thread(target=shutdown.RevokeListener(context, node).run)
+        thread.start()
+        try:
+            wait_until(lambda: redis.client.client_list("pubsub"), "the listener has subscribed")
+            yield commands
+        finally:
+            context.table.worker.stopped = True
+            thread.join()
+
+    return listen
+
+
+def test_only_revokes_are_passed_on(app, listen, caplog):
+    with listen() as commands:
+        for command in ("ping", "hello", "add_consumer", "pool_grow", "shutdown"):
+            app.control.broadcast(command)
+        exchange = app.control.mailbox.exchange
+        with app.producer_or_acquire() as producer:
+            for serializer in ("pickle", "json"):
+                producer.publish([], exchange=exchange, declare=[exchange], serializer=serializer)
+        app.control.revoke("a")
+        wait_until(lambda: commands, "a command has arrived")
+    assert commands == ["revoke"]
+    assert "Cannot decode a command" in caplog.text
+
+
+def test_the_listener_subscribes_again_after_an_error(app, redis, listen, caplog, monkeypatch):
+    failures = [OSError("refused")] * 2
+
+    def get_broker(broker):
+        if failures:
+            raise failures.pop()
+        return broker
+
+    monkeypatch.setattr(shutdown, "get_routing_broker", get_broker)
+    with listen() as commands:
+        app.control.terminate("a")
+        wait_until(lambda: commands, "a command has arrived")
+    assert caplog.text.count("Cannot receive revokes during the shutdown: refused") == 1
