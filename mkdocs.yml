@@ -82,7 +82,7 @@ nav:
           - Find out why a task ran twice: how-to/duplicates.md
           - Recover tasks from killed workers: how-to/killed-workers.md
           - See and retry failed jobs: how-to/failed-jobs.md
-          - Find, run, move or delete jobs: how-to/jobs.md
+          - Find, run, move, cancel or delete jobs: how-to/jobs.md
           - Pause a queue, tenant or task: how-to/pause.md
       - Integrations:
           - Run async def tasks: how-to/async.md

@@ -22,6 +22,7 @@ from celery_strategies.admin.explain import Explanation, FetchStep, Reason, expl
 from celery_strategies.admin.findings import Finding
 from celery_strategies.admin.jobs import JobNotFoundError, Jobs
 from celery_strategies.admin.models import (
+    CancelResult,
     FailureGroup,
     Job,
     JobFailure,
@@ -42,6 +43,7 @@ from celery_strategies.settings import LimitRule
 __all__ = [
     "Actor",
     "AuditEntry",
+    "CancelResult",
     "Control",
     "Explanation",
     "FailureGroup",

@@ -125,7 +125,10 @@ def _describe_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> str:
     if job.failure:
         return f"has failed with {job.failure.error}: {job.failure.reason}"
     if isinstance(job.stored, ReservedMessage):
-        return _describe_reservation(store, snapshot, job.stored.tag)
+        description = _describe_reservation(store, snapshot, job.stored.tag)
+        if job.is_revoked:
+            description += ". It is revoked, and stops at its next checkpoint, if it has one"
+        return description
     if job.is_revoked or job.has_expired(max(snapshot.now_ms, job.eta_ms or 0)):
         cause = "is revoked" if job.is_revoked else "has expired"
         if not (job.is_revoked or job.has_expired(snapshot.now_ms)):

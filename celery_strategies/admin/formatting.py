@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
+from celery_strategies.admin.models import CancelResult
 from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit, get_percent
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.stats import RUNTIME_BOUNDS
@@ -186,3 +187,20 @@ def parse_duration(text: str) -> float:
     if match is None:
         raise ValueError(f"{text!r} is not a duration such as 30s, 10m, 2h or 1d")
     return float(match[1]) * SECONDS_PER_UNIT[match[2]]
+
+
+def format_cancellation(result: CancelResult, *, dry_run: bool = False) -> list[str]:
+    """Return the lines that say what becomes of the running ones among cancelled jobs."""
+    lines = []
+    if result.terminated:
+        verb = "would be terminated" if dry_run else "terminated"
+        lines.append(f"{format_count(result.terminated, 'running job')} {verb}")
+    for reason, count in result.not_terminated.items():
+        verb = "would not be terminated" if dry_run else "not terminated"
+        lines.append(f"{format_count(count, 'running job')} {verb}: {reason}")
+    if result.running:
+        lines.append(
+            f"{format_count(result.running, 'running job')} {'would' if dry_run else 'will'} stop at the next "
+            "checkpoint. A job that never calls checkpoint() runs on to its end"
+        )
+    return lines

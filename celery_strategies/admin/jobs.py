@@ -1,4 +1,4 @@
-"""List, retry, run, move and delete the jobs that match a selector."""
+"""List, retry, run, move, cancel and delete the jobs that match a selector."""
 
 from __future__ import annotations
 
@@ -12,10 +12,18 @@ from itertools import islice
 
 from celery import Celery
 
+from celery_strategies.admin.cancel import Cancellation
 from celery_strategies.admin.collect import get_consumed_priorities
 from celery_strategies.admin.custom_states import add_custom_states
 from celery_strategies.admin.messages import rewrite_message
-from celery_strategies.admin.models import FailureGroup, Job, JobPage, JobSelector, OperationResult
+from celery_strategies.admin.models import (
+    CancelResult,
+    FailureGroup,
+    Job,
+    JobPage,
+    JobSelector,
+    OperationResult,
+)
 from celery_strategies.admin.operation import Operation, ProgressCallback
 from celery_strategies.admin.search import Search
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState
@@ -149,6 +157,7 @@ class Jobs:
         self,
         selector: JobSelector,
         *,
+        start_over: bool = False,
         dry_run: bool = False,
         on_progress: ProgressCallback | None = None,
     ) -> OperationResult:
@@ -159,13 +168,14 @@ class Jobs:
 
         Args:
             selector: The jobs to retry. Only failed jobs are considered.
+            start_over: Discard what a job has saved with `checkpoint()`. By default, the job resumes from there.
             dry_run: Count the jobs, and change nothing.
             on_progress: Called now and then with the number of jobs changed so far.
 
         Raises:
             StrategiesError: The selector excludes failed jobs.
         """
-        operation = self._begin("retry", selector, {JobState.FAILED})
+        operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over or None)
         now_ms = operation.search.now_ms
 
         def retry(job: Job, message: StoredMessage) -> Edit | str:
@@ -175,7 +185,9 @@ class Jobs:
                 return "broadcast"
             if isinstance(message, FailedMessage) and message.is_redacted:
                 return "kept without arguments"
-            replacement = rewrite_message(message.raw, sent_at=time.time(), has_failed=True)
+            replacement = rewrite_message(
+                message.raw, sent_at=time.time(), clear_checkpoint=start_over, has_failed=True
+            )
             return Edit(message, replacement, job.queue, job.priority or 0)
 
         return operation.run(retry, dry_run, on_progress)
@@ -261,6 +273,26 @@ class Jobs:
         return operation.run(
             move, dry_run, on_progress, applies_to_all=not self.store.partitions.map
         )
+
+    def cancel(
+        self, selector: JobSelector, *, terminate: bool = False, dry_run: bool = False
+    ) -> CancelResult:
+        """Revoke jobs. They end as `REVOKED`, and their chords are told.
+
+        A job that waits is discarded when a worker fetches it. A running job stops at its next `checkpoint()`, and
+        runs to its end if it has none. Unlike Celery's `revoke`, this needs neither a worker nor remote control.
+
+        Args:
+            selector: The jobs to cancel. Failed jobs are not considered, and those of task protocol 1 are skipped.
+            terminate: Also end running jobs by force, as `revoke(terminate=True)` does, and wait up to five seconds
+                for that. It needs remote control, and a pool other than `threads` and `solo`.
+            dry_run: Count the jobs, and change none.
+
+        Raises:
+            StrategiesError: Only failed jobs are selected, or more jobs than Redis keeps revokes.
+        """
+        cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate=terminate)
+        return cancellation.run(dry_run=dry_run)
 
     def delete(
         self,

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from celery_strategies.broker.constants import (
+    CHECKPOINT_PROPERTY,
     DUE_AT_PROPERTY,
     LAST_ERROR_PROPERTY,
     MAX_WEIGHT,
@@ -115,6 +116,7 @@ def rewrite_message(
     queue: str | None = None,
     sent_at: float | None = None,
     clear_eta: bool = False,
+    clear_checkpoint: bool = False,
     has_failed: bool = False,
 ) -> bytes:
     """Return a message with a changed envelope. A message that is not a Kombu envelope is returned as it is.
@@ -124,6 +126,7 @@ def rewrite_message(
         queue: The new queue, to which the job's retries then go as well.
         sent_at: The new time of publication, in Unix seconds. The job's earlier waits are then forgotten.
         clear_eta: Whether to remove the ETA from the headers.
+        clear_checkpoint: Whether to remove the state and the progress that the job has saved.
         has_failed: Whether the job is retried after a failure. Like a moved job, it then loses its position.
     """
     try:
@@ -135,6 +138,8 @@ def rewrite_message(
             properties[SENT_AT_PROPERTY] = round(sent_at, 3)
             properties.pop(DUE_AT_PROPERTY, None)
             properties.pop(BACKOFF_SINCE_PROPERTY, None)
+        if clear_checkpoint:
+            properties.pop(CHECKPOINT_PROPERTY, None)
         if has_failed:
             properties.pop(LAST_ERROR_PROPERTY, None)  # The failure came after it.
             properties[OPERATOR_RETRIES_PROPERTY] = (

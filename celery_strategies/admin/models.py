@@ -59,7 +59,7 @@ class Job:
         worker: The name of the worker that runs the job, or on which it has failed.
         started_at_ms: When a running job was fetched. After a yield, that is when it has resumed.
         failure: Set for a failed job.
-        is_revoked: Whether a worker will discard the job because its id is revoked.
+        is_revoked: Whether the job's id is revoked, so that it will be discarded, or stopped at its next checkpoint.
         unique: `"start"`, `"end"` or `"debounce"` while the job holds a unique key, else None.
         merged_calls: How many later calls were merged into the job.
         partition: On a cluster, the partition that has the job.
@@ -272,7 +272,7 @@ class OperationResult:
     """What an operation has done, or in a dry run would do.
 
     Attributes:
-        changed: The number of jobs that were retried, made due, moved or deleted.
+        changed: The number of jobs that were retried, made due, moved, cancelled or deleted.
         skipped: The number of selected jobs that were left alone, by the reason, such as `running` or `revoked`.
         unchanged_ids: Those of the selector's ids that were skipped or not found.
     """
@@ -280,3 +280,19 @@ class OperationResult:
     changed: int
     skipped: Mapping[str, int]
     unchanged_ids: Sequence[str] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class CancelResult(OperationResult):
+    """What `Jobs.cancel` has done, or in a dry run would do. It also has the attributes of `OperationResult`.
+
+    Attributes:
+        running: How many of the cancelled jobs still run. Each stops at its next checkpoint, if it has one.
+        terminated: How many running jobs have ended because of `terminate`.
+        not_terminated: The number of jobs that still run in spite of `terminate`, by the reason, such as
+            `the threads pool cannot terminate a job`.
+    """
+
+    running: int
+    terminated: int
+    not_terminated: Mapping[str, int]

@@ -69,7 +69,7 @@ class Operation:
         self.search = Search(app, store, replace(selector, states=selected_states))
         self._app, self._store, self._actor = app, store, actor
         self._action = f"{name} jobs"
-        self._details = {**_describe_selector(selector), **details}
+        self._details = {**describe_selector(selector), **details}
         self._changed = 0
         self._unchanged_ids = set(selector.ids or ())
         #: Fingerprints by reason, because a job may be seen twice.
@@ -214,7 +214,7 @@ class Operation:
             self._on_progress(self._changed)
 
 
-def _describe_selector(selector: JobSelector) -> dict[str, object]:
+def describe_selector(selector: JobSelector) -> dict[str, object]:
     """Return a selector's conditions as JSON data of a bounded size."""
     conditions = selector.get_conditions()
     if selector.states:

@@ -14,6 +14,7 @@ from weakref import WeakSet
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
+from celery_strategies.admin.cancel import Cancellation
 from celery_strategies.admin.collect import get_own_priorities
 from celery_strategies.admin.connection import REPLY_TIMEOUT, describe_errors
 from celery_strategies.admin.custom_states import add_custom_states
@@ -21,10 +22,12 @@ from celery_strategies.admin.models import Job, JobSelector
 from celery_strategies.admin.search import Search, StoreSearch
 from celery_strategies.admin.snapshot import JobState, get_percent
 from celery_strategies.broker.connect import validate_broker, validate_server
+from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.browse import QueuedMessage
 from celery_strategies.broker.operations.lookup import Backlog, MoveWatcher, count_backlog
 from celery_strategies.broker.operations.queries import get_bound_queues
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
+from celery_strategies.errors import StrategiesError
 from celery_strategies.settings import read_settings, validate_name
 
 __all__ = ("Backlog", "JobProgress", "QueueState")
@@ -59,7 +62,7 @@ class JobProgress(NamedTuple):
 
 
 class QueueState:
-    """Answers an application's questions about its queues. It changes no job, and needs no running worker.
+    """Answers an application's questions about its queues. It can also cancel a job, and needs no running worker.
 
     Create one next to your app, and share it between threads. It connects on first use, and again after a fork. Its
     methods block, so call them with `asyncio.to_thread` in a coroutine.
@@ -220,6 +223,52 @@ class QueueState:
             return None
         [job] = add_custom_states(self.app, [job], locator.deadline - time.monotonic())
         return JobProgress(job.state, job.progress, job.has_yielded, job.custom_state)
+
+    def cancel(
+        self,
+        task_id: str | UUID,
+        *,
+        queue: str | None = None,
+        tenant: str | int | UUID | None = None,
+        terminate: bool = False,
+        timeout: float = SEARCH_TIMEOUT,
+    ) -> bool:
+        """Cancel a job that waits or runs, as [`Jobs.cancel`][celery_strategies.admin.Jobs.cancel] does.
+
+        A running job stops at its next `checkpoint()`, and runs to its end if it has none.
+
+        Args:
+            task_id: The id of the job.
+            queue: Look only in this queue.
+            tenant: Look only at the jobs of this tenant or group. Pass it if the id comes from a user.
+            terminate: Also end a running job by force, and wait up to five seconds for that.
+            timeout: For the search, in seconds.
+
+        Returns:
+            Whether the job was cancelled. False if it has ended or failed, has not been published, or belongs to
+            another tenant.
+
+        Raises:
+            TimeoutError: The search has not finished in time, so the job was not cancelled.
+            StrategiesError: The queue is unknown, the job has task protocol 1, or Redis has no room for the revoke.
+                Also if the job was cancelled, but could not be terminated.
+            ValueError: *tenant* is not a valid name.
+        """
+        task_id, name = str(task_id), _get_name(tenant)
+        with self._connect() as store:
+            job = _Locator(self.app, store, queue, name, timeout).read(task_id)
+            if job is None or job.failure:
+                return False
+            selector = JobSelector(queue=queue, tenant=name, ids=[task_id])
+            actor = Actor.for_current_user()
+            result = Cancellation(self.app, store, actor, selector, terminate=terminate).apply(
+                [job]
+            )
+        for reason in result.skipped:
+            raise StrategiesError(f"job {task_id} was not cancelled: {reason}")
+        for reason in result.not_terminated:
+            raise StrategiesError(f"job {task_id} was cancelled, but not terminated: {reason}")
+        return True
 
     def close(self) -> None:
         """Disconnect. The next call connects again."""

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import click
 
 from celery_strategies.admin import (
+    CancelResult,
     Job,
     Jobs,
     JobSelector,
@@ -23,6 +24,7 @@ from celery_strategies.admin import (
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
+    format_cancellation,
     format_count,
     format_duration,
     format_progress,
@@ -128,7 +130,7 @@ def _open_jobs(context: CLIContext) -> Iterator[Jobs]:
 
 @click.group()
 def jobs() -> None:
-    """List, show, retry, run, move and delete jobs.
+    """List, show, retry, run, move, cancel and delete jobs.
 
     All commands take the same options to select jobs. A job must meet all of them.
     """
@@ -177,6 +179,7 @@ def _format_row(job: Job, now_ms: int) -> tuple[str | None, ...]:
         note = truncate_line(f"{job.failure.error}: {job.failure.reason}")
     elif job.state is JobState.RUNNING:
         note = f"on {job.worker or 'a stock worker'}"
+        note += "; revoked: stops at its next checkpoint" if job.is_revoked else ""
     elif job.is_revoked or job.has_expired(now_ms):
         note = f"{'revoked' if job.is_revoked else 'expired'}: will not run"
     elif job.has_yielded:
@@ -273,10 +276,16 @@ def errors(context: CLIContext, selector: JobSelector, max_rows: int, as_json: b
 
 
 @jobs.command(epilog=format_example("jobs retry --error TimeoutError"))
+@click.option("--start-over", is_flag=True, help="Discard what the jobs have saved at checkpoints.")
 @operation_options
-def retry(context: CLIContext, selector: JobSelector, **options: bool) -> None:
-    """Give failed jobs one more attempt, at the back of their queues."""
-    _run(context, selector, Jobs.retry, "Retry {}?", "retried", **options)
+def retry(context: CLIContext, selector: JobSelector, start_over: bool, **options: bool) -> None:
+    """Give failed jobs one more attempt, at the back of their queues.
+
+    A job that has called checkpoint() resumes from its saved state.
+    """
+    question = "Retry {} from the start?" if start_over else "Retry {}?"
+    operation = partial(Jobs.retry, start_over=start_over)
+    _run(context, selector, operation, question, "retried", **options)
 
 
 @jobs.command("run-now", epilog=format_example("jobs run-now --task proj.remind"))
@@ -301,6 +310,30 @@ def move(
     _run(context, selector, operation, f"Move {{}} to {to}?", f"moved to {to}", **options)
 
 
+@jobs.command(epilog=format_example("jobs cancel TASK_ID"))
+@click.option(
+    "--terminate",
+    is_flag=True,
+    help="Also end running jobs by force. The threads and solo pools cannot do that.",
+)
+@operation_options
+def cancel(context: CLIContext, selector: JobSelector, terminate: bool, **options: bool) -> None:
+    """Revoke jobs that wait or run. They end as REVOKED.
+
+    A running job stops at its next checkpoint. A job that never calls checkpoint() runs on, unless it is terminated.
+    """
+
+    def operation(
+        api: Jobs, /, selector: JobSelector, *, dry_run: bool = False, **_: object
+    ) -> OperationResult:
+        return api.cancel(selector, terminate=terminate, dry_run=dry_run)
+
+    question = "Cancel {}" + (", and terminate those that run" if terminate else "")
+    _run(
+        context, selector, operation, f"{question}? This cannot be undone.", "cancelled", **options
+    )
+
+
 @jobs.command(epilog=format_example("jobs delete --task proj.reindex --state waiting"))
 @operation_options
 def delete(context: CLIContext, selector: JobSelector, **options: bool) -> None:
@@ -321,7 +354,7 @@ def _run(
     """Count the jobs, ask for confirmation, run an operation, and print the result.
 
     Raises:
-        StrategiesError: A job that was given by its id was not changed.
+        StrategiesError: A job that was given by its id was not changed, or a job was not terminated.
     """
     result = None
     with _open_jobs(context) as api:
@@ -340,10 +373,15 @@ def _run(
         print_line(f"{format_count(result.changed)} {'would be ' if dry_run else ''}{verb}")
         for reason, count in result.skipped.items():
             print_line(f"{format_count(count)} skipped: {reason}")
+        if isinstance(result, CancelResult):
+            for line in format_cancellation(result, dry_run=dry_run):
+                print_line(line)
 
     if result.unchanged_ids:
         ids = truncate_line(" ".join(result.unchanged_ids))
         raise StrategiesError(f"not {verb}: {ids}. See `celery strategies jobs show`")
+    if isinstance(result, CancelResult) and result.not_terminated and not dry_run:
+        raise StrategiesError(f"{format_count(sum(result.not_terminated.values()))} not terminated")
 
 
 @click.command("dead-letters", hidden=True)

@@ -8,6 +8,7 @@ import signal
 from collections import Counter
 from contextlib import closing
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 from celery import chord
@@ -265,6 +266,28 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
     assert "only the default partition" in command("rollback reports", 1)
     assert command("purge jobs -f") == "38 jobs deleted\n"
     assert len(json.loads(command("audit-log --json"))["entries"]) == 10
+
+
+def test_a_cancel_reaches_every_partition(map_queues, store, send, command):
+    map_queues(jobs=["a", "b"], reports="c")
+    send("a", task_id="a")
+    assert command("jobs cancel a -f") == "1 job cancelled\n"
+    assert all(store(name).is_revoked("a") for name in "abc")
+
+
+@pytest.mark.exhaustive
+def test_a_job_is_terminated_during_a_warm_shutdown(
+    cluster, map_queues, send, log, start_worker, command
+):
+    map_queues(jobs="a")
+    worker = start_worker()
+    send("long", "jobs", "late", 3600, task_id="long")
+    log.wait(1)
+    worker.process.send_signal(signal.SIGTERM)
+    worker.wait_for_line("only revokes still work")
+    with patch("celery_strategies.admin.cancel.TERMINATION_TIMEOUT", 60):
+        assert "1 running job terminated" in command("jobs cancel long --terminate -f")
+    assert worker.wait() == 0
 
 
 def partition_tenant(app):

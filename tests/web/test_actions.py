@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import html
 import re
+from unittest.mock import Mock
 
 import pytest
 
-from celery_strategies.admin import Jobs, Retention, collect_snapshot, iter_audit_log
+from celery_strategies.admin import Jobs, Retention, cancel, collect_snapshot, iter_audit_log
 
 ACME = "queue=jobs&tenant=acme"
 
@@ -159,3 +160,30 @@ def test_a_lower_retention_drops_failed_jobs_and_the_pages_say_so(
     assert collect_snapshot(app, store).retention == Retention(1, 9000, 3600)
     assert "The retention has dropped 1 failed job of jobs" in client.read()
     assert "1 job dropped so far" in client.read("failures")
+
+
+def test_a_cancel_offers_termination_where_the_pool_allows_it(
+    client, app, send, fake_worker, monkeypatch
+):
+    monkeypatch.setattr(cancel, "TERMINATION_TIMEOUT", 0)
+    monkeypatch.setattr(app.control, "revoke", Mock())
+    for name, pool in {"a": "threads", "b": "prefork"}.items():
+        send(name, task_id=name)
+        fake_worker(name, pool=pool).fetch()
+    in_threads, in_prefork = (find_action(client, f"job?id={name}", "Cancel") for name in "ab")
+    assert "cannot be ended by force: the threads pool" in client.read(in_threads)
+    assert 'name="terminate"' not in client.get(in_threads).text
+    assert 'name="terminate"' in client.get(in_prefork).text
+    assert client.post(in_prefork).startswith("1 job cancelled 1 running job will stop at the next")
+    assert not app.control.revoke.called
+    assert "not terminated: still running" in client.post(in_prefork, terminate="on")
+    app.control.revoke.assert_called_once_with(["b"], terminate=True)
+
+
+def test_a_retry_can_start_over(client, store, send, fail_next):
+    send("a")
+    for fields in ({}, {"start_over": "on"}):
+        fail_next("KeyError")
+        assert 'name="start_over"' in client.get("change-jobs?verb=retry&scope=all").text
+        assert client.post("change-jobs?verb=retry&scope=all", **fields) == "1 job retried"
+        assert ("start_over" in next(iter_audit_log(store)).details) == bool(fields)

@@ -59,6 +59,26 @@ def test_run_a_scheduled_job_now(page, app, store, send, start_worker, log):
     assert page.clicks == 4
 
 
+def test_cancel_a_running_job_and_then_terminate_it(page, app, redis, send, start_worker, log):
+    app.conf.result_backend = redis.url
+    start_worker("jobs")
+    send("long", "jobs", "late", 3600, task_id="long", ignore_result=False)
+    log.wait(1)
+    page.open()
+    page.click("Jobs")
+    page.click("Cancel", "long")
+    page.click("Cancel 1 job")
+    page.wait_for_text("1 job cancelled.* never calls checkpoint")
+    assert page.clicks == 3
+    page.click("", "long", "a.job-id")
+    page.wait_for_text("It is revoked")
+    page.click("Cancel")
+    page.click("", "", "input[name=terminate]")
+    page.click("Cancel 1 job")
+    page.wait_for_text("1 job cancelled")
+    wait_until(lambda: app.backend.get_state("long") == "REVOKED", "the job is terminated")
+
+
 def test_pause_one_task(page, send, start_worker, log):
     start_worker("jobs", pool="threads")
     page.open()

@@ -1,7 +1,7 @@
 -- Record revoked tasks for workers that connect later, and drop expired and surplus records. A slot sees a scheduled
 -- job again only when it is due, so the time to live counts from the latest ETA or timer of the given queues.
 -- ARGV: prefix, time to live (seconds), the most records to keep, queues (JSON array), task id, ...
--- Returns: nil
+-- Returns: the most records that this server keeps
 -- Safe to repeat: the call only overwrites state.
 local call = require('commands').call
 local clock = require('clock')
@@ -33,3 +33,4 @@ end
 call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds)
 call('ZREMRANGEBYRANK', keys.revoked, 0, -max_records - 1)
 call('EXPIRE', keys.revoked, (get_last_score(keys.revoked) or 0) - clock.now_seconds)
+return max_records

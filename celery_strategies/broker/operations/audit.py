@@ -74,7 +74,7 @@ def add_entry(
     """
     known = {name: value for name, value in details.items() if value is not None}
     entry = json.dumps({**actor._asdict(), "action": action, "details": known}, default=str)
-    stream = "revokes" if action.startswith("revoke") else "changes"
+    stream = "revokes" if action.startswith(("revoke", "cancel jobs")) else "changes"
     entry_id = store.run_script("add_audit_entry", stream, entry, worker_id)
     return entry_id and entry_id.decode()
 

@@ -241,7 +241,7 @@ def get_unique(store: Store, marker: UniqueMarker) -> UniqueRecord | None:
 
 
 def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
-    """Return those task ids that workers have recorded as revoked."""
+    """Return those task ids that are recorded as revoked."""
     if not task_ids:
         return set()
     encoded = [task_id.encode(errors="replace") for task_id in task_ids]

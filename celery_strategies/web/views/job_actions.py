@@ -1,7 +1,8 @@
-"""Retry, run, move and delete jobs. GET returns the confirmation with a dry run's count, and POST applies the verb.
+"""Retry, run, move, cancel and delete jobs. GET returns the confirmation with a dry run's count, and POST applies it.
 
 Both take the same URL: the ``verb``, the filters, and a ``scope``. The scope ``all`` covers every job that matches the
-filters. The scope ``selected`` also requires ids, so that an empty selection cannot turn into all jobs.
+filters. The scope ``selected`` also requires ids, so that an empty selection cannot turn into all jobs. The dialog's
+checkboxes, ``start_over`` and ``terminate``, are in the body of the POST.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from typing import NamedTuple
 
 from flask import Blueprint, Response, request
 
-from celery_strategies.admin import JobSelector, JobState, OperationResult
-from celery_strategies.admin.formatting import format_count
+from celery_strategies.admin import CancelResult, JobSelector, JobState, OperationResult
+from celery_strategies.admin.formatting import format_cancellation, format_count
 from celery_strategies.admin.snapshot import QUEUED_STATES
 from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import build_selector, get_filters
@@ -50,6 +51,12 @@ JOB_ACTIONS = {
         "Queued and scheduled jobs go to the back of the other queue.",
         {JobState.SCHEDULED, *QUEUED_STATES},
     ),
+    "cancel": JobAction(
+        "Cancel",
+        "cancelled",
+        "They end as REVOKED. This cannot be undone.",
+        {JobState.RUNNING, JobState.SCHEDULED, *QUEUED_STATES},
+    ),
     "delete": JobAction(
         "Delete",
         "deleted",
@@ -83,7 +90,11 @@ def apply() -> Response:
     missing = len(selector.ids or ()) - result.changed - sum(result.skipped.values())
     if missing > 0:
         lines.append(f"{format_count(missing, 'selected job')} gone or in another state")
-    return render_result(*lines, is_complete=len(lines) == 1 and result.changed > 0)
+    is_complete = len(lines) == 1 and result.changed > 0
+    if isinstance(result, CancelResult):
+        lines += format_cancellation(result)
+        is_complete = is_complete and not result.not_terminated
+    return render_result(*lines, is_complete=is_complete)
 
 
 def _parse_request() -> tuple[str, JobSelector]:
@@ -105,5 +116,11 @@ def _run(verb: str, selector: JobSelector, *, dry_run: bool) -> OperationResult:
     with get_dashboard().open_jobs() as jobs:
         if verb == "move":
             return jobs.move(selector, request.args["to"], dry_run=dry_run)
-        methods = {"retry": jobs.retry, "run_now": jobs.run_now, "delete": jobs.delete}
+        if verb == "retry":
+            return jobs.retry(selector, start_over="start_over" in request.form, dry_run=dry_run)
+        if verb == "cancel":
+            # The dialog offers termination only if some job allows it.
+            terminate = dry_run or "terminate" in request.form
+            return jobs.cancel(selector, terminate=terminate, dry_run=dry_run)
+        methods = {"run_now": jobs.run_now, "delete": jobs.delete}
         return methods[verb](selector, dry_run=dry_run)

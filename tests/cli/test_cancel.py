@@ -1,0 +1,203 @@
+"""Cancelling jobs, by command and from an application. Also what a retry does with a job's saved state."""
+
+from __future__ import annotations
+
+import json
+from unittest.mock import Mock
+
+import pytest
+from celery import chord
+
+from celery_strategies import QueueState, StrategiesError
+from celery_strategies.admin import cancel, iter_audit_log
+from celery_strategies.broker.models import Checkpoint, RaisedError, with_checkpoint
+from celery_strategies.cluster.control import REVOKE_RETENTION
+
+RUNS_ON = "stop at the next checkpoint. A job that never calls checkpoint() runs on to its end"
+
+
+@pytest.fixture
+def get_revoked(redis):
+    return lambda: sorted(redis.client.zrange("strategies:revoked", 0, -1))
+
+
+@pytest.fixture
+def revoke(app, monkeypatch):
+    """Replaces Celery's remote control command."""
+    monkeypatch.setattr(app.control, "revoke", Mock())
+    monkeypatch.setattr(cancel, "TERMINATION_TIMEOUT", 0)
+    return app.control.revoke
+
+
+@pytest.fixture
+def start(send, fake_worker):
+    """Make a job run on a worker of its own, and return the reservation."""
+
+    def start(name, pool="prefork", **options):
+        send(name, task_id=name, **options)
+        return fake_worker(f"worker of {name}", pool=pool).fetch()
+
+    return start
+
+
+@pytest.fixture
+def queues(app):
+    queues = QueueState(app)
+    yield queues
+    queues.close()
+
+
+def test_a_waiting_job_ends_as_revoked_and_fails_its_chord(app, redis, command, make_worker, log):
+    app.conf.update(result_backend=redis.url, worker_enable_remote_control=False)
+    add = app.tasks["add"]
+    header = [add.s(1, 1).set(task_id="a"), add.s(2, 2).set(task_id="b")]
+    chord(header, add.s(1).set(task_id="body"))()
+    worker = make_worker()
+    assert command("jobs cancel a -f") == "1 job cancelled\n"
+    worker.drain()
+    states = [app.backend.get_state(name) for name in ("a", "b", "body")]
+    assert states == ["REVOKED", "SUCCESS", "FAILURE"]
+
+
+def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store, get_revoked):
+    store.keep_failed(start("failed").tag, RaisedError("KeyError", "", ""))
+    start("runs")
+    send("waits", task_id="waits")
+    send("other", "jobs", "late")
+    assert command("jobs cancel --task work --dry-run").splitlines() == [
+        "2 jobs would be cancelled",
+        f"1 running job would {RUNS_ON}",
+    ]
+    assert "Cancel 2 jobs? This cannot be undone." in command("jobs cancel --task work", 1)
+    assert "does not apply to jobs that have failed" in command("jobs cancel --state failed", 1)
+    assert (get_revoked(), list(iter_audit_log(store))) == ([], [])
+
+    assert command("jobs cancel --task work -f").splitlines() == [
+        "2 jobs cancelled",
+        f"1 running job will {RUNS_ON}",
+    ]
+    assert get_revoked() == ["runs", "waits"]
+    [entry] = iter_audit_log(store)
+    assert (entry.action, entry.details) == ("cancel jobs", {"task": "work", "changed": 2})
+    assert "revoked: stops at its next checkpoint" in command("jobs list runs")
+    assert "It is revoked" in command("jobs show runs")
+    assert "not cancelled: failed gone." in command("jobs cancel failed gone runs -f", 1)
+
+
+def test_workers_are_told_only_of_jobs_that_do_not_run(command, send, start, revoke):
+    start("runs")
+    send("waits", task_id="waits")
+    command("jobs cancel -f")
+    revoke.assert_called_once_with(["waits"], terminate=False)
+
+
+def test_a_job_that_starts_during_the_search_is_terminated(
+    command, send, store, fake_worker, revoke, monkeypatch
+):
+    send("a", task_id="a")
+    fetched = []
+
+    def fetch_first(cancellation, *args, apply=cancel.Cancellation.apply):
+        fetched.append(fake_worker(pool="prefork").fetch())
+        return apply(cancellation, *args)
+
+    monkeypatch.setattr(cancel.Cancellation, "apply", fetch_first)
+    monkeypatch.setattr(cancel, "TERMINATION_TIMEOUT", 3600)
+    monkeypatch.setattr(cancel, "time", Mock(monotonic=lambda: 0))
+    cancel.time.sleep.side_effect = lambda _: store.ack(fetched[0].tag)
+    assert command("jobs cancel a --terminate -f") == "1 job cancelled\n1 running job terminated\n"
+    revoke.assert_called_once_with(["a"], terminate=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "reason", "is_tried"),
+    [
+        ("threads", "the threads pool cannot terminate a job", False),
+        ("solo", "the solo pool cannot terminate a job", False),
+        ("asyncio", "the asyncio pool terminates only async def tasks", True),
+        ("prefork", "still running after 0 s", True),
+    ],
+    ids=["threads", "solo", "asyncio", "prefork"],
+)
+def test_a_job_that_is_not_terminated_is_an_error(
+    command, start, revoke, get_revoked, kind, reason, is_tried
+):
+    start("a", kind)
+    assert command("jobs cancel a --terminate -f", 1).splitlines()[:3] == [
+        "1 job cancelled",
+        f"1 running job not terminated: {reason}",
+        f"1 running job will {RUNS_ON}",
+    ]
+    assert (get_revoked(), revoke.called) == (["a"], is_tried)
+
+
+def test_a_dry_run_says_what_cannot_be_terminated(app, command, send, start, fake_worker):
+    start("a")
+    send("b")
+    dead = fake_worker("dead")
+    dead.fetch()
+    dead.expire_lease()
+    assert command("jobs cancel --terminate --dry-run").splitlines()[1:3] == [
+        "1 running job would be terminated",
+        "1 running job would not be terminated: the worker sends no heartbeats",
+    ]
+    app.conf.worker_enable_remote_control = False
+    result = json.loads(command("jobs cancel --terminate --dry-run --json"))
+    assert result["not_terminated"] == {"remote control is disabled": 2}
+
+
+def test_a_message_that_is_not_a_task_is_skipped(app, command, get_revoked):
+    with app.producer_or_acquire() as producer:
+        producer.publish({}, routing_key="jobs", correlation_id="a")
+    assert "1 job skipped: no task in the headers" in command("jobs cancel -f")
+    assert get_revoked() == []
+
+
+def test_a_cancel_outlasts_an_eta_that_no_worker_has_seen(redis, command, send):
+    send("a", task_id="a", countdown=86_400)
+    command("jobs cancel a -f")
+    assert redis.client.ttl("strategies:revoked") > 86_400
+
+
+def test_no_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
+    command, send, store, queues, get_revoked, monkeypatch
+):
+    monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
+    for name in "abc":
+        send(name, task_id=name)
+    assert "cannot cancel more than 2 jobs" in command("jobs cancel -f", 1)
+    store.add_revoked(["x", "y"], 10**6, 2)
+    assert "1 job skipped: Redis has too many revokes" in command("jobs cancel a -f", 1)
+    with pytest.raises(StrategiesError, match="a was not cancelled: Redis has too many"):
+        queues.cancel("a")
+    assert get_revoked() == ["x", "y"]
+
+
+def test_an_application_cancels_only_the_jobs_of_the_given_tenant(
+    app, queues, send, start, store, get_revoked
+):
+    app.conf.strategies_fair_share = True
+    store.keep_failed(start("failed", tenant="acme").tag, RaisedError("KeyError", "", ""))
+    start("runs", "threads", tenant="acme")
+    send("waits", task_id="waits", tenant="acme")
+    assert not any(queues.cancel(name, tenant="bolt") for name in ("runs", "waits"))
+    assert not any(queues.cancel(name) for name in ("failed", "gone"))
+    assert get_revoked() == []
+    assert queues.cancel("waits", queue="jobs", tenant="acme")
+    with pytest.raises(StrategiesError, match="cancelled, but not terminated: the threads pool"):
+        queues.cancel("runs", terminate=True)
+    assert get_revoked() == ["runs", "waits"]
+
+
+@pytest.mark.parametrize("option", ["", "--start-over"])
+def test_a_retry_keeps_the_saved_state_unless_it_starts_over(
+    redis, command, send, store, fake_worker, option
+):
+    saved = Checkpoint("Nw==", "application/json", "utf-8", 0.7)
+    send("a")
+    redis.client.lpush("jobs", with_checkpoint(redis.client.rpop("jobs").encode(), saved))
+    store.keep_failed(fake_worker().fetch().tag, RaisedError("KeyError", "", ""))
+    assert command(f"jobs retry -f {option}") == "1 job retried\n"
+    envelope = json.loads(fake_worker().fetch().message)
+    assert Checkpoint.from_envelope(envelope) == (None if option else saved)
+    assert next(iter_audit_log(store)).details.get("start_over") == (True if option else None)
