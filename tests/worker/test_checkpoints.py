@@ -580,6 +580,43 @@ def test_a_revoked_job_stops_at_its_next_checkpoint(app, make_worker, define, st
     assert not app.backend.client.exists("jobs", "unacked")
 
 
+@pytest.mark.parametrize("has_yielded", [False, True])
+def test_a_cancel_needs_no_remote_control_and_fails_the_chord(
+    app, make_worker, define, steps, command, has_yielded
+):
+    long, worker = define(), make_worker(worker_enable_remote_control=False)
+    body = chord([long.s("a").set(task_id="a"), long.s("b", 0)], long.si("body"))()
+    worker.step()
+    if has_yielded:
+        worker.context.table.worker.stopping = True
+        worker.stop()
+        worker = make_worker()
+    assert ("running job" in command("jobs cancel a -f")) != has_yielded
+    run_out(worker)
+    assert steps == ["a0", "a stops", "b stops"]
+    assert (app.AsyncResult("a").state, body.state) == ("REVOKED", "FAILURE")
+
+
+@pytest.mark.parametrize(("option", "expected"), [("", [0, 1]), ("--start-over", [0, 0])])
+def test_an_operators_retry_resumes_unless_it_starts_over(
+    app, make_worker, command, option, expected
+):
+    states = []
+
+    @app.task(name="breaks", shared=False)
+    def breaks():
+        states.append(last_checkpoint(0))
+        checkpoint(1)
+        raise KeyError
+
+    worker = make_worker()
+    breaks.delay()
+    worker.drain()
+    command(f"jobs retry -f {option}")
+    worker.drain()
+    assert states == expected
+
+
 def test_a_task_that_swallows_the_interruption_gets_it_again(app, make_worker):
     caught = []
 
