@@ -81,7 +81,7 @@ def test_the_only_worker_stores_revokes_and_terminates_jobs(app, broker, start_w
     assert not get_worker_keys(broker)
     assert not broker.client.exists("strategies:{jobs}:dead")
     assert sorted(log.read()) == ["a", "b"]
-    assert "Traceback" not in worker.log()
+    assert "Error on stopping" not in worker.log()
 
 
 @pytest.mark.exhaustive

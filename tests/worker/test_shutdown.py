@@ -13,8 +13,10 @@ from tests.support.waiting import wait_until
 
 
 @pytest.fixture
-def listen(app, redis, make_worker, monkeypatch):
+def listen(app, start_redis, make_worker, monkeypatch):
     """Run a listener in a ``with`` block, which gets the names of the commands that it has passed on."""
+    broker = start_redis()  # The shared server may have subscribers of earlier tests.
+    app.conf.broker_url = broker.url
     monkeypatch.setattr(shutdown, "RETRY_DELAY", 0.01)
     monkeypatch.setattr(shutdown, "POLL_INTERVAL", 0.01)
 
@@ -26,7 +28,7 @@ def listen(app, redis, make_worker, monkeypatch):
         thread = Thread(target=shutdown.RevokeListener(context, node).run)
         thread.start()
         try:
-            wait_until(lambda: redis.client.client_list("pubsub"), "the listener has subscribed")
+            wait_until(lambda: broker.client.client_list("pubsub"), "the listener has subscribed")
             yield commands
         finally:
             context.table.worker.stopped = True
@@ -49,7 +51,7 @@ def test_only_revokes_are_passed_on(app, listen, caplog):
     assert "Cannot decode a command" in caplog.text
 
 
-def test_the_listener_subscribes_again_after_an_error(app, redis, listen, caplog, monkeypatch):
+def test_the_listener_subscribes_again_after_an_error(app, listen, caplog, monkeypatch):
     failures = [OSError("refused")] * 2
 
     def get_broker(broker):
