@@ -234,7 +234,8 @@ function dequeue.peek(reservation, queue, priority)
   local options = queues.get_options(queue) or {}
   local state = options.has_limits and limits.get_state(ids.queue_limit(queue), options)
   -- The reservation itself may be what uses up its queue's concurrency.
-  if state and (state.available_at > clock.now_ms or state.saturated and queue ~= reservation.queue) then
+  local is_full = state and (state.is_exceeded or state.saturated and queue ~= reservation.queue)
+  if is_full or state and state.available_at > clock.now_ms then
     return nil
   elseif options.single_active and not require('locks').check(queue, (reservations.parse_tag(reservation.tag))) then
     return nil

@@ -75,6 +75,7 @@ end
 --   has_capacity  whether a job may start now
 --   is_blocked    whether anything but the rate is in the way
 --   saturated     whether the concurrency is used up; nil if there is no concurrency
+--   is_exceeded   whether more jobs run than the concurrency allows, as after it was lowered
 --   available_at  the time (ms) from which rate, pause and back-off allow a start
 --   has_rule      whether there is a concurrency or a rate
 --   prepaid       the units that waiting jobs have paid in advance, or nil; see costs.lua
@@ -109,12 +110,14 @@ function limits.get_state(limit_id, options)
     resumes_at = math.max(resumes_at, tonumber(call('ZSCORE', keys.paused_tenants, tenant)) or 0)
   end
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
-  local saturated = concurrency and running.count(limit_id) >= concurrency
+  local excess = concurrency and running.count(limit_id) - concurrency
+  local saturated = excess and excess >= 0
   local used_ms = math.max(0, next_start - now + RATE_TOLERANCE_MS)
   return {
     has_capacity = not saturated and available_at <= now,
     is_blocked = saturated or resumes_at > now,
     saturated = saturated,
+    is_exceeded = saturated and excess > 0,
     available_at = available_at,
     has_rule = (concurrency or interval_ms > 0) and true,
     interval_ms = interval_ms,

@@ -1,0 +1,28 @@
+"""What the model test has found in the verdicts at checkpoints. See also ``tests/worker/test_checkpoints.py``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.broker.models import Competition, LimitId, QueueSpec, Verdict, WorkerInfo
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR, Fleet
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "expected"), [(2, Verdict.YIELD), (1, Verdict.CONTINUE), (0, Verdict.CONTINUE)]
+)
+def test_a_job_yields_only_if_that_makes_room_in_the_limit_of_its_queue(
+    fleet: Fleet, concurrency, expected
+):
+    options = replace(FAIR, queue_limit=LimitRule(2))
+    fleet.declare(WorkerInfo("worker", queues=("jobs",), slots=2), options)
+    fleet.publish("a*2")
+    assert fleet.fetch(2) == "a1 a2"
+    fleet.publish("b*1")
+    fleet.store.override_limit(LimitId.for_queue("jobs"), LimitRule(concurrency))
+    held, competition = fleet.slots["a1"].held, Competition(1, [QueueSpec("jobs")])
+    assert held
+    assert fleet.store.checkpoint(held.tag, 1, "a1", None, competition)[0] is expected
