@@ -94,6 +94,9 @@ class Job:
     last_call: int = 0
     debounced_until: float = 0
     deadline: float = 0
+    #: The state of the checkpoint in the message, and whether that marks the job as one that has yielded.
+    saved_state: str = ""
+    has_yielded: bool = False
 
     def __repr__(self) -> str:
         limit = self.throttled_by and self.throttled_by.name
@@ -325,7 +328,7 @@ class Model:
             if cost != 1:
                 state.debt = math.ceil((state.next_start - self.now) / rule.interval_ms) + 1
 
-    def has_capacity(self, limit: LimitId) -> bool:
+    def has_capacity(self, limit: LimitId, *, ignores_rate: bool = False) -> bool:
         if max(self.limits[limit].paused_until, self.limits[limit].backoff_until) > self.now:
             return False
         everywhere = self.limits[LimitId.for_tenant_pause(limit.name or "")]
@@ -333,7 +336,8 @@ class Model:
             return False
         if not (rule := self.get_rule(limit)):
             return True
-        if self._get_next_start(limit, rule) - rule.interval_ms * (rule.burst - 1) > self.now:
+        available_at = self._get_next_start(limit, rule) - rule.interval_ms * (rule.burst - 1)
+        if available_at > self.now and not ignores_rate:
             return False
         running = sum(limit in job.acquired for job in self.jobs.values())
         if rule.percent:

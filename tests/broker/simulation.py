@@ -55,6 +55,8 @@ class Delivery:
     started_at: int | None = None
     is_suspect: bool = False
     is_isolated: bool = False
+    #: The number of the latest checkpoint that Redis has saved.
+    saved_number: int = 0
 
 
 @dataclass
@@ -109,6 +111,8 @@ class Simulation:
         self._idle_worker: Worker | None = None
         #: By queue and tenant: every weight that it has had.
         self.seen_weights = defaultdict[tuple[str, str | None], set[float]](set)
+        #: The queues that have ignored the weights in messages at some time.
+        self._unweighted: set[str] = set()
         self.send_heartbeats()
 
     def log(self, *words: object) -> None:
@@ -120,6 +124,7 @@ class Simulation:
         return call()
 
     def publish(self, job: Job) -> None:
+        job.saved_state, job.has_yielded = "", False
         message = json.loads(build_message(job.name, job.tenant_header, job.weight))
         message["headers"].update({"retries": int(job.is_retry), SEQUENCE_HEADER: job.retried_in})
         if job.eta:
@@ -217,6 +222,10 @@ class Simulation:
         worker.last_job_at = model.now
         return job
 
+    def get_weights(self, queue: str, tenant: str | None) -> set[float]:
+        """Return the weights that a tenant may have."""
+        return self.seen_weights[queue, tenant] | ({1} if queue in self._unweighted else set())
+
     def _check_share(self, job: Job, candidates: list[Job]) -> None:
         """Check that a job's tenant should not have been passed over for one whose job needs no task limit."""
         model = self.model
@@ -232,9 +241,9 @@ class Simulation:
         rivals = {each.tenant for each in candidates if not each.throttled_by} - {job.tenant}
         counts = {each: model.count_running(job.queue, each) for each in {job.tenant, *rivals}}
         # The largest weight that the job's tenant may have, against the smallest of each rival.
-        load = counts.pop(job.tenant) / max(self.seen_weights[job.queue, job.tenant])
+        load = counts.pop(job.tenant) / max(self.get_weights(job.queue, job.tenant))
         levels = {
-            tenant: (count + 1) / min(self.seen_weights[job.queue, tenant])
+            tenant: (count + 1) / min(self.get_weights(job.queue, tenant))
             for tenant, count in counts.items()
         }
         level = min(levels.values(), default=math.inf)
@@ -460,6 +469,7 @@ class Simulation:
 
     def send_heartbeats(self) -> None:
         options = self.model.options
+        self._unweighted |= {queue for queue in options if not options[queue].weight_header}
         self.model.slots = sum(worker.slots for worker in self.workers if not worker.is_standby)
         for worker in self.workers:
             info = WorkerInfo(

@@ -38,6 +38,7 @@ from celery_strategies.broker.usage.storage import fold_reports
 from celery_strategies.settings import ALL_TENANTS, LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet, get_name
+from tests.broker.long_jobs import LongJobSimulation
 from tests.broker.model import Job, State
 from tests.broker.simulated_store import SimulatedStore, load_script_with_clock
 from tests.broker.simulation import PRIORITIES, Simulation, Worker
@@ -113,7 +114,7 @@ def draw_options(random: Random) -> QueueOptions:
     )
 
 
-class RandomRun(Simulation):
+class RandomRun(LongJobSimulation):
     """Random actions of producers, workers and operators.
 
     Each run uses only a few tenants, tasks and kinds of action, so that those interact often.
@@ -158,6 +159,9 @@ class RandomRun(Simulation):
             self.delete_or_move: 3,
             self.run_now: 1,
             self.rollback: 0.5,
+            self.reach_checkpoints: 8,
+            self.deliver_late_checkpoints: 2,
+            self.cancel: 1,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
         weights |= {
@@ -179,9 +183,6 @@ class RandomRun(Simulation):
         is_needed = any(job.marker and job.marker.mode == "debounce" for job in jobs)
         exists = self.store.connection.execute("EXISTS", f"{self.store.keys.root}generations:d")
         assert exists == is_needed or (exists and self.has_purged), f"generations: {exists=}"
-
-    def chance(self, probability: float) -> bool:
-        return self.random.random() < probability
 
     def draw_queue(self) -> str:
         return self.random.choice(self.queues).name
@@ -227,7 +228,7 @@ class RandomRun(Simulation):
         elif not delivery.started_at and self.chance(0.08):
             self.requeue(worker, slot, RequeueReason.NOT_STARTED)
         elif not delivery.started_at:
-            delivery.job.is_discarded = self.chance(0.08)
+            delivery.job.is_discarded = self.chance(0.08) or delivery.job.name in self.revoked
             self.start(worker, slot)
         elif delivery.job.limits and self.chance(0.2):
             self.back_off(worker, slot, choice(DELAYS_MS))
@@ -247,6 +248,25 @@ class RandomRun(Simulation):
                 self.start(worker, slot)
                 self.check()
         self.check()
+
+    def reach_checkpoints(self) -> None:
+        """Let some running jobs reach a checkpoint. Mostly all slots are busy, so that the jobs may have to yield."""
+        if self.chance(0.5):
+            self.fill_slots()
+            self.publish_jobs()
+        if self.chance(0.7):
+            for worker in self.workers:
+                worker.slots = len(worker.deliveries)
+            self.log("resize", *(worker.slots for worker in self.workers))
+            self.send_heartbeats()
+        running = [
+            (worker, slot)
+            for worker in self.workers
+            for slot, delivery in worker.deliveries.items()
+            if delivery.started_at
+        ]
+        for worker, slot in self.random.sample(running, min(3, len(running))):
+            self.reach_checkpoint(worker, slot)
 
     def pass_time(self) -> None:
         self.wait(self.random.choice(DELAYS_MS))

@@ -1,0 +1,224 @@
+"""The part of the simulation in which jobs save checkpoints, yield, resume and are cancelled."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+from celery_strategies.broker.constants import DUE_AT_PROPERTY
+from celery_strategies.broker.models import (
+    Checkpoint,
+    Competition,
+    LimitId,
+    QueueOptions,
+    Verdict,
+    with_checkpoint,
+)
+from tests.broker.model import Job, scale_rule
+from tests.broker.preemption_model import PreemptionModel
+from tests.broker.simulated_store import SimulatedStore
+from tests.broker.simulation import Delivery, Simulation, Worker
+
+#: In seconds. A revoke outlasts every simulation.
+TIME_SLICE, REVOKE_TTL = 0.3, 10**7
+
+
+class LongJobSimulation(Simulation):
+    """Workers whose jobs call ``checkpoint()``. The calls may be lost, late and repeated."""
+
+    def __init__(
+        self,
+        store: SimulatedStore,
+        random: Random,
+        options: dict[str, QueueOptions],
+        workers: list[Worker],
+    ) -> None:
+        super().__init__(store, random, options, workers)
+        self.preemption = PreemptionModel(self)
+        #: The names of the jobs that are revoked.
+        self.revoked: set[str] = set()
+        #: The calls that have not arrived, or that may arrive again.
+        self._late_saves: list[Callable[[], object]] = []
+        #: The jobs whose worker has lost its lease, but may still record their outcomes.
+        self._detached: list[Delivery] = []
+
+    def chance(self, probability: float) -> bool:
+        return self.random.random() < probability
+
+    def fetch(self, worker: Worker, slot: int) -> Job | None:
+        """Also check that the job has the last checkpoint that was saved, wherever it has been since."""
+        if job := super().fetch(worker, slot):
+            envelope = json.loads(worker.deliveries[slot].reservation.message or b"")
+            found = Checkpoint.from_envelope(envelope) or Checkpoint()
+            expected = job.saved_state, job.has_yielded
+            assert (found.state, found.has_yielded) == expected, (
+                f"{job} has {found}, not {expected}"
+            )
+        return job
+
+    # Checkpoints
+
+    def reach_checkpoint(self, worker: Worker, slot: int) -> None:
+        """Save a running job's next state, check the verdict, and act on it. The job may be slow to stop."""
+        delivery, save = worker.deliveries[slot], self._prepare_save(worker.deliveries[slot])
+        if self.chance(0.15):
+            return
+        competition = None
+        if self.chance(0.85):
+            by_rank = worker.strategy == "priority"
+            competition = Competition(
+                TIME_SLICE, self.queues, by_rank, worker.priority_across_queues
+            )
+        self.store.loses_next_reply = self.chance(0.2)
+        verdict, queue = save(competition)
+        if verdict is Verdict.CANCEL:
+            self.ack(worker, slot)
+            return
+        if competition:
+            self.header_limits.read()
+            self.preemption.check(worker, slot, queue)
+        # Without a verdict, a job yields because its worker shuts down.
+        if self.chance(0.7 if queue else 0.2):
+            self.check()
+            job = self._settle(worker, slot, self._prepare_yield(delivery))
+            self._requeue_yielded(job, is_ordered=bool(delivery.reservation.sequence_id))
+
+    def _prepare_save(self, delivery: Delivery) -> Callable[..., tuple[Verdict, str | None]]:
+        """Return the call that saves a job's next state, and keep it to be delivered later."""
+        self._late_saves.append(save := partial(self._save, delivery, next(self.numbers)))
+        return save
+
+    def _save(
+        self, delivery: Delivery, number: int, competition: Competition | None = None
+    ) -> tuple[Verdict, str | None]:
+        """Let a call arrive. Only the newest call of a job that is still in its slot saves anything."""
+        job, reservation = delivery.job, delivery.reservation
+        message = with_checkpoint(reservation.message or b"", Checkpoint(str(number)))
+        verdict, queue = self.store.checkpoint(
+            reservation.tag, number, job.name, message, competition
+        )
+        self.log("checkpoint", job, number, reservation.tag, bool(competition), verdict, queue)
+        held = [each for worker in self.workers for each in worker.deliveries.values()]
+        is_held = any(each is delivery for each in self._detached or held)
+        if is_held and number > delivery.saved_number:
+            delivery.saved_number, delivery.reservation = (
+                number,
+                reservation._replace(message=message),
+            )
+            job.saved_state, job.has_yielded = str(number), False
+        if job.name in self.revoked:
+            assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
+        elif not (is_held and competition):
+            assert verdict is (Verdict.CONTINUE if is_held else Verdict.LOST), f"{job}: {verdict}"
+        else:
+            assert verdict is (Verdict.YIELD if queue else Verdict.CONTINUE), f"{job}: {verdict}"
+        return verdict, queue
+
+    def deliver_late_checkpoints(self) -> None:
+        """Deliver recent calls in any order, also those of jobs that have ended or have lost their worker."""
+        recent = self._late_saves[-8:]
+        for save in self.random.sample(recent, len(recent) // 2):
+            save()
+
+    def cancel(self) -> None:
+        """Revoke a job, preferably one that has a checkpoint. The model has no keys that a revoke frees."""
+        jobs = [job for job in self.model.jobs.values() if not job.marker]
+        if jobs := [job for job in jobs if job.saved_state] or jobs:
+            job = self.random.choice(jobs)
+            self.log("revoke", job)
+            self.store.add_revoked([job.name], REVOKE_TTL, 1000)
+            self.revoked.add(job.name)
+
+    # Yields
+
+    def _prepare_yield(self, delivery: Delivery) -> partial[bool]:
+        """Return the call with which a job yields. It takes the delivery tag."""
+        job, number = delivery.job, next(self.numbers)
+        # The time of the yield makes this another message, which no crash has counted against.
+        job.saved_state, job.has_yielded, job.crashes = str(number), True, 0
+        latest = Checkpoint(job.saved_state, run_time=1)
+        due_at = {DUE_AT_PROPERTY: number}
+        message = with_checkpoint(delivery.reservation.message or b"", latest, **due_at)
+        return partial(self.store.yield_job, message=message)
+
+    def _requeue_yielded(self, job: Job, *, is_ordered: bool) -> None:
+        """Make a job the first of its tenant. It holds up its sequence, or else waits first for a concurrency."""
+        location = self.store.keys.parse_jobs(dict(self.store.take_snapshot().messages)[job.name])
+        job.throttled_by = location[2].limit if location else None
+        if is_ordered:
+            expected = [LimitId("retry", job.queue, f"{job.priority}:{job.tenant or ''}")]
+            assert job.throttled_by in expected, f"{job} does not hold up its sequence"
+        elif job.throttled_by:
+            rule = self.model.get_rule(job.throttled_by)
+            assert rule, f"{job} waits for a limit without a rule"
+            assert rule.concurrency is not None, f"{job} waits for a mere rate"
+        self.model.requeue_front(job)
+
+    def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:
+        """Let the started jobs of a missing worker save checkpoints. They are never told to yield."""
+        self._detached = detached
+        for delivery in (each for each in detached if self.chance(0.5)):
+            _, queue = self._prepare_save(delivery)(Competition(TIME_SLICE, self.queues))
+            assert not queue, f"{delivery.job} has no slot to give up"
+        self._detached = []
+        if len(detached) > 1 and self.chance(0.5):  # The worker shuts down.
+            self._yield_detached(detached.pop())
+        super()._end_grace_period(worker, detached)
+
+    def _yield_detached(self, delivery: Delivery) -> None:
+        """Let a job yield that holds nothing any more. It holds up its sequence only if that has waited for it."""
+        job, reservation = delivery.job, delivery.reservation
+        self.log("yield detached", job)
+        assert self.send(partial(self._prepare_yield(delivery), reservation.tag))
+        self.seen_weights[job.queue, job.tenant].add(1)
+        self._requeue_yielded(job, is_ordered=job.stops_sequence)
+        job.stops_sequence = False
+
+    # Resumptions
+
+    def _acquire_limits(self, worker: Worker, slot: int) -> bool:
+        """Check that a job which resumes needs room in each concurrency, and is charged to no rate."""
+        model, delivery = self.model, worker.deliveries[slot]
+        job = delivery.job
+        if not job.has_yielded:
+            return super()._acquire_limits(worker, slot)
+        rules = {
+            LimitId.for_task(each.name): scale_rule(each, len(self.workers)) for each in job.limits
+        }
+        needed = [
+            limit
+            for limit in rules
+            if limit not in job.acquired or model.limits[limit].backoff_until > model.now
+        ]
+        self.store.loses_next_reply = self.chance(0.1)
+        tag = delivery.reservation.tag
+        if not self.send(
+            partial(self.store.acquire_limits, tag, job.limits, job.name, resumes=True)
+        ):
+            self._throttle_resumed(worker, slot, needed)
+            return False
+        for limit, rule in rules.items():
+            model.limits[limit].default = rule
+        for limit in list(job.acquired):
+            model.refund(job, limit)
+            job.acquired.add(limit)
+            job.charged[limit] = 0
+        for limit in needed:
+            assert model.has_capacity(limit, ignores_rate=True), f"{job} exceeds {limit}"
+            model.acquire(job, limit, 0)
+        job.throttled_by = job.throttled_by or next(iter(needed), None)
+        return True
+
+    def _throttle_resumed(self, worker: Worker, slot: int, needed: list[LimitId]) -> None:
+        """Check that a job could not resume, and make it the first of its tenant that waits for the limit."""
+        job, snapshot = worker.deliveries.pop(slot).job, self.store.take_snapshot()
+        self._read_default_rules(snapshot)
+        location = self.store.keys.parse_jobs(dict(snapshot.messages).get(job.name, ""))
+        limit = job.throttled_by = location[2].limit if location else None
+        assert limit in needed, f"{job} was throttled, but waits for none of {needed}"
+        self.model.release(job, started=False)
+        assert not self.model.has_capacity(limit, ignores_rate=True), f"{job} could have resumed"
+        self.model.requeue_front(job)
+        self.log("throttle", job)

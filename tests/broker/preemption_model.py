@@ -1,0 +1,115 @@
+"""When a job may yield, and when it must: "When a job gives way" in ``docs/how-to/long-jobs.md``.
+
+The two differ because the model does not know whose turn it is, nor which of its weights a tenant has at present.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple
+
+from celery_strategies.broker.models import LimitId
+from tests.broker.model import Job
+
+if TYPE_CHECKING:
+    from tests.broker.simulation import Simulation, Worker
+
+#: For how long a slot counts as being vacated, and for how long a job that should yield first is waited for.
+CLAIM_MS, CANDIDATE_MS = 5000, 1000
+
+
+class Claim(NamedTuple):
+    """A slot whose job was told to yield."""
+
+    worker: Worker
+    slot: int
+    #: The slot's latest fetch at that time.
+    fetch: object
+    time: int
+
+
+class PreemptionModel:
+    """Judge the verdicts of jobs that have had their time slice."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation, self._model = simulation, simulation.model
+        self._claims: dict[str, Claim] = {}
+        #: By queue: when a job of each priority and tenant has last competed.
+        self._competitors = defaultdict[str, dict[tuple[int, str | None], int]](dict)
+
+    def check(self, worker: Worker, slot: int, yields_for: str | None) -> None:
+        """Check the queue for which a job was told to yield, or that it need not yield."""
+        job, now = worker.deliveries[slot].job, self._model.now
+        possible, certain = self._find_preferred_queues(worker, job)
+        claimed = {queue for queue in possible if self._is_claimed(queue, worker, slot)}
+        has_free_slot = any(
+            len(each.deliveries) < each.slots and not each.is_standby
+            for each in self._simulation.workers
+        )
+        if yields_for:
+            assert yields_for in possible, f"{job} yields, but nothing in {yields_for} goes first"
+            assert not has_free_slot, f"{job} yields beside a free slot"
+            assert yields_for not in claimed, f"{job} yields, but another slot is being vacated"
+            self._claims[yields_for] = Claim(worker, slot, worker.last_fetches[slot], now)
+        elif certain:
+            is_excused = has_free_slot or claimed or self._may_another_yield_first(job)
+            assert is_excused, f"{job} keeps its slot from {certain}"
+        self._competitors[job.queue][job.priority, job.tenant] = now
+
+    def _is_claimed(self, queue: str, worker: Worker, slot: int) -> bool:
+        """Return whether another slot was told to yield for a queue, and has not fetched since."""
+        claim = self._claims.get(queue)
+        return bool(
+            claim
+            and (claim.worker.id, claim.slot) != (worker.id, slot)
+            and claim.worker in self._simulation.workers
+            and claim.worker.last_fetches[claim.slot] is claim.fetch
+            and self._model.now - claim.time < CLAIM_MS
+        )
+
+    def _may_another_yield_first(self, job: Job) -> bool:
+        """Return whether a job of a lower priority, or of another tenant, has just been at a checkpoint."""
+        return any(
+            self._model.now - time < CANDIDATE_MS
+            and (priority > job.priority or (priority == job.priority and tenant != job.tenant))
+            for (priority, tenant), time in self._competitors[job.queue].items()
+        )
+
+    def _find_preferred_queues(self, worker: Worker, job: Job) -> tuple[set[str], set[str]]:
+        """Return the queues with a job that a fetch may prefer to a running one, and those with one that it must."""
+        queues, possible, certain = list(self._model.options), set[str](), set[str]()
+        for queue in () if worker.is_standby else queues:
+            if not (waiting := self._get_waiting(worker, job, queue)):
+                continue
+            is_compared = worker.priority_across_queues or queue == job.queue
+            lead = job.priority - waiting[0].priority if is_compared else 0
+            outranks = worker.strategy == "priority" and queue in queues[: queues.index(job.queue)]
+            may = must = lead > 0 or (lead == 0 and outranks)
+            if lead == 0 and queue == job.queue and self._model.options[queue].tenant_header:
+                may, must = self._compare_tenants(job, waiting)
+            possible |= {queue} if may else set()
+            certain |= {queue} if must else set()
+        return possible, certain
+
+    def _get_waiting(self, worker: Worker, job: Job, queue: str) -> list[Job]:
+        """Return the jobs of a queue that the slot could fetch, if its job left room in its queue's concurrency."""
+        held = job.acquired
+        job.acquired = held - {LimitId.for_queue(job.queue)}
+        waiting = self._model.get_candidates(
+            worker.id, [queue], is_standby=False, priority_across_queues=False
+        )
+        job.acquired = held
+        return waiting
+
+    def _compare_tenants(self, job: Job, waiting: list[Job]) -> tuple[bool, bool]:
+        """Return whether fair share may serve another tenant before a running job, and whether it must."""
+        if any(each.is_migrated for each in (job, *waiting)):
+            return True, False
+        count, weights = self._model.count_running, self._simulation.get_weights
+        own, own_weights = count(job.queue, job.tenant) - 1, weights(job.queue, job.tenant)
+        rivals = [
+            (count(job.queue, tenant), weights(job.queue, tenant))
+            for tenant in {each.tenant for each in waiting} - {job.tenant}
+        ]
+        may = any(n / max(each) < (own + 1) / min(own_weights) for n, each in rivals)
+        return may, any(own / max(own_weights) >= (n + 1) / min(each) for n, each in rivals)
