@@ -164,7 +164,7 @@ class Cluster:
                     worker.is_ready = True
                 elif event.kind == "start":
                     worker.running[event.job] = event.pid
-                elif event.kind in ("end", "errback", "revoke", "died"):
+                elif event.kind in ("end", "yield", "cancelled", "errback", "revoke", "died"):
                     worker.running.pop(event.job, None)
             pid, status = os.waitpid(worker.pid, os.WNOHANG)
             if pid:

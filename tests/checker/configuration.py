@@ -49,7 +49,9 @@ SLOTS = 2
 MAX_DELIVERIES = 2
 #: In seconds.
 TIME_LIMIT, RETRY_DELAY, UNKNOWN_TASK_GRACE = 0.7, 0.2, 2
-DEBOUNCE_WAIT, BACKOFF_DELAY = 0.4, 2
+DEBOUNCE_WAIT, BACKOFF_DELAY, TIME_SLICE = 0.4, 2, 0.05
+#: So few that each checkpoint may call Redis, however short the steps are.
+MAX_STEPS = 8
 #: The units a second, and the burst, of the task ``metered``.
 METERED_RATE, METERED_BURST = 40, 5
 #: The pools that can end a running job.
@@ -294,6 +296,7 @@ def build_settings(config: Configuration, worker: WorkerSpec) -> dict[str, Any]:
         "strategies_max_deliveries": MAX_DELIVERIES,
         "strategies_unknown_task_grace": UNKNOWN_TASK_GRACE,
         "strategies_lost_job_grace": config.lost_job_grace,
+        "strategies_time_slice": TIME_SLICE,
     }
     if config.signed:
         settings.update(signing.SETTINGS)

@@ -30,13 +30,17 @@ EventKind: TypeAlias = Literal[
     "missing",
     # A call for which an earlier job stands, with the call's number as its attempt, and a run that raised Backoff.
     "merged", "backoff",
+    # A job with steps records each "step" before its checkpoint, Redis' "verdict" or an "unanswered" call, and
+    # the interruption as "yield" or "cancelled". The runner records "cancel" when it has seen the revoke in Redis.
+    "step", "verdict", "unanswered", "yield", "cancelled", "cancel",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
     "result", "failed", "dead_letter", "leftover", "usage", "memory",
 ]  # fmt: skip
 #: ``overrun`` exceeds its time limit, ``terminate`` is terminated while it runs, ``poison`` kills its process,
-#: ``backoff`` raises ``Backoff`` once, and ``spawn`` publishes other jobs while it runs.
+#: ``backoff`` raises ``Backoff`` once, ``spawn`` publishes other jobs while it runs, and ``cancel`` is revoked after
+#: its first step.
 Behavior: TypeAlias = Literal[
-    "succeed", "fail", "revoke", "overrun", "terminate", "poison", "backoff", "spawn"
+    "succeed", "fail", "revoke", "overrun", "terminate", "poison", "backoff", "spawn", "cancel"
 ]
 #: Unique until its start, unique until its end, debounced, and with a rate that has costs.
 KEYED_TASKS = ("unique", "exclusive", "debounced", "metered")
@@ -82,6 +86,8 @@ class Job(NamedTuple):
     padding: int = 0
     #: Whether a job that fails raises an exception in ``throws``.
     is_expected: bool = False
+    #: Into how many steps its duration is divided. After each, the number of finished steps is its checkpoint.
+    steps: int = 0
 
 
 class Event(NamedTuple):

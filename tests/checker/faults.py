@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, cast
 
 from tests.checker.cluster import Worker
-from tests.checker.configuration import JOBS, UNKNOWN_TASK_GRACE, FaultKind, WorkerSpec
+from tests.checker.configuration import JOBS, MAX_STEPS, UNKNOWN_TASK_GRACE, FaultKind, WorkerSpec
 from tests.checker.network import Mode
 from tests.checker.processes import send_signal
 from tests.checker.workload import Workload
@@ -277,6 +277,8 @@ class Injector:
                 workload.require(cluster.is_ready, "the new worker is ready")
                 for _ in range(4):
                     workload.publish(workload.draw_job(task="new"))
+                # If the worker that retires has this job, the job must move to another.
+                workload.publish(workload.draw_job(duration=1, steps=MAX_STEPS))
                 workload.run(UNKNOWN_TASK_GRACE / 4)
                 # A poison job may have caused the worker to be replaced in the meantime.
                 workload.require(cluster.is_ready, "all workers are ready")

@@ -67,10 +67,30 @@ class Run:
     is_complete: bool = False
     #: The slot and the time of the fetch.
     tag: DeliveryTag | None = None
-    #: When Celery had finished with a complete run, or its process died before that.
+    #: The state with which a job with steps has started, and the events of its steps.
+    state: int = 0
+    steps: list[Event] = field(default_factory=list)
+    #: ``yield`` or ``cancelled``, if a checkpoint has stopped the run.
+    interruption: str | None = None
+    #: When Celery had finished with a run that has ended, or its process died before that.
     postrun: float | None = None
     #: The losses that may have happened between this run's fetch and its ack.
     losses: list[Loss] = field(default_factory=list)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the task has recorded its last moment: it is complete, or a checkpoint has stopped it."""
+        return self.is_complete or self.interruption is not None
+
+    @property
+    def has_yielded(self) -> bool:
+        """Whether the run has stopped so that another goes on."""
+        return self.interruption == "yield"
+
+    @property
+    def fetched_at(self) -> float:
+        """When the slot has fetched the job."""
+        return self.tag.fetched_at_us / 1e6 if self.tag else self.start
 
     @property
     def lost_lease(self) -> bool:
@@ -122,6 +142,13 @@ class History:
         for run in self.runs:
             self.runs_by_job[run.job.id].append(run)
             self._assign_losses(run)
+        #: For each run that has yielded, the one that has resumed its job.
+        self.resumptions = {
+            run: later[0]
+            for run in self.runs
+            if run.has_yielded
+            and (later := [each for each in self.runs_by_job[run.job.id] if each.start > run.end])
+        }
 
     def select(self, kind: EventKind, subject: str | None = None) -> list[Event]:
         """Return the events of a kind, optionally only those of one job or worker."""
@@ -249,7 +276,13 @@ class History:
                     tag=DeliveryTag.parse(tag)
                     if (tag := (event.fields or {}).get("tag"))
                     else None,
+                    state=(event.fields or {}).get("state", 0),
                 )
+            elif event.kind == "step":
+                runs[key].end = event.time
+                runs[key].steps.append(event)
+            elif event.kind in ("yield", "cancelled"):
+                runs[key].end, runs[key].interruption = event.time, event.kind
             elif event.kind == "postrun":
                 runs[key].postrun = event.time
             elif event.kind in ("alive", "end"):
@@ -267,12 +300,12 @@ class History:
         if not losses:
             return
         deaths = [loss.span.start for loss in losses if loss.part != "lease"]
-        if deaths and not run.is_complete and run.job.behavior not in ("overrun", "terminate"):
+        if deaths and not run.has_ended and run.job.behavior not in ("overrun", "terminate"):
             run.end = max(run.start, min(deaths))
-        if deaths and run.is_complete and not run.postrun:
+        if deaths and run.has_ended and not run.postrun:
             run.postrun = max(run.end, min(deaths))
         acked_by = self.add_handover(run.worker, run.postrun or run.end)
-        if not run.is_complete:  # The main process must first notice the end.
+        if not run.has_ended:  # The main process must first notice the end.
             acked_by = advance(acked_by, 1, self.stalls + self.outages[run.worker])
         if self.workers[run.worker].pool in (
             "prefork",

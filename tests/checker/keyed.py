@@ -75,6 +75,7 @@ class KeyedProducer:
                     retries=rng.choice([0, 1]),
                     behavior=rng.choice(["succeed", "fail"]),
                 )
+                job = workload.add_steps(job, 0.5)
             # A call with an errback is never dropped, so most have none.
             job = job._replace(has_errback=rng.random() < 0.15)
             workload.reuse_id(job)

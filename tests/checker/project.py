@@ -9,7 +9,9 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable, Iterator
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,8 +19,10 @@ from typing import Any
 
 from celery import Celery, Task, signals
 
-from celery_strategies import Backoff, limit
-from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY
+from celery_strategies import Backoff, checkpoint, last_checkpoint, limit
+from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Checkpoint, DeliveryTag
+from celery_strategies.broker.store import Store
+from celery_strategies.execution.checkpointer import Interruption
 from celery_strategies.execution.current import get_current_delivery
 from tests.checker.configuration import (
     BACKOFF_DELAY,
@@ -66,25 +70,77 @@ def record(kind: EventKind, **fields: Any) -> None:
     journal.record(kind, worker=options["name"], pid=os.getpid(), **fields)
 
 
-def perform(task: Task, job: Job) -> Iterator[float | Callable[[], None]]:
-    """Run a job, yielding seconds to sleep and blocking calls, so that functions and coroutines can share this code."""
+def record_verdicts(send: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the store's method, because ``checkpoint()`` does not tell a task whether Redis has answered."""
+
+    def wrapper(
+        store: Store, tag: DeliveryTag, number: int, job_id: str, message: bytes | None, *rest: Any
+    ) -> Any:
+        since, saved = time.time(), message and Checkpoint.from_envelope(json.loads(message))
+        try:
+            reply = send(store, tag, number, job_id, message, *rest)
+        except Exception:
+            record("unanswered", since=since, job=job_id)
+            raise
+        states = re.findall(rb"(\d+)\]", b64decode(saved.state)) if saved else []
+        fields = {"tag": tag.encode(), "state": int(states[-1]) if states else 0}
+        record("verdict", since=since, job=job_id, text=reply[0].value, fields=fields)
+        return reply
+
+    return wrapper
+
+
+Store.checkpoint = record_verdicts(Store.checkpoint)  # type: ignore[method-assign]
+
+
+@contextmanager
+def record_interruption(task: Task) -> Iterator[None]:
+    """Record that a checkpoint has stopped a run."""
+    try:
+        yield
+    except Interruption as error:
+        run = task.request.get("run")
+        record("cancelled" if "cancelled" in str(error) else "yield", **run)
+        task.request.update(completed_run=run)
+        raise
+
+
+def take_steps(job: Job, done: int, run: dict[str, Any]) -> Iterator[float | Awaitable[None]]:
+    """Do the remaining steps of a job, each followed by a checkpoint."""
+    for step in range(done + 1, job.steps + 1):
+        yield job.duration / job.steps
+        record("step", **run, fields={"state": step})
+        yield checkpoint(step, progress=step / job.steps)
+
+
+def spawn(job: Job, token: str) -> Iterator[float | Callable[[], None]]:
+    """Publish other jobs for the duration of a job."""
+    for _ in range(round(job.duration / SPAWN_INTERVAL)):
+        # With a tenant or group of their own, these jobs are in no order with those of other publishers.
+        tenant = job.tenant and f"{job.id}-{token}"
+        child_id = f"job-{int.from_bytes(os.urandom(5), 'big')}"
+        child = Job(child_id, acks=job.acks, queue=JOBS, tenant=tenant)
+        yield partial(offer, journal, build_signature(app, config, child), child)
+        yield SPAWN_INTERVAL
+
+
+def perform(task: Task, job: Job) -> Iterator[float | Callable[[], None] | Awaitable[None]]:
+    """Run a job, yielding seconds to sleep, blocking calls and checkpoints, so that coroutines can share this code."""
     # The token distinguishes two runs of one job in one process.
     # The arguments of a debounced job are those of a later call.
     run = {"job": task.request.id, "attempt": task.request.retries, "text": os.urandom(2).hex()}
     delivery = get_current_delivery()
     tag = delivery and delivery.reservation.tag.encode()
-    record("start", **run, fields={"call": job.call, "tag": tag})
+    state = last_checkpoint(default=0) if job.steps else 0
+    record("start", **run, fields={"call": job.call, "tag": tag, "state": state})
+    task.request.update(run=run)
     if job.behavior == "poison" and spec.release != "stock":
         record("died", job=job.id, text="child" if spec.pool == "prefork" else "main")
         os.kill(os.getpid(), signal.SIGKILL)
     if job.behavior == "spawn" and spec.release != "stock":
-        for _ in range(round(job.duration / SPAWN_INTERVAL)):
-            # With a tenant or group of their own, these jobs are in no order with those of other publishers.
-            tenant = job.tenant and f"{job.id}-{run['text']}"
-            child_id = f"job-{int.from_bytes(os.urandom(5), 'big')}"
-            child = Job(child_id, acks=job.acks, queue=JOBS, tenant=tenant)
-            yield partial(offer, journal, build_signature(app, config, child), child)
-            yield SPAWN_INTERVAL
+        yield from spawn(job, str(run["text"]))
+    elif job.steps:
+        yield from take_steps(job, state, run)
     elif job.behavior not in ("overrun", "terminate"):
         yield job.duration
     elif spec.pool in (TIME_LIMIT_POOLS if job.behavior == "overrun" else TERMINATE_POOLS):
@@ -114,14 +170,20 @@ def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
 
     # A limit attaches to the function, so each task needs its own.
     def run_function(task: Task, job: list[Any], **_: object) -> None:
-        for step in perform(task, Job(*job)):
-            step() if callable(step) else time.sleep(step)
+        with record_interruption(task):
+            for step in perform(task, Job(*job)):
+                if not isinstance(step, Awaitable):
+                    step() if callable(step) else time.sleep(step)
 
     async def run_coroutine(task: Task, job: list[Any], **_: object) -> None:
         job_id = str(task.request.id)
         try:
-            for step in perform(task, Job(*job)):
-                await (asyncio.to_thread(step) if callable(step) else asyncio.sleep(step))
+            with record_interruption(task):
+                for step in perform(task, Job(*job)):
+                    if isinstance(step, Awaitable):
+                        await step
+                    else:
+                        await (asyncio.to_thread(step) if callable(step) else asyncio.sleep(step))
         except asyncio.CancelledError:
             await record_request(task, job_id)
             raise

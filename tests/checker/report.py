@@ -22,7 +22,8 @@ def describe_violations(history: History, violations: list[Violation]) -> Iterat
         events = [
             each
             for each in history.events
-            if each.job in first.subjects and each.kind not in ("alive", "postrun", "offer")
+            if each.job in first.subjects
+            and each.kind not in ("alive", "verdict", "postrun", "offer")
         ]
         for subject in first.subjects:
             events += (
@@ -38,7 +39,7 @@ class Summary:
     """The totals of all seeds."""
 
     def __init__(self) -> None:
-        self.seeds = self.jobs = self.runs = self.lost_runs = 0
+        self.seeds = self.jobs = self.runs = self.lost_runs = self.yields = self.cancels = 0
         self.seconds = self.unstalled_seconds = 0.0
         self.failed_seeds: list[int] = []
         self.faults: Counter[str] = Counter()
@@ -51,6 +52,8 @@ class Summary:
         self.jobs += len(history.jobs)
         self.runs += len(history.runs)
         self.lost_runs += sum(bool(run.losses) for run in history.runs)
+        self.yields += len(history.select("yield"))
+        self.cancels += len(history.select("cancelled"))
         self.seconds += measure(*history.span, [])
         self.unstalled_seconds += measure(*history.span, history.stalls)
         self.faults.update(each.text for each in history.select("fault"))
@@ -69,6 +72,7 @@ class Summary:
         """Yield the lines of the final report."""
         yield f"seeds: {self.seeds}, stalled for {1 - self.unstalled_seconds / (self.seconds or 1):.0%} of their time"
         yield f"jobs: {self.jobs}, with {self.runs} runs, {self.lost_runs} of them near a death or a lost lease"
+        yield f"runs that a checkpoint has stopped: {self.yields} yields, {self.cancels} cancels"
         for title, counts in (("faults", self.faults), ("violations", self.violations)):
             yield f"{title}: {counts.total()}"
             yield from (f"  {count:5} {name}" for name, count in sorted(counts.items()))

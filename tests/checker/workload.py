@@ -15,11 +15,12 @@ from typing import Any, get_args
 
 from celery import chord, states
 from celery.canvas import Signature
+from redis import RedisError
 
 from celery_strategies import QueueState, StrategiesError
 from celery_strategies.admin import Control, connect
 from tests.checker.cluster import Cluster
-from tests.checker.configuration import JOBS, LEDGER, QUEUES, WEIGHTS, Acks
+from tests.checker.configuration import JOBS, LEDGER, MAX_STEPS, QUEUES, WEIGHTS, Acks
 from tests.checker.events import Job
 from tests.checker.messages import build_signature, offer
 
@@ -55,6 +56,9 @@ class Workload:
         self.is_broker_writable = True
         self._ids = (f"job-{number}" for number in itertools.count(1))
         self._to_terminate: list[str] = []
+        self._to_cancel: list[str] = []
+        #: The jobs that were revoked at their first step, and whose revoke has not been seen in Redis yet.
+        self._cancelling: set[str] = set()
         self._missing: set[str] = set()
         # The results are read once, at the end, so the producer need not subscribe to each.
         backend_class: Any = type(cluster.app.backend)  # Each thread has its own instance.
@@ -129,7 +133,8 @@ class Workload:
             config.standby or config.pool == "solo" or (config.limit and not config.limit.rate)
         )
         duration = 0.15 if has_few_slots else 0.35
-        backlog = {self.publish(self.draw_job(**whale, duration=duration)).id for _ in range(28)}
+        jobs = (self.add_steps(self.draw_job(**whale, duration=duration), 0.3) for _ in range(28))
+        backlog = {self.publish(job).id for job in jobs}
         self.wait(lambda: quick <= self.ended and backlog & self.ended, 2)
         for _ in range(8):
             self.publish(self.draw_job(**rng.choice(others)))
@@ -144,7 +149,8 @@ class Workload:
         if self.config.single_active or self.config.sharing == "groups":
             tenant = "a" if self.config.sharing else None
             for _ in range(8):
-                self.publish(self.draw_job(queue=LEDGER, tenant=tenant, priority=0, acks=acks))
+                job = self.draw_job(queue=LEDGER, tenant=tenant, priority=0, acks=acks)
+                self.publish(self.add_steps(job, 0.5))
 
     def pause(self) -> None:
         """Pause a queue, or a tenant in one queue or in all, for a moment, while its jobs arrive."""
@@ -185,6 +191,12 @@ class Workload:
             duration=rng.choice([0, 0, 0.03, 0.1]),
         )._replace(**fields)
 
+    def add_steps(self, job: Job, probability: float) -> Job:
+        """Sometimes divide a job that outlasts its time slice into steps. That does not make it longer."""
+        if job.duration < 0.1 or self.rng.random() >= probability:
+            return job
+        return job._replace(steps=min(MAX_STEPS, 2 + int(job.duration / 0.15)))
+
     def draw_own_queue(self) -> str:
         """Return a queue that no stock worker consumes."""
         return LEDGER if self.config.stock_worker else self.rng.choice(QUEUES)
@@ -211,7 +223,7 @@ class Workload:
                 )
                 self.cluster.app.control.revoke(job.id)
             else:
-                self.publish(job)
+                self.publish(self.add_steps(job, 0.5))
 
     def publish_targets(self) -> Job:
         """Publish jobs that are long enough for the next fault to hit them, and return one of them."""
@@ -223,11 +235,14 @@ class Workload:
             duration=rng.choice([0.5, 1, 2]),
             retries=int(config.retry and rng.random() < 0.3),
         )
+        job = self.add_steps(job, 0.6)
         (self.publish_chord if config.chords and rng.random() < 0.5 else self.publish)(job)
         if config.time_limits and rng.random() < 0.6:
             self.publish(self.draw_job(behavior="overrun", duration=OVERRUN))
         elif config.revoke and rng.random() < 0.3:
             self.publish(self.draw_job(behavior="terminate", duration=OVERRUN))
+        elif config.revoke and rng.random() < 0.6:
+            self.publish(self.draw_job(behavior="cancel", duration=1, steps=MAX_STEPS))
         elif config.outage_publishing and rng.random() < 0.5:
             self.publish(self.draw_job(behavior="spawn", duration=1))
         return job
@@ -289,7 +304,7 @@ class Workload:
 
     def _follow_events(self) -> None:
         for event in self.cluster.supervise():
-            if event.kind in ("start", "end", "ready"):
+            if event.kind in ("start", "step", "end", "ready"):
                 self.active_at = self.cluster.get_clock()
             if event.kind in ("publish", "start"):
                 self.unconfirmed.discard(event.job)
@@ -300,5 +315,21 @@ class Workload:
                 self.ended.add(event.job)
             elif event.kind == "start" and self.jobs[event.job].behavior == "terminate":
                 self._to_terminate.append(event.job)
+            elif event.kind == "step" and self.jobs[event.job].behavior == "cancel":
+                self._to_cancel += [event.job] if event.fields == {"state": 1} else []
         while self._to_terminate and self.is_broker_writable:
             self.cluster.app.control.revoke(self._to_terminate.pop(), terminate=True)
+        if self.is_broker_writable:
+            self._cancel_jobs()
+
+    def _cancel_jobs(self) -> None:
+        """Revoke the jobs that are to be cancelled, and record each revoke when a worker has stored it in Redis."""
+        while self._to_cancel:
+            self._cancelling.add(job_id := self._to_cancel.pop())
+            self.cluster.app.control.revoke(job_id)
+        client: Any = self.cluster.broker.client
+        with suppress(RedisError):
+            for key in client.keys("*strategies:revoked") if self._cancelling else ():
+                for job_id in self._cancelling.intersection(client.zrange(key, 0, -1)):
+                    self._cancelling.remove(job_id)
+                    self.cluster.journal.record("cancel", job=job_id)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tests.checker.checks import delivery, fairness, keys, outcomes, scheduling, usage
+from tests.checker.checks import checkpoints, delivery, fairness, keys, outcomes, scheduling, usage
 from tests.checker.history import History, Violation
 
 CHECKS = [
     function
-    for module in (delivery, fairness, keys, outcomes, scheduling, usage)
+    for module in (checkpoints, delivery, fairness, keys, outcomes, scheduling, usage)
     for name, function in vars(module).items()
     if name.startswith("check_")
 ]

@@ -91,7 +91,7 @@ def _is_result_justified(history: History, job: Job) -> bool:
             later = (run.job for run in history.runs if run.job.call > job.call)
             return any((other.task, other.key) == (job.task, job.key) for other in later)
         case ["REVOKED", *_]:
-            return job.expires is not None or job.behavior in ("revoke", "terminate")
+            return job.expires is not None or job.behavior in ("revoke", "terminate", "cancel")
         case ["FAILURE", _] if job.operation == "retry" and history.select("operation", job.id):
             return True  # The retry has removed the evidence.
         case ["FAILURE", _] if history.select("dead_letter", job.id) or _may_fail_chord(
@@ -126,12 +126,14 @@ def _find_possible_losses(history: History, job: Job, before: float) -> set[Loss
     """Return the losses that hit a run of a job, or a slot that may have held the job just before its first line."""
     runs = history.runs_by_job[job.id]
     losses = {loss for run in runs for loss in run.losses}
-    final = [run for run in runs if run.attempt == job.retries and not run.losses]
+    final = [
+        run for run in runs if run.attempt == job.retries and not (run.losses or run.has_yielded)
+    ]
     if final and not history.may_be_duplicate(final[0]):
         before = min(before, final[0].start)
     for loss in history.losses:
         busy = sum(
-            loss in run.losses and run.start <= loss.span.start and not run.is_complete
+            loss in run.losses and run.start <= loss.span.start and not run.has_ended
             for run in history.runs
             if run.job.behavior not in ("overrun", "terminate")  # These end without a record.
         )
@@ -232,13 +234,15 @@ def check_operations(history: History) -> Iterator[Violation]:
 
 
 def check_no_double_run(history: History) -> Iterator[Violation]:
-    """Each additional run of a message needs a run that was lost in a way that requeues it."""
+    """Each additional run of a message needs a run that has yielded, or was lost in a way that requeues it."""
     for job in history.jobs.values():
         for attempt in range(job.retries + 1):
             runs = [run for run in history.runs_by_job[job.id] if run.attempt == attempt]
             # The last run can be the lost one only if its worker was late to start it.
             allowed = 1 + sum(
-                _is_requeued(run) for run in runs if run is not runs[-1] or run.lost_lease
+                run.has_yielded or _is_requeued(run)
+                for run in runs
+                if run is not runs[-1] or run.lost_lease
             )
             allowed += job.operation == "retry" and len(history.select("operation", job.id))
             allowed += len(history.select("backoff", job.id))

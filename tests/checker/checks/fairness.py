@@ -86,24 +86,18 @@ def _get_credit(history: History, runs: list[Run], slots: int) -> int:
     return min(CATCH_UP_TURNS * (slots - 1), len(missed) * WEIGHTS.get(job.tenant or "", 1))
 
 
-def _get_fetch_time(run: Run) -> float:
-    return run.tag.fetched_at_us / 1e6 if run.tag else run.start
-
-
 def _count_reserved(history: History, job: Job, fetch: Run) -> int:
     """Return how many started jobs of a job's tenant and queue Redis may have counted when it fetched a run."""
-    time = _get_fetch_time(fetch)
+    time = fetch.fetched_at
     # A slot's fetch ends its previous job.
     latest = {
-        each.tag[:2] if each.tag else each: each
-        for each in history.runs
-        if _get_fetch_time(each) <= time
+        each.tag[:2] if each.tag else each: each for each in history.runs if each.fetched_at <= time
     }
     return sum(
         each is not fetch
         and (each.job.queue, each.job.tenant) == (job.queue, job.tenant)
         and time
-        < advance(each.postrun or each.end, HANDOVER if each.is_complete else 2, history.stalls)
+        < advance(each.postrun or each.end, HANDOVER if each.has_ended else 2, history.stalls)
         for each in latest.values()
     )
 
@@ -121,7 +115,7 @@ def check_loads(history: History) -> Iterator[Violation]:
         starts = []
         # A job that was overtaken on a limit's wait list may exceed its tenant's share.
         for rival in (each for each in peers if each.job.task in ("plain", "new")):
-            tenant, time = rival.job.tenant, _get_fetch_time(rival)
+            tenant, time = rival.job.tenant, rival.fetched_at
             if (
                 tenant == job.tenant
                 or rival.job.priority != job.priority
@@ -129,8 +123,7 @@ def check_loads(history: History) -> Iterator[Violation]:
             ):
                 continue
             running = sum(
-                each.job.tenant == tenant and _get_fetch_time(each) < time < each.end
-                for each in peers
+                each.job.tenant == tenant and each.fetched_at < time < each.end for each in peers
             )
             # Of the tenants without a running job, only the first are compared. Their weight may be 1.
             own = _count_reserved(history, job, rival)

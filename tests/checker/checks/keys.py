@@ -33,17 +33,20 @@ def check_merged_calls(history: History) -> Iterator[Violation]:
 
 
 def check_exclusion(history: History) -> Iterator[Violation]:
-    """Two debounced jobs of one key, or two that are unique until their end, do not run at once."""
+    """Two debounced jobs of one key, or two that are unique until their end, do not run at once or in turns."""
     for runs in _group_by_key(history, "exclusive", "debounced"):
         for first, second in itertools.combinations(runs, 2):
             jobs = first.job, second.job
             # A second copy of a message holds no key, nor does one that a stock worker has seen.
             is_excused = any(history.may_be_duplicate(run) for run in (first, second)) or any(
-                len(history.runs_by_job[job.id]) > job.retries + 1 for job in jobs
+                sum(not run.has_yielded for run in history.runs_by_job[job.id]) > job.retries + 1
+                for job in jobs
             )
             # A call with an errback is published even if the key is taken.
             is_excused |= any(job.has_errback for job in jobs)
-            if first.job != second.job and second.start < first.end and not is_excused:
+            resumed = history.resumptions.get(first)
+            end = resumed.start if resumed and not resumed.lost_lease else first.end
+            if first.job != second.job and second.start < end and not is_excused:
                 yield Violation(
                     "unique overlap",
                     f"{jobs[0].id} and {jobs[1].id} ran at once",

@@ -161,9 +161,10 @@ def check_limits(history: History) -> Iterator[Violation]:
         if deploys
         else math.inf
     )
-    for runs in group_runs(
-        find_governed_runs(history), lambda run: get_limit_key(history, run.job)
-    ).values():
+    # A job that resumes counts toward a concurrency again, but has already been charged to a rate.
+    exempt = set(history.resumptions.values()) if limit.rate else set()
+    counted = [run for run in find_governed_runs(history) if run not in exempt]
+    for runs in group_runs(counted, lambda run: get_limit_key(history, run.job)).values():
         for index, run in enumerate(runs):
             if not limit.rate:
                 ids = (*(each.job.id for each in runs[:index] if each.end > run.start), run.job.id)
@@ -298,7 +299,7 @@ def check_progress(history: History) -> Iterator[Violation]:
     occupied = {
         run: Span(
             run.start,
-            advance(run.postrun or run.end, TURNAROUND if run.is_complete else 1, history.stalls),
+            advance(run.postrun or run.end, TURNAROUND if run.has_ended else 1, history.stalls),
         )
         for run in history.runs
     }
@@ -360,7 +361,7 @@ def find_recoveries(history: History) -> Iterator[tuple[Loss, Run]]:
     """Yield each kill that interrupted a job, with the job's next run."""
     for runs in history.runs_by_job.values():
         for killed, rerun in itertools.pairwise(runs):
-            if len(killed.losses) == 1 and not (killed.is_complete or killed.lost_lease):
+            if len(killed.losses) == 1 and not (killed.has_ended or killed.lost_lease):
                 yield killed.losses[0], rerun
 
 

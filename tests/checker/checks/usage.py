@@ -35,7 +35,7 @@ def check_usage(history: History) -> Iterator[Violation]:
         if not len(safe) <= starts <= len(runs) + unseen:
             message = f"{tenant} has {starts} starts for {len(safe)} to {len(runs)} runs"
             yield Violation("usage starts", message)
-        least = sum(run.end - run.start for run in safe if run.is_complete)
+        least = sum(run.end - run.start for run in safe if run.has_ended)
         most = sum(_get_longest_duration(history, run) for run in runs) + unseen * REPORT_DELAY
         if not least - 0.01 <= seconds <= most:
             message = f"{tenant} has {seconds:.2f} slot-seconds for {least:.2f} to {most:.2f} s"
@@ -61,5 +61,5 @@ def _may_be_unreported(history: History, run: Run) -> bool:
 def _get_longest_duration(history: History, run: Run) -> float:
     """Return for how long a run may have held its slot."""
     delays = history.stalls + history.outages[run.worker]
-    margin = HANDOVER if run.is_complete and not run.losses else REPORT_DELAY
+    margin = HANDOVER if run.has_ended and not run.losses else REPORT_DELAY
     return advance(run.postrun or run.end, margin, delays) - advance(run.start, -HANDOVER, delays)

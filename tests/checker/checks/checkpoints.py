@@ -1,0 +1,137 @@
+"""Jobs with checkpoints: the promises of ``docs/how-to/long-jobs.md``."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from tests.checker.checks.scheduling import find_governed_runs
+from tests.checker.events import Event, Job
+from tests.checker.history import History, Run, Violation, get_span
+
+
+def _select_jobs(history: History) -> list[Job]:
+    """Return the jobs with steps, except those of the stock worker, which saves nothing."""
+    return [job for job in history.jobs.values() if job.steps and not history.is_stock(job)]
+
+
+def _get_state(event: Event) -> int:
+    return int((event.fields or {})["state"])
+
+
+def _find_verdicts(history: History, run: Run) -> list[Event]:
+    tag = run.tag and run.tag.encode()
+    return [
+        each for each in history.select("verdict", run.job.id) if (each.fields or {})["tag"] == tag
+    ]
+
+
+def _may_have_copies(history: History, job: Job) -> bool:
+    """Return whether a job may have had two messages, each with a state of its own."""
+    return any(map(history.may_be_duplicate, history.runs_by_job[job.id]))
+
+
+def check_no_skipped_step(history: History) -> Iterator[Violation]:
+    """A run starts with a state that an earlier run has reached."""
+    for job in _select_jobs(history):
+        steps = history.select("step", job.id)
+        for run in history.runs_by_job[job.id]:
+            done = max((_get_state(each) for each in steps if each.time <= run.start), default=0)
+            if run.state > done:
+                message = f"{job.id} resumed after step {run.state}, but had only done {done}"
+                yield Violation("skipped step", message, (job.id,))
+
+
+def check_no_repeated_step(history: History) -> Iterator[Violation]:
+    """A step is repeated only if a death or a lost lease has hit one of the two runs."""
+    for job in (job for job in _select_jobs(history) if not _may_have_copies(history, job)):
+        for first, second in itertools.combinations(history.runs_by_job[job.id], 2):
+            is_repeated = first.steps and second.state < _get_state(first.steps[-1])
+            if is_repeated and not (first.losses or second.lost_lease):
+                message = f"{job.id} repeated step {second.state + 1} without a fault"
+                yield Violation("repeated step", message, (job.id, first.worker))
+
+
+def check_saved_states(history: History) -> Iterator[Violation]:
+    """Whatever the fault, a job does not resume from before a state that Redis had confirmed."""
+    # In this failover, the Sentinel discards the last writes to the old primary.
+    lossy = history.find_faults("redis_failover:sentinel_planned")
+    for job in (job for job in _select_jobs(history) if not _may_have_copies(history, job)):
+        saves = [
+            each
+            for each in history.select("verdict", job.id)
+            if each.text in ("continue", "yield") and not any(map(get_span(each).overlaps, lossy))
+        ]
+        for run in history.runs_by_job[job.id]:
+            saved = max(
+                (_get_state(each) for each in saves if each.time < run.fetched_at), default=0
+            )
+            if run.state < saved:
+                message = f"{job.id} resumed after step {run.state}, but had saved {saved}"
+                yield Violation("lost checkpoint", message, (job.id,))
+
+
+def check_saves(history: History) -> Iterator[Violation]:
+    """Until its worker first has trouble with Redis, a job saves each step before it takes the next."""
+    for run in history.runs:
+        troubles = history.outages[run.worker] + history.find_faults("redis")
+        # On a loaded machine, a call can time out without a fault.
+        troubles += map(get_span, history.select("unanswered", run.worker))
+        logs = history.select("log", run.worker)
+        troubles += [get_span(each) for each in logs if "Cannot fetch jobs" in each.text]
+        saved = set(map(_get_state, _find_verdicts(history, run)))
+        for step, following in itertools.pairwise(run.steps):
+            if _get_state(step) not in saved and all(
+                each.start > following.time for each in troubles
+            ):
+                message = f"{run.job.id} did not save step {_get_state(step)}"
+                yield Violation("unsaved step", message, (run.job.id, run.worker))
+
+
+def check_one_ending(history: History) -> Iterator[Violation]:
+    """Callers see one job: it succeeds once, and a run that is interrupted publishes no callbacks."""
+    for job in _select_jobs(history):
+        runs, successes = history.runs_by_job[job.id], history.select("success", job.id)
+        complete = [run for run in runs if run.is_complete and run.attempt == job.retries]
+        allowed = min(len(complete), 1 + sum(bool(run.losses) for run in runs))
+        if len(successes) > (len(complete) if _may_have_copies(history, job) else allowed):
+            message = f"{job.id} succeeded {len(successes)} times in {len(complete)} complete runs"
+            yield Violation("one ending", message, (job.id,))
+
+
+def check_cancels(history: History) -> Iterator[Violation]:
+    """A job stops at the first checkpoint that Redis answers after it has the revoke, and ends as revoked."""
+    for job in _select_jobs(history):
+        runs, cancels = history.runs_by_job[job.id], history.select("cancel", job.id)
+        for run in runs:
+            told = [
+                each.time
+                for each in _find_verdicts(history, run)
+                if each.time > run.start
+                and (each.text == "cancel" or any(get_span(each).start > it.time for it in cancels))
+            ]
+            if told and (run.is_complete or any(step.time > told[0] for step in run.steps)):
+                yield Violation("cancel", f"{job.id} went on after its cancel", (job.id,))
+        result = history.results[job.id]
+        is_cancelled = any(run.interruption == "cancelled" for run in runs)
+        if is_cancelled and job.behavior != "cancel":
+            yield Violation("cancel", f"{job.id} was cancelled without a revoke", (job.id,))
+        elif is_cancelled and not (result.startswith("REVOKED") or any(run.losses for run in runs)):
+            yield Violation("cancel", f"{job.id} was cancelled, but is {result}", (job.id,))
+
+
+def check_groups_wait(history: History) -> Iterator[Violation]:
+    """No job of a group, whatever its priority, starts between two slices of another."""
+    governed = find_governed_runs(history) if history.config.sharing == "groups" else []
+    for run, resumed in history.resumptions.items():
+        job = run.job
+        if not job.tenant or run.losses or run not in governed or resumed not in governed:
+            continue
+        for other in governed:
+            if (
+                (other.job.queue, other.job.tenant) == (job.queue, job.tenant)
+                and run.end < other.start < resumed.start
+                and not _may_have_copies(history, job)
+            ):
+                message = f"{other.job.id} ran between two slices of {job.id}"
+                yield Violation("G4 slices", message, (job.id, other.job.id))
