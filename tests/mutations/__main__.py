@@ -21,7 +21,9 @@ MODEL_TEST = (
     "pytest tests/broker/test_model.py -x --tb=short -p no:celery -p no:docker_tools -p no:randomly"
 )
 #: Only a failed assertion or a violated guarantee counts. A syntax error or a timeout does not.
-FINDING = re.compile(r"^(?:E +AssertionError: |E +(?=assert )|  (?=G\d))(.+)", re.MULTILINE)
+FINDING = re.compile(
+    r"^(?:E +AssertionError: |E +(?=assert )|  (?=G\d|\w+ step:|cancel:))(.+)", re.MULTILINE
+)
 
 
 def build_command(mutation: Mutation) -> list[str]:

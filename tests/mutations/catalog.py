@@ -135,4 +135,35 @@ MUTATIONS = {
         # A job with a late ack must end during the cut, which outlasts most jobs only with the longer lease.
         lambda config: "cut:short" in config.faults and "late" in config.acks and config.lease == 5,
     ),
+    "late-checkpoint-overwrites-newer": Mutation(
+        "broker/lua/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
+    ),
+    "checkpoint-resets-crash-count": Mutation(
+        "broker/lua/lib/messages.lua", "if start and last then", "if false then"
+    ),
+    "yield-lets-group-go-on": Mutation(
+        "broker/lua/yield.lua", "if reservation.ordered then", "if false then"
+    ),
+    "yield-beside-free-slot": Mutation("broker/lua/lib/preemption.lua", " or has_free_slot(queue)"),
+    "two-jobs-yield-for-one": Mutation(
+        "broker/lua/lib/preemption.lua", " or is_claimed(queue, reservation.tag)"
+    ),
+    "no-yield-to-higher-priority": Mutation(
+        "broker/lua/lib/preemption.lua", "difference < 0 or difference == 0", "difference == 0"
+    ),
+    "resumed-job-is-charged-again": Mutation(
+        "broker/lua/acquire_limits.lua", "resumes and 0 or limit.cost", "limit.cost"
+    ),
+    "slot-yields-without-state": Mutation(
+        "execution/checkpointer.py",
+        "latest = self.get_latest()._replace(run_time=run_time)",
+        "latest = (self._initial if run_time else self.get_latest())._replace(run_time=run_time)",
+        lambda config: config.sharing == "jobs" and "deploy" in config.faults,
+    ),
+    "slot-ignores-cancel": Mutation(
+        "execution/checkpointer.py",
+        "STOPS = (Verdict.YIELD, Verdict.CANCEL)",
+        "STOPS = (Verdict.YIELD,)",
+        lambda config: config.revoke and not config.time_limits,
+    ),
 }
