@@ -11,6 +11,7 @@ from celery_strategies.broker.constants import DUE_AT_PROPERTY
 from celery_strategies.broker.models import (
     Checkpoint,
     Competition,
+    Envelope,
     LimitId,
     QueueOptions,
     Verdict,
@@ -50,13 +51,14 @@ class LongJobSimulation(Simulation):
     def fetch(self, worker: Worker, slot: int) -> Job | None:
         """Also check that the job has the last checkpoint that was saved, wherever it has been since."""
         if job := super().fetch(worker, slot):
-            envelope = json.loads(worker.deliveries[slot].reservation.message or b"")
-            found = Checkpoint.from_envelope(envelope) or Checkpoint()
-            expected = job.saved_state, job.has_yielded
-            assert (found.state, found.has_yielded) == expected, (
-                f"{job} has {found}, not {expected}"
-            )
+            message = worker.deliveries[slot].reservation.message
+            self._check_checkpoint(job, json.loads(message or b""))
         return job
+
+    def _check_checkpoint(self, job: Job, envelope: Envelope) -> None:
+        found = Checkpoint.from_envelope(envelope) or Checkpoint()
+        expected = job.saved_state, job.has_yielded
+        assert (found.state, found.has_yielded) == expected, f"{job} has {found}, not {expected}"
 
     # Checkpoints
 
@@ -72,13 +74,15 @@ class LongJobSimulation(Simulation):
                 TIME_SLICE, self.queues, by_rank, worker.priority_across_queues
             )
         self.store.loses_next_reply = self.chance(0.2)
+        limits = self.model.header_limits
         verdict, queue = save(competition)
         if verdict is Verdict.CANCEL:
             self.ack(worker, slot)
             return
         if competition:
+            # A message that the call classifies may lift a limit behind which it has just left an urgent job.
             self.header_limits.read()
-            self.preemption.check(worker, slot, queue)
+            self.preemption.check(worker, slot, queue, may_miss=limits != self.model.header_limits)
         # Without a verdict, a job yields because its worker shuts down.
         if self.chance(0.7 if queue else 0.2):
             self.check()
@@ -108,6 +112,12 @@ class LongJobSimulation(Simulation):
                 reservation._replace(message=message),
             )
             job.saved_state, job.has_yielded = str(number), False
+        stored = self.store.connection.execute(
+            "HGET", self.store.keys.unacked, reservation.tag.encode()
+        )
+        assert bool(stored) == is_held, f"a late checkpoint has brought back {job}"
+        if stored:
+            self._check_checkpoint(job, json.loads(stored)[0])
         if job.name in self.revoked:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
         elif not (is_held and competition):

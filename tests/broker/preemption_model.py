@@ -37,8 +37,8 @@ class PreemptionModel:
         #: By queue: when a job of each priority and tenant has last competed.
         self._competitors = defaultdict[str, dict[tuple[int, str | None], int]](dict)
 
-    def check(self, worker: Worker, slot: int, yields_for: str | None) -> None:
-        """Check the queue for which a job was told to yield, or that it need not yield."""
+    def check(self, worker: Worker, slot: int, yields_for: str | None, *, may_miss: bool) -> None:
+        """Check the queue for which a job was told to yield, or that it need not yield unless it *may_miss* that."""
         job, now = worker.deliveries[slot].job, self._model.now
         possible, certain = self._find_preferred_queues(worker, job)
         claimed = {queue for queue in possible if self._is_claimed(queue, worker, slot)}
@@ -51,7 +51,7 @@ class PreemptionModel:
             assert not has_free_slot, f"{job} yields beside a free slot"
             assert yields_for not in claimed, f"{job} yields, but another slot is being vacated"
             self._claims[yields_for] = Claim(worker, slot, worker.last_fetches[slot], now)
-        elif certain:
+        elif certain and not may_miss:
             is_excused = has_free_slot or claimed or self._may_another_yield_first(job)
             assert is_excused, f"{job} keeps its slot from {certain}"
         self._competitors[job.queue][job.priority, job.tenant] = now

@@ -120,6 +120,8 @@ class RandomRun(LongJobSimulation):
     Each run uses only a few tenants, tasks and kinds of action, so that those interact often.
     """
 
+    steps = STEPS
+
     def __init__(self, store: SimulatedStore, random: Random) -> None:
         options = {f"q{n}": draw_options(random) for n in range(random.choice([1, 1, 2, 3]))}
         first = Worker("first", random.choice(STRATEGIES))
@@ -139,7 +141,8 @@ class RandomRun(LongJobSimulation):
         self.has_purged = False
         self.late_acks = draw_subset(random, [True, True, False], 2)
 
-    def run(self) -> None:
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        """Return the actions of this run, with their weights."""
         optional: dict[Callable[[], None], float] = {
             self.restart_worker: 3,
             self.resize_pool: 4,
@@ -159,18 +162,21 @@ class RandomRun(LongJobSimulation):
             self.delete_or_move: 3,
             self.run_now: 1,
             self.rollback: 0.5,
-            self.reach_checkpoints: 8,
-            self.deliver_late_checkpoints: 2,
+            self.reach_checkpoints: 4,
+            self.deliver_late_checkpoints: 1,
             self.cancel: 1,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
-        weights |= {
+        return weights | {
             self.step_slot: 55,
             self.fill_slots: 4,
             self.publish_jobs: 10,
             self.pass_time: 8,
         }
-        for action in self.random.choices(list(weights), list(weights.values()), k=STEPS):
+
+    def run(self) -> None:
+        weights = self.draw_actions()
+        for action in self.random.choices(list(weights), list(weights.values()), k=self.steps):
             action()
             self.check()
             self.check_generations()
@@ -574,6 +580,21 @@ class RandomRun(LongJobSimulation):
                 assert execute("PTTL", key) < 2 * HOUR_MS, f"leftover limit {key}"
 
 
+class LongJobRun(RandomRun):
+    """A short run whose jobs reach many checkpoints, so that they compete for slots, yield and resume."""
+
+    steps = 50
+
+    def draw_actions(self) -> dict[Callable[[], None], float]:
+        return super().draw_actions() | {
+            self.step_slot: 20,
+            self.fill_slots: 10,
+            self.reach_checkpoints: 50,
+            self.deliver_late_checkpoints: 8,
+            self.cancel: 2,
+        }
+
+
 class FairShareRun(Simulation):
     """Tenants with a constant backlog, whose starts or run times must be proportional to their weights."""
 
@@ -652,6 +673,11 @@ def run_seed(kind: type[RandomRun | FairShareRun], store: SimulatedStore, seed: 
         options = [f"{queue}: {each.encode()}" for queue, each in simulation.model.options.items()]
         print(f"MODEL_SEEDS={seed}", *options, *simulation.history[-HISTORY_LINES:], sep="\n")
         raise
+
+
+def test_long_jobs_follow_the_model(store: SimulatedStore):
+    for seed in SEEDS[::2]:
+        run_seed(LongJobRun, store, seed)
 
 
 def test_the_scripts_follow_the_model(store: SimulatedStore):

@@ -1,4 +1,4 @@
-"""What the model test has found in the verdicts at checkpoints. See also ``tests/worker/test_checkpoints.py``."""
+"""Cases of checkpoints that the model test rarely draws. See also ``tests/worker/test_checkpoints.py``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import Competition, LimitId, QueueSpec, Verdict, WorkerInfo
+from celery_strategies.broker.models import (
+    Checkpoint,
+    Competition,
+    LimitId,
+    QueueSpec,
+    RequeueReason,
+    Verdict,
+    WorkerInfo,
+    with_checkpoint,
+)
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
@@ -26,3 +35,16 @@ def test_a_job_yields_only_if_that_makes_room_in_the_limit_of_its_queue(
     held, competition = fleet.slots["a1"].held, Competition(1, [QueueSpec("jobs")])
     assert held
     assert fleet.store.checkpoint(held.tag, 1, "a1", None, competition)[0] is expected
+
+
+def test_a_job_that_saves_a_new_state_before_each_crash_is_still_poison(fleet: Fleet):
+    fleet.publish("a*1")
+    slot = fleet.slot()
+    for state in "123":
+        assert slot.fetch() == "a1"
+        assert slot.held
+        message = with_checkpoint(slot.held.message or b"", Checkpoint(state))
+        fleet.store.checkpoint(slot.held.tag, 1, "a1", message)
+        slot.requeue(RequeueReason.CRASHED, max_deliveries=3)
+    assert slot.fetch() is None
+    assert fleet.retry_dead_letters() == 1

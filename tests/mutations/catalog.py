@@ -138,9 +138,6 @@ MUTATIONS = {
     "late-checkpoint-overwrites-newer": Mutation(
         "broker/lua/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
     ),
-    "checkpoint-resets-crash-count": Mutation(
-        "broker/lua/lib/messages.lua", "if start and last then", "if false then"
-    ),
     "yield-lets-group-go-on": Mutation(
         "broker/lua/yield.lua", "if reservation.ordered then", "if false then"
     ),
