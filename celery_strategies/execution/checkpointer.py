@@ -8,8 +8,9 @@ import sys
 import threading
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import suppress
+from contextvars import copy_context
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -27,6 +28,7 @@ from celery_strategies.broker.store import Store
 from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.errors import CheckpointError, invalid_setting, truncate_line
 from celery_strategies.execution import coroutines, upstream
+from celery_strategies.execution.shield import shielded
 from celery_strategies.settings import Settings, validate_time_slice
 from celery_strategies.utils import is_number
 
@@ -39,8 +41,6 @@ CALL_INTERVAL, BURST_SECONDS = 0.1, 1
 MAX_WRITE_RATE = 2_000_000
 #: Seconds without a call after one has failed.
 ERROR_DELAY = 1
-#: The verdicts that end a run.
-STOPS = (Verdict.YIELD, Verdict.CANCEL)
 
 
 class Interruption(BaseException):
@@ -99,6 +99,7 @@ class Checkpointer:
     _state: Serialized | None = None
     _loaded_state: Serialized | None = None
     _has_seen_stop = False
+    _has_interrupted = False
     _is_closed = False
 
     def __init__(
@@ -128,6 +129,7 @@ class Checkpointer:
 
     # What the task calls
 
+    @shielded
     def save(self, state: object, progress: float | None) -> Awaitable[None]:
         """Do what ``checkpoint()`` documents."""
         serialized = self._serialize(state)
@@ -136,34 +138,25 @@ class Checkpointer:
                 self._state = serialized
                 self._progress = self._progress if progress is None else progress
                 self._on_checkpoint()
-            is_due = not self._is_closed and self._verdict not in STOPS and self._take_call()
+            is_due = not self._is_closed and not self._must_stop() and self._take_call()
         if is_due and coroutines.event_loop.is_current():
-            call = asyncio.get_running_loop().run_in_executor(None, self._call_redis)
+            # The context keeps the delivery alive, in case the job ends without awaiting the call.
+            loop = asyncio.get_running_loop()
+            call = loop.run_in_executor(None, copy_context().run, self._call_redis)
             return Reply(call, self._interrupt_if_told)
         if is_due:
             self._call_redis()
         self._interrupt_if_told()
         return DONE
 
+    @shielded
     def load(self) -> object:
         """Return the latest state, or None."""
         if self._state is not None:
             return self._state.decode()
-        initial = self._initial
-        if not initial.state:
+        if not self._initial.state:
             return None
-        accept = self._delivery.message.accept or ()
-        try:
-            # Kombu would pass some content types, and an empty text, without any check.
-            if initial.content_type not in accept:
-                raise ContentDisallowed(f"{initial.content_type!r} is not in accept_content")
-            data = b64decode(initial.state)
-            task_id, state = loads(data, initial.content_type, initial.content_encoding, accept)
-            if task_id != self._task_id:
-                raise DecodeError("it belongs to another job")
-        except (ContentDisallowed, DecodeError, TypeError, ValueError) as error:
-            reason = truncate_line(str(error))
-            raise CheckpointError(f"The job's saved state cannot be read: {reason}") from error
+        state = read_state(self._initial, self._task_id, self._delivery.message.accept or ())
         self._loaded_state = self._serialize(state)
         return state
 
@@ -245,17 +238,21 @@ class Checkpointer:
             across_queues=context.info.priority_across_queues,
         )
 
+    def _must_stop(self) -> bool:
+        """Return whether Redis has told the job to stop, and the job can still do so."""
+        return self.is_cancelled or (self._verdict is Verdict.YIELD and self._can_resume())
+
     def _interrupt_if_told(self) -> None:
         """Raise if Redis has told the job to stop. A task that catches that gets it again at each checkpoint."""
-        if self._verdict not in STOPS:
+        if not self._must_stop():
             return
         # Code that runs after the task has decided its outcome, such as `on_success`, must not cause a second one.
         if isinstance(sys.exc_info()[1], TaskPredicate) or upstream.has_task_ended():
             return
+        self._has_interrupted = True
         if self.is_cancelled:
             raise Interruption("the job was cancelled")
-        if self._can_resume():
-            raise Interruption("the job yields its slot, and resumes later")
+        raise Interruption("the job yields its slot, and resumes later")
 
     # What the delivery calls
 
@@ -263,6 +260,11 @@ class Checkpointer:
     def is_cancelled(self) -> bool:
         """Whether Redis has said that the job is revoked."""
         return self._verdict is Verdict.CANCEL
+
+    def repeat_interruption(self) -> None:
+        """Raise again if a checkpoint has raised."""
+        if self._has_interrupted:
+            self._interrupt_if_told()
 
     def get_latest(self) -> Checkpoint:
         """Return the latest checkpoint, whether Redis has it or not."""
@@ -297,6 +299,22 @@ class Checkpointer:
         """Ignore further checkpoints, which a thread or a coroutine that outlives the job may make."""
         with self._lock:
             self._is_closed = True
+
+
+def read_state(saved: Checkpoint, task_id: str, accept: Collection[str]) -> object:
+    """Return the state in a job's message. Raise CheckpointError unless it passes the checks of a message body."""
+    try:
+        # Kombu would pass some content types, and an empty text, without any check.
+        if saved.content_type not in accept:
+            raise ContentDisallowed(f"{saved.content_type!r} is not in accept_content")
+        data = b64decode(saved.state)
+        owner_id, state = loads(data, saved.content_type, saved.content_encoding, accept)
+        if owner_id != task_id:
+            raise DecodeError("it belongs to another job")
+    except (ContentDisallowed, DecodeError, TypeError, ValueError) as error:
+        reason = truncate_line(str(error))
+        raise CheckpointError(f"The job's saved state cannot be read: {reason}") from error
+    return state
 
 
 def is_interruption(error: BaseException) -> bool:

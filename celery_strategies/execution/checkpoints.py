@@ -13,9 +13,13 @@ from collections.abc import (
 )
 from typing import Any, Generic, TypeVar
 
+from celery import Task
+from kombu.serialization import prepare_accept_content
+
+from celery_strategies.broker.models import Checkpoint
 from celery_strategies.errors import CheckpointError
 from celery_strategies.execution import upstream
-from celery_strategies.execution.checkpointer import DONE, Checkpointer
+from celery_strategies.execution.checkpointer import DONE, Checkpointer, read_state
 from celery_strategies.execution.coroutines import directly_called_request
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery
@@ -139,14 +143,14 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 "Join the loops with itertools.chain() or itertools.product()"
             )
         checkpointer.has_loop = True
-        self._finished: Any = checkpointer.load()
+        self._finished = _to_tuples(checkpointer.load())
         if self._total is None and may_count and isinstance(self._items, Sized):
             self._total = len(self._items)
 
     def _advance(self, item: T) -> bool:
         """Move on to an item, and return whether it is still to be done."""
         self._count += 1
-        position = self._key(item) if self._key else self._count
+        position = _to_tuples(self._key(item)) if self._key else self._count
         if self._count > 1 and not position > self._position:
             raise CheckpointError(
                 f"checkpointed: key {position!r} follows {self._position!r}: the keys must increase"
@@ -161,6 +165,11 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         )
 
 
+def _to_tuples(key: Any) -> Any:
+    """Make a key of several values comparable with its saved copy, in which JSON has turned tuples into lists."""
+    return tuple(map(_to_tuples, key)) if isinstance(key, (list, tuple)) else key
+
+
 async def _to_async(items: Iterable[T]) -> AsyncIterator[T]:
     """Yield the items of an ordinary iterable."""
     for item in items:
@@ -171,9 +180,9 @@ class LocalCheckpointer:
     """The checkpoints of a call that no slot runs. They last only as long as the call."""
 
     has_loop = False
-    _state: object = None
 
-    def __init__(self, request_id: int = 0) -> None:
+    def __init__(self, request_id: int = 0, state: object = None) -> None:
+        self._state = state
         #: The ``id()`` of the call's request. A recursive call gets a copy of its caller's attributes.
         self.request_id = request_id
 
@@ -198,5 +207,15 @@ def _get_checkpointer() -> Checkpointer | LocalCheckpointer:
         request = task_stack.top.request
     local = vars(request).get("_checkpointer")
     if local is None or local.request_id != id(request):
-        local = vars(request)["_checkpointer"] = LocalCheckpointer(id(request))
+        state = None if delivery or task_stack.top is None else _read_stock_state(task_stack.top)
+        local = vars(request)["_checkpointer"] = LocalCheckpointer(id(request), state)
     return local
+
+
+def _read_stock_state(task: Task) -> object:
+    """Return the state of a job that a stock worker has taken over, as in a rollback. It must not start over."""
+    saved = Checkpoint.from_envelope({"properties": task.request.get("properties") or {}})
+    if not saved or not saved.state or upstream.is_nested(task):
+        return None
+    accept = prepare_accept_content(task.app.conf.accept_content)
+    return read_state(saved, str(task.request.id), accept or ())

@@ -177,7 +177,11 @@ def wrap_async_task(task: Task) -> None:
         job = CoroutineJob(coroutine, f"{task.name}[{task.request.id}]")
         try:
             with upstream.copy_stacks_to_context():
-                return job_runner.get()(job)
+                result = job_runner.get()(job)
+            if (delivery := current_delivery.get()) and not task.request.is_eager:
+                # gather(return_exceptions=True) would otherwise make a success of a job that has stopped halfway.
+                delivery.repeat_interruption()
+            return result
         finally:
             job.finish()
 

@@ -7,6 +7,7 @@ import math
 import os
 import sys
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -129,17 +130,23 @@ class TaskDelivery(Delivery):
         """Return the job's checkpointer. If several threads create one at once, they all get the same."""
         if self.checkpointer is not None:
             return self.checkpointer
+        job = weakref.proxy(self)  # A reference cycle would keep a large message in memory.
         created = Checkpointer(
-            self,
+            job,
             self.request,
             self.blocking_stores,
-            on_checkpoint=self._set_hard_deadline,
+            on_checkpoint=partial(TaskDelivery._set_hard_deadline, job),
             # A broadcast copy has no other worker to go to, and a retry has taken over already.
-            may_yield=lambda: not self.is_broadcast_copy and not self.has_retried,
+            may_yield=lambda: not job.is_broadcast_copy and not job.has_retried,
         )
         if self._has_ended:
             created.close()
         return vars(self).setdefault("checkpointer", created)
+
+    def repeat_interruption(self) -> None:
+        """Raise again if a checkpoint has interrupted the job."""
+        if self.checkpointer is not None:
+            self.checkpointer.repeat_interruption()
 
     @property
     def blocking_stores(self) -> StorePool:

@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Any
 
 from billiard import common
-from celery import Celery, Task
+from celery import Celery, Task, states
 from celery.app import trace
 from celery.worker.consumer import Consumer
 from celery.worker.consumer import consumer as consumer_module
@@ -50,7 +50,9 @@ def has_task_ended() -> bool:
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_globals.get("__name__") == trace.__name__:
             if frame.f_code.co_name == "trace_task":
-                return frame.f_locals.get("state") is not None
+                # With worker_deduplicate_successful_tasks, `state` is at first that of an earlier attempt.
+                names = frame.f_locals
+                return names.get("state") == states.SUCCESS or names.get("I") is not None
             if frame.f_code.co_name == "on_error":
                 return True
     return False

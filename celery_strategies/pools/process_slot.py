@@ -34,6 +34,7 @@ from celery_strategies.execution import coroutines, upstream
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace, TraceResult
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
+from celery_strategies.execution.shield import raise_or_defer
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import load_settings
 from celery_strategies.strategies import CustomStrategy, Strategy
@@ -125,9 +126,9 @@ class ProcessConsumer(TaskConsumer):
             return
         if state.soft_deadline <= time.monotonic():
             delivery.request.on_timeout(True, delivery.time_limits.soft)
-            raise SoftTimeLimitExceeded
-        if delivery.is_tracing:
-            raise SoftTimeLimitExceeded
+            raise_or_defer(SoftTimeLimitExceeded)
+        elif delivery.is_tracing:
+            raise_or_defer(SoftTimeLimitExceeded)
 
 
 class NullQueue:

@@ -141,9 +141,11 @@ MUTATIONS = {
     "yield-lets-group-go-on": Mutation(
         "broker/lua/yield.lua", "if reservation.ordered then", "if false then"
     ),
-    "yield-beside-free-slot": Mutation("broker/lua/lib/preemption.lua", " or has_free_slot(queue)"),
+    "yield-beside-free-slot": Mutation(
+        "broker/lua/lib/preemption.lua", "not has_free_slot(queue)", "true"
+    ),
     "two-jobs-yield-for-one": Mutation(
-        "broker/lua/lib/preemption.lua", " or is_claimed(queue, reservation.tag)"
+        "broker/lua/lib/preemption.lua", "not is_claimed(queue, reservation.tag)", "true"
     ),
     "no-yield-to-higher-priority": Mutation(
         "broker/lua/lib/preemption.lua", "difference < 0 or difference == 0", "difference == 0"
@@ -159,8 +161,8 @@ MUTATIONS = {
     ),
     "slot-ignores-cancel": Mutation(
         "execution/checkpointer.py",
-        "STOPS = (Verdict.YIELD, Verdict.CANCEL)",
-        "STOPS = (Verdict.YIELD,)",
+        "return self.is_cancelled or (",
+        "return (",
         lambda config: config.revoke and not config.time_limits,
     ),
 }

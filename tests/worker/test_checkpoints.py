@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import math
 import sys
 import time
+import weakref
 from collections import Counter
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from celery import chain, chord, signals
-from celery.exceptions import Reject
+from celery.app.trace import build_tracer
+from celery.exceptions import Reject, SoftTimeLimitExceeded
 
 from celery_strategies import (
     Backoff,
@@ -25,10 +29,11 @@ from celery_strategies import (
     unique,
 )
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
-from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.connection import ConnectionLost, RedisConnection
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.store import Store
 from celery_strategies.execution import checkpointer
+from celery_strategies.pools.process_slot import ProcessConsumer
 from celery_strategies.settings import load_settings
 from celery_strategies.worker.boot import validate_tasks
 from tests.support import signing
@@ -253,6 +258,19 @@ def test_a_job_that_rarely_reaches_a_checkpoint_is_not_waited_for(clock, make_wo
 
 
 @pytest.mark.parametrize("backlog", [1, 3])
+def test_tenants_share_a_limit_by_their_weights(clock, make_worker, define, steps, backlog):
+    long, worker = define(limit(to=1)), make_worker(slots=2, **FAIR)
+    for _ in range(backlog):
+        long.apply_async(["a", 99], **of("a", 3))
+        long.apply_async(["b", 99], **of("b"))
+    for _ in range(40):
+        worker.drain()
+        tick(worker)
+    counts = Counter(step[0] for step in steps if step[-1].isdigit())
+    assert 29 <= counts["a"] <= 31
+
+
+@pytest.mark.parametrize("backlog", [1, 3])
 def test_tenants_share_one_slot_by_their_weights(clock, make_worker, define, steps, backlog):
     long, worker = define(), make_worker(**FAIR)
     for _ in range(backlog):
@@ -263,6 +281,79 @@ def test_tenants_share_one_slot_by_their_weights(clock, make_worker, define, ste
         tick(worker)
     counts = Counter(step[0] for step in steps if step[-1].isdigit())
     assert 29 <= counts["a"] <= 31
+
+
+def test_a_long_job_of_a_tenant_with_short_jobs_is_charged_for_its_run_time(
+    clock, make_worker, define, send
+):
+    long, worker = define(), make_worker(strategies_fair_share_by="time", **FAIR)
+    send("b1", "jobs", "work", 1, tenant="b")
+    worker.step()
+    clock.advance(1)
+    worker.finish()
+    send("a1", tenant="a")
+    worker.drain()
+    long.apply_async(["a", 9], **of("a"))
+    worker.step()
+    send("b2", tenant="b")
+    assert tick(worker) == []
+    clock.advance(2)
+    assert tick(worker) == [0]
+
+
+@pytest.mark.parametrize(
+    ("slots", "decorators", "settings"),
+    [
+        (1, [limit(to=1)], {}),
+        (2, [limit(to=1)], {}),
+        (2, [], {"strategies_limits": {"queues": {"jobs": {"to": 1}}}}),
+        (2, [], {"strategies_single_active_consumer": ["jobs"]}),
+    ],
+    ids=["task", "task-and-free-slot", "queue", "single-active"],
+)
+def test_tenants_take_turns_at_a_limit(make_worker, define, steps, slots, decorators, settings):
+    long, worker = define(*decorators), make_worker(slots=slots, **FAIR, **settings)
+    for tenant in "abc":
+        long.apply_async([tenant, 9], **of(tenant))
+    for _ in range(9):
+        worker.drain()
+        tick(worker)
+    assert {"a1", "b1", "c1"} <= set(steps)
+
+
+def test_yields_end_when_each_tenant_has_its_share_of_a_limit(app, make_worker, define):
+    long, worker = define(limit(to=4)), make_worker(slots=5, **FAIR)
+    for tenant in "ab":
+        for _ in range(5):
+            long.apply_async([tenant, 12], **of(tenant))
+        worker.drain()
+    for _ in range(10):
+        tick(worker)
+        worker.drain()
+    assert (get_running(worker), get_totals(app).yielded) == ("aabb", 2)
+
+
+@pytest.mark.parametrize(
+    ("tenant", "priority", "rate", "pause", "yields"),
+    [
+        ("a", 0, None, False, True),
+        ("a", 3, None, False, False),
+        ("b", 6, None, False, False),
+        ("b", 3, "1/h", False, False),
+        ("b", 3, None, True, False),
+    ],
+)
+def test_a_job_leaves_a_limit_only_to_a_preferred_job_that_could_start(
+    make_worker, define, command, tenant, priority, rate, pause, yields
+):
+    long, worker = define(limit(to=1, rate=rate)), make_worker(slots=2, **FAIR)
+    long.apply_async(["a"], priority=3, **of("a"))
+    worker.drain()
+    long.apply_async(["waiter"], priority=priority, **of(tenant))
+    worker.drain()
+    if pause:
+        command("pause jobs")
+    assert bool(tick(worker)) is yields
 
 
 @pytest.mark.parametrize(
@@ -447,6 +538,42 @@ def test_time_limits_count_the_run_time_of_all_slices(app, make_worker, define, 
     assert json.loads(record)[0]["properties"][CHECKPOINT_PROPERTY]["run_time"] is None
 
 
+@pytest.mark.parametrize("where", ["serializer", "connection"])
+def test_a_soft_time_limit_inside_a_checkpoint_reaches_the_task(
+    app, make_worker, monkeypatch, where
+):
+    state = SimpleNamespace(job=1, soft_timeout_job=1, soft_deadline=math.inf)
+    child = SimpleNamespace(
+        slot=SimpleNamespace(state=state), delivery=SimpleNamespace(is_tracing=True)
+    )
+    read_reply, caught = RedisConnection._read_reply, []
+
+    def signal():
+        ProcessConsumer.on_soft_timeout(child, 0, None)
+
+    class State:
+        def __json__(self):
+            return signal()
+
+    @app.task(name="slow", shared=False)
+    def slow():
+        with monkeypatch.context() as patch:
+            if where == "connection":
+                patch.setattr(
+                    RedisConnection, "_read_reply", lambda *args: signal() or read_reply(*args)
+                )
+            try:
+                checkpoint(State() if where == "serializer" else 1)
+            except SoftTimeLimitExceeded:
+                caught.append(where)
+        checkpoint(2)
+        caught.append("only once")
+
+    slow.delay()
+    make_worker().step()
+    assert caught == [where, "only once"]
+
+
 def test_a_checkpoint_restarts_its_timeout_within_the_time_limit(make_worker, define):
     long, worker = define(checkpoint_timeout=100, time_limit=1000), make_worker()
     long.delay("a")
@@ -472,6 +599,39 @@ def test_a_job_moves_to_another_worker_in_a_warm_shutdown(make_worker, define, s
     old.stop()
     run_out(make_worker())
     assert steps == ["a0", "a stops", "a1", "a2", "a stops"]
+
+
+def test_a_stock_worker_resumes_a_job_that_has_yielded(app, redis, make_worker):
+    done = []
+
+    @app.task(name="loop", shared=False)
+    def loop(is_nested=False):
+        if is_nested:
+            return last_checkpoint("fresh")
+        for item in checkpointed("abc"):
+            done.append(item)
+            worker.context.table.worker.stopping = True
+        return loop(is_nested=True)
+
+    worker, result = make_worker(), loop.delay()
+    worker.step()
+    request = {"id": result.id, "properties": json.loads(redis.client.rpop("jobs"))["properties"]}
+    outcome = build_tracer("loop", loop, app=app)(result.id, (), {}, request)
+    assert (done, outcome.retval) == (["a", "b", "c"], "fresh")
+
+
+def test_a_redelivered_job_yields_although_celery_has_looked_up_its_state(
+    app, redis, make_worker, define
+):
+    app.conf.update(worker_deduplicate_successful_tasks=True, task_acks_late=True)
+    long, worker = define(), make_worker()
+    long.delay("a")
+    envelope = json.loads(redis.client.rpop("jobs"))
+    envelope["properties"]["delivery_info"]["redelivered"] = True
+    redis.client.lpush("jobs", json.dumps(envelope))
+    worker.step()
+    worker.context.table.worker.stopping = True
+    assert tick(worker) == [0]
 
 
 def test_a_job_resumes_after_its_worker_was_lost_and_the_old_run_saves_nothing(
@@ -635,6 +795,20 @@ def test_a_task_that_swallows_the_interruption_gets_it_again(app, make_worker):
     assert (caught, result.state) == (["the job was cancelled"], "REVOKED")
 
 
+def test_a_job_that_cannot_follow_a_yield_can_still_be_cancelled(app, make_worker):
+    @app.task(name="stateless", shared=False, bind=True, ignore_result=False)
+    def stateless(self):
+        worker.context.table.worker.stopping = True
+        with pytest.raises(checkpointer.Interruption):
+            checkpoint(1)
+        worker.context.store.add_revoked([self.request.id], 60, 100, ())
+        checkpoint(None)
+
+    worker, result = make_worker(), stateless.delay()
+    worker.step()
+    assert result.state == "REVOKED"
+
+
 # The state
 
 
@@ -687,6 +861,21 @@ def test_the_state_of_a_signed_job_is_signed(app, redis, make_worker, forgery):
     worker.drain()
     result = app.AsyncResult(envelope["headers"]["id"]).result
     assert "cannot be read" in str(result) if forgery else result == "secret"
+
+
+def test_the_message_of_a_job_with_checkpoints_is_freed_without_garbage_collection(
+    make_worker, define
+):
+    long, worker = define(), make_worker()
+    long.delay("a")
+    worker.step()
+    delivery = weakref.ref(worker.slots[0].delivery)
+    gc.disable()
+    try:
+        run_out(worker)
+        assert delivery() is None
+    finally:
+        gc.enable()
 
 
 def test_a_tight_loop_calls_redis_only_a_few_times(app, make_worker, monkeypatch):
@@ -788,12 +977,13 @@ def test_a_checkpointed_loop_handles_each_item_once(app, make_worker):
     assert done == ["a", "b", "c"]
 
 
-def test_a_loop_with_a_key_survives_changes_to_its_items(app, make_worker):
+@pytest.mark.parametrize("key", [int, lambda item: ("day", item)], ids=["number", "tuple"])
+def test_a_loop_with_a_key_survives_changes_to_its_items(app, make_worker, key):
     pending, done = [10, 20, 30], []
 
     @app.task(name="loop", shared=False)
     def loop():
-        for item in checkpointed(iter(pending.copy()), key=lambda item: item, total=3):
+        for item in checkpointed(iter(pending.copy()), key=key, total=3):
             pending.remove(item)
             done.append(item)
 
@@ -813,7 +1003,9 @@ def test_a_loop_that_could_skip_items_is_an_error(app):
         list(checkpointed([2, 1], key=int))
 
 
-@pytest.mark.parametrize("style", ["await", "no await", "loop", "generator", "group", "nested"])
+@pytest.mark.parametrize(
+    "style", ["await", "no await", "loop", "generator", "group", "gather", "nested"]
+)
 def test_a_coroutine_resumes(app, make_worker, style):  # noqa: C901  # Nested functions count.
     if style == "group" and sys.version_info < (3, 11):
         pytest.skip("needs TaskGroup")
@@ -847,6 +1039,9 @@ def test_a_coroutine_resumes(app, make_worker, style):  # noqa: C901  # Nested f
 
     @app.task(name="outer", shared=False, ignore_result=False)
     async def outer():
+        if style == "gather":
+            await asyncio.gather(work(), return_exceptions=True)
+            return None
         if style != "group":
             return await work()
         async with asyncio.TaskGroup() as group:

@@ -233,11 +233,11 @@ function dequeue.peek(reservation, queue, priority)
   end
   local options = queues.get_options(queue) or {}
   local state = options.has_limits and limits.get_state(ids.queue_limit(queue), options)
-  -- The reservation itself may be what uses up its queue's concurrency.
-  local is_full = state and (state.is_exceeded or state.saturated and queue ~= reservation.queue)
-  if is_full or state and state.available_at > clock.now_ms then
+  -- In its own queue, the reservation itself may be what uses up the concurrency, or holds the lock.
+  local is_other, worker_id = queue ~= reservation.queue, reservations.parse_tag(reservation.tag)
+  if state and (state.available_at > clock.now_ms or state.is_exceeded or state.saturated and is_other) then
     return nil
-  elseif options.single_active and not require('locks').check(queue, (reservations.parse_tag(reservation.tag))) then
+  elseif options.single_active and is_other and not require('locks').check(queue, worker_id) then
     return nil
   elseif options.tenant_header then
     classify_new(queue, priority, { list }, options)

@@ -428,12 +428,17 @@ function fair_share.adjust(queue, priority, tenant, delta)
   reposition(get_state(queue, priority, tenant), delta)
 end
 
+-- Return for how long a job has been reserved.
+local function get_run_time_ms(reservation)
+  local _, _, fetched_at_us = reservations.parse_tag(reservation.tag)
+  return math.max(1, clock.now_ms - math.floor(fetched_at_us / 1000))
+end
+
 -- Charge a tenant the difference between a finished job's run time and the estimate that the fetch charged. Also update
 -- the moving averages of the tenant and the queue.
 function fair_share.charge_run_time(reservation)
   local queue, priority, tenant = reservation.queue, reservation.priority, ids.parse_subqueue(reservation.subqueue)
-  local _, _, fetched_at_us = reservations.parse_tag(reservation.tag)
-  local run_time_ms = math.max(1, clock.now_ms - math.floor(fetched_at_us / 1000))
+  local run_time_ms = get_run_time_ms(reservation)
   local actual_stride = fair_share.get_stride(queue, priority, tenant, run_time_ms)
   fair_share.adjust(queue, priority, tenant, actual_stride - reservation.stride)
   local run_times = keys.run_times(queue)
@@ -452,6 +457,9 @@ local function build_running_turn(reservation)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   local turn = get_state(reservation.queue, reservation.priority, tenant, reservation.weight)
   turn.finish_time, turn.count = get_finish_time(turn) or get_first_finish_time(turn), count_running(turn) - 1
+  if reservation.share_by_time and reservation.stride then -- As charge_run_time() would do at a yield.
+    turn.finish_time = turn.finish_time + compute_stride(turn, get_run_time_ms(reservation)) - reservation.stride
+  end
   return turn
 end
 
@@ -475,17 +483,14 @@ function fair_share.compete(reservation, turn)
   return turn.finish_time <= own.finish_time, true
 end
 
--- Charge the tenant of a running job one more turn, for a time slice. The caller must save the reservation.
-function fair_share.charge_time_slice(reservation, time_slice_ms)
+-- Charge the tenant of a running job one more turn, for a time slice. Not for a queue that shares by time.
+function fair_share.charge_time_slice(reservation)
   local turn = build_running_turn(reservation)
-  local finish_time, stride = turn.finish_time, compute_stride(turn, time_slice_ms)
+  local finish_time, stride = turn.finish_time, compute_stride(turn)
   if finish_time > turn.virtual_time then
     call('HSET', keys.state(turn.queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
   end
   reposition(turn, stride)
-  if reservation.share_by_time and reservation.stride then
-    reservation.stride = reservation.stride + stride -- So that charge_run_time() does not charge the time again.
-  end
 end
 
 return fair_share

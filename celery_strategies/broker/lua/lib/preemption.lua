@@ -1,7 +1,10 @@
 -- Decide whether a job that has had its time slice gives its slot to a waiting job.
 --
 -- The job competes for its own slot, as if it were the first waiting job of its tenant. It yields if a fetch would
--- prefer another job, and no free slot is about to take that one. Two keys keep the yields to those that are needed:
+-- prefer another job, and no free slot is about to take that one. A free slot is of no use to a job that waits for a
+-- concurrency limit, so the running job competes for its place in such a limit too.
+--
+-- Two keys keep the yields to those that are needed:
 --   yield_claim      names the slot that is being vacated for a queue. No other job yields until that slot has fetched.
 --   yield_candidate  names the job of a queue that should yield first. Suppose that `acme` holds three slots and `bolt`
 --                    one. If `bolt` yielded to a third tenant, `acme` would then have to yield to `bolt`.
@@ -11,9 +14,11 @@ local dequeue = require('dequeue')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
+local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local running = require('running')
+local wait_lists = require_lazily('wait_lists')
 local workers = require('workers')
 
 local call = commands.call
@@ -118,7 +123,8 @@ local function find_urgent_queue(reservation, selection, standby)
 end
 
 -- Return whether fair share prefers another tenant to a reserved job. A job that keeps its slot while others wait uses
--- a turn for each time slice. Otherwise a tenant with a high weight would never come to the end of its turns.
+-- a turn for each time slice. Otherwise a tenant with a high weight would never come to the end of its turns. If the
+-- queue shares by time, the job's run time has that effect.
 local function loses_turn(reservation, time_slice_ms)
   local options = queues.get_options(reservation.queue) or {}
   local turn = options.tenant_header and dequeue.peek(reservation, reservation.queue, reservation.priority)
@@ -127,12 +133,39 @@ local function loses_turn(reservation, time_slice_ms)
   end
   local loses, by_turn = fair_share.compete(reservation, turn)
   local since_ms = math.abs(clock.now_ms - (reservation.charged_at or 0))
-  if not loses and by_turn and since_ms >= time_slice_ms then
-    fair_share.charge_time_slice(reservation, time_slice_ms)
+  if not loses and by_turn and since_ms >= time_slice_ms and not reservation.share_by_time then
+    fair_share.charge_time_slice(reservation)
     reservation.charged_at = clock.now_ms
     reservations.save(reservation)
   end
   return loses
+end
+
+-- Return whether a reserved job must leave its place in a task limit to a waiter that could then start.
+local function loses_limit(reservation)
+  for _, limit_id in ipairs(reservation.limits or {}) do
+    local state = ids.parse_limit(limit_id) == 'task' and limits.get_state(limit_id)
+    local is_contested = state and state.saturated and not state.is_exceeded and state.available_at <= clock.now_ms
+    if is_contested and wait_lists.compete(limit_id, reservation, fair_share.get_running_weight(reservation)) then
+      state = limits.get_state(ids.queue_limit(reservation.queue))
+      return not state.is_exceeded and state.available_at <= clock.now_ms
+    end
+  end
+  return false
+end
+
+-- Return whether a queue can start no job before a reserved one ends, however many slots are free.
+local function fills_queue(reservation, queue)
+  return queue == reservation.queue
+    and (reservation.fencing_token or limits.get_state(ids.queue_limit(queue)).saturated)
+end
+
+-- Return `queue` and record that a reserved job yields for it, unless another job is doing so.
+local function claim_yield(reservation, queue)
+  if not is_claimed(queue, reservation.tag) then
+    write_record(keys.yield_claim(queue), { tag = reservation.tag, call_number = get_call_number(reservation.tag) })
+    return queue
+  end
 end
 
 -- Return the queue for which a reserved job must yield, or nil. `selection` is an array of the worker's queues in rank
@@ -143,6 +176,9 @@ function preemption.decide(reservation, selection, time_slice_ms)
   local worker_key = keys.worker(worker_id)
   local standby = (commands.decode(call('HGET', worker_key, 'standby'), worker_key) or {}).queues or {}
   local is_served = call('ZSCORE', keys.consumers(reservation.queue), worker_id) and not standby[reservation.queue]
+  if is_served and loses_limit(reservation) then
+    return claim_yield(reservation, reservation.queue)
+  end
   local candidate_worker = is_served and find_better_candidate(reservation)
   if candidate_worker == worker_id then
     return nil
@@ -152,11 +188,8 @@ function preemption.decide(reservation, selection, time_slice_ms)
     return nil -- The candidate's worker may not consume this worker's other queues.
   end
   queue = queue or is_served and loses_turn(reservation, time_slice_ms) and reservation.queue
-  if not queue or is_claimed(queue, reservation.tag) or has_free_slot(queue) then
-    return nil
-  end
-  write_record(keys.yield_claim(queue), { tag = reservation.tag, call_number = get_call_number(reservation.tag) })
-  return queue
+  local needs_slot = queue and (fills_queue(reservation, queue) or not has_free_slot(queue))
+  return needs_slot and claim_yield(reservation, queue) or nil
 end
 
 return preemption

@@ -1,0 +1,41 @@
+"""Keep the exception of a signal handler out of code that would take it for an error of its own.
+
+``SoftTimeLimitExceeded`` is an ``Exception``, and may be raised at any line. Kombu would turn it into an
+``EncodeError``, and a connection into ``ConnectionLost``, so the task would never see it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from threading import get_ident
+from typing import ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: The threads that are in a shielded function, and the exception that each must raise when it leaves.
+_deferred: dict[int, type[Exception] | None] = {}
+
+
+def shielded(function: Callable[P, T]) -> Callable[P, T]:
+    """Make :func:`raise_or_defer` wait for the end of a function. Such functions must not call each other."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        ident = get_ident()
+        try:
+            _deferred[ident] = None
+            return function(*args, **kwargs)
+        finally:
+            if error_class := _deferred.pop(ident, None):
+                raise error_class
+
+    return call
+
+
+def raise_or_defer(error_class: type[Exception]) -> None:
+    """Raise an exception from a signal handler: at once, or when the interrupted :func:`shielded` function ends."""
+    if get_ident() not in _deferred:
+        raise error_class
+    _deferred[get_ident()] = error_class
