@@ -9,7 +9,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from celery_strategies.broker.models import LimitId
-from tests.broker.model import Job
+from tests.broker.model import Job, State
 
 if TYPE_CHECKING:
     from tests.broker.simulation import Simulation, Worker
@@ -41,6 +41,8 @@ class PreemptionModel:
         """Check the queue for which a job was told to yield, or that it need not yield unless it *may_miss* that."""
         job, now = worker.deliveries[slot].job, self._model.now
         possible, certain = self._find_preferred_queues(worker, job)
+        holds_up_waiter = not worker.is_standby and self._holds_up_waiter(job)
+        possible |= {job.queue} if holds_up_waiter else set()
         claimed = {queue for queue in possible if self._is_claimed(queue, worker, slot)}
         has_free_slot = any(
             len(each.deliveries) < each.slots and not each.is_standby
@@ -48,13 +50,29 @@ class PreemptionModel:
         )
         if yields_for:
             assert yields_for in possible, f"{job} yields, but nothing in {yields_for} goes first"
-            assert not has_free_slot, f"{job} yields beside a free slot"
+            needs_place = yields_for == job.queue and (holds_up_waiter or self._fills_queue(job))
+            assert needs_place or not has_free_slot, f"{job} yields beside a free slot"
             assert yields_for not in claimed, f"{job} yields, but another slot is being vacated"
             self._claims[yields_for] = Claim(worker, slot, worker.last_fetches[slot], now)
         elif certain and not may_miss:
             is_excused = has_free_slot or claimed or self._may_another_yield_first(job)
             assert is_excused, f"{job} keeps its slot from {certain}"
         self._competitors[job.queue][job.priority, job.tenant] = now
+
+    def _holds_up_waiter(self, job: Job) -> bool:
+        """Return whether a job that may go first waits for a running job's place in a task limit."""
+        return any(
+            each.throttled_by in job.acquired
+            and each.throttled_by
+            and not self._model.has_capacity(each.throttled_by, ignores_rate=True)
+            and (each.priority, each.tenant == job.tenant) < (job.priority, True)
+            for each in self._model.select(State.QUEUED, job.queue)
+        )
+
+    def _fills_queue(self, job: Job) -> bool:
+        """Return whether a running job's queue can start no other job, however many slots are free."""
+        has_room = self._model.has_capacity(LimitId.for_queue(job.queue), ignores_rate=True)
+        return self._model.locks[job.queue].active_job is job or not has_room
 
     def _is_claimed(self, queue: str, worker: Worker, slot: int) -> bool:
         """Return whether another slot was told to yield for a queue, and has not fetched since."""
@@ -92,13 +110,15 @@ class PreemptionModel:
         return possible, certain
 
     def _get_waiting(self, worker: Worker, job: Job, queue: str) -> list[Job]:
-        """Return the jobs of a queue that the slot could fetch, if its job left room in its queue's concurrency."""
-        held = job.acquired
+        """Return the jobs of a queue that the slot could fetch, if its job left room in its queue."""
+        held, lock = job.acquired, self._model.locks[job.queue]
+        active = lock.active_job
+        lock.active_job = None if active is job else active
         job.acquired = held - {LimitId.for_queue(job.queue)}
         waiting = self._model.get_candidates(
             worker.id, [queue], is_standby=False, priority_across_queues=False
         )
-        job.acquired = held
+        job.acquired, lock.active_job = held, active
         return waiting
 
     def _compare_tenants(self, job: Job, waiting: list[Job]) -> tuple[bool, bool]:

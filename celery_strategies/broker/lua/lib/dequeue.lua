@@ -235,9 +235,10 @@ function dequeue.peek(reservation, queue, priority)
   local state = options.has_limits and limits.get_state(ids.queue_limit(queue), options)
   -- In its own queue, the reservation itself may be what uses up the concurrency, or holds the lock.
   local is_other, worker_id = queue ~= reservation.queue, reservations.parse_tag(reservation.tag)
+  local needs_lock = options.single_active and (is_other or not reservation.fencing_token)
   if state and (state.available_at > clock.now_ms or state.is_exceeded or state.saturated and is_other) then
     return nil
-  elseif options.single_active and is_other and not require('locks').check(queue, worker_id) then
+  elseif needs_lock and not require('locks').check(queue, worker_id) then
     return nil
   elseif options.tenant_header then
     classify_new(queue, priority, { list }, options)
