@@ -31,6 +31,8 @@ plugins:
       handlers:
         python:
           options:
+            docstring_options:
+              returns_multiple_items: false  # Otherwise each line of a Returns section becomes a row.
             filters: ["!^_"]
             heading_level: 3
             members_order: source

@@ -14,7 +14,7 @@ from celery_strategies.broker.models import Reservation, decode_envelope
 from celery_strategies.consumer.outcomes import DeadLettered, Outcome
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.errors import StrategiesError
-from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
+from celery_strategies.execution.delivery import INTERRUPTED, TaskDelivery, Trace, TraceResult
 from celery_strategies.execution.failures import is_expected, unwrap_exception
 from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import Settings
@@ -23,6 +23,8 @@ from celery_strategies.settings import Settings
 @dataclass
 class JobRecord:
     """One attempt at a job, as its message describes it. A retry is another record with the same id.
+
+    So is each run of a job that has yielded at a checkpoint. A yield or a cancel is not an error.
 
     Attributes:
         task: The task name.
@@ -133,7 +135,7 @@ class HeldDelivery(TaskDelivery):
         except BaseException as escaped:
             self.error, self.has_failed = escaped, True
             raise
-        if result[0]:
+        if result[0] and result is not INTERRUPTED:
             self.error = error = self.raised or unwrap_exception(result[1])
             is_signal = isinstance(error, Retry | Ignore) or self.has_retried
             self.has_failed = not is_signal and not is_expected(self.request.task, error)

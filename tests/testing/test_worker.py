@@ -16,7 +16,16 @@ from celery.exceptions import Retry
 from celery.worker import state
 from kombu import Queue
 
-from celery_strategies import Backoff, StrategiesError, debounce, limit, publish, unique
+from celery_strategies import (
+    Backoff,
+    StrategiesError,
+    checkpoint,
+    checkpointed,
+    debounce,
+    limit,
+    publish,
+    unique,
+)
 
 
 @pytest.fixture
@@ -177,6 +186,39 @@ def test_a_job_that_backs_off_runs_again(app, worker):
 
     fetch.delay()
     assert get_starts(worker.run(seconds=60)) == pytest.approx([0, 30], abs=0.002)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_two_tenants_without_a_time_slice_take_turns_at_each_checkpoint(app, worker, is_async):
+    done = []
+
+    def export(customer):
+        for page in checkpointed("ab"):
+            done.append(f"{customer}:{page}")  # noqa: PERF401  # A yield would lose a comprehension's list.
+        return customer
+
+    async def export_async(customer):
+        async for page in checkpointed("ab"):
+            done.append(f"{customer}:{page}")  # noqa: PERF401
+        return customer
+
+    task = add_task(app, "export", export_async if is_async else export, time_slice=0)
+    results = [task.delay("acme"), task.delay("bolt")]
+    jobs = worker.run()
+    assert done == ["acme:a", "bolt:a", "acme:b", "bolt:b"]
+    assert get_tenants(jobs) == "acme bolt acme bolt acme bolt"
+    assert {(job.retries, job.error) for job in jobs} == {(0, None)}
+    assert [result.get() for result in results] == ["acme", "bolt"]
+
+
+def test_a_job_that_is_cancelled_at_a_checkpoint_is_no_failure(app, worker):
+    def export():
+        result.revoke()
+        checkpoint(1)
+
+    result = add_task(app, "export", export).delay()
+    assert [job.error for job in worker.run()] == [None]
+    assert result.state == "REVOKED"
 
 
 def test_a_canvas_runs_to_its_end_across_queues(app, worker, define):
