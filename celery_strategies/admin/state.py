@@ -48,12 +48,14 @@ class JobProgress(NamedTuple):
             None if it has reported no progress.
         has_yielded: Whether the job has given up its slot at a checkpoint, and waits to resume.
         custom_state: The name that the job has passed to `update_state()`, unless it is one of Celery's own.
+        is_revoked: Whether the job was cancelled. It keeps its state until its turn or its next checkpoint comes.
     """
 
     state: JobState
     fraction: float | None = None
     has_yielded: bool = False
     custom_state: str | None = None
+    is_revoked: bool = False
 
     @property
     def percent(self) -> int | None:
@@ -222,7 +224,9 @@ class QueueState:
         if job is None:
             return None
         [job] = add_custom_states(self.app, [job], locator.deadline - time.monotonic())
-        return JobProgress(job.state, job.progress, job.has_yielded, job.custom_state)
+        return JobProgress(
+            job.state, job.progress, job.has_yielded, job.custom_state, job.is_revoked
+        )
 
     def cancel(
         self,

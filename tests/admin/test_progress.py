@@ -50,6 +50,15 @@ def test_a_view_gets_the_progress_of_a_job_in_any_state(queues):
     assert queues.get_progress("ended") is None
 
 
+@pytest.mark.usefixtures("every_state")
+@pytest.mark.parametrize("name", ["running", "yielded"])
+def test_a_view_learns_that_a_job_was_cancelled(queues, name):
+    before = queues.get_progress(name)
+    assert queues.cancel(name)
+    assert not before.is_revoked
+    assert queues.get_progress(name) == before._replace(is_revoked=True)
+
+
 def test_a_view_gets_no_progress_of_another_tenant(app, queues, redis, send):
     app.conf.strategies_fair_share = True
     send("a", task_id="export", tenant="acme")
