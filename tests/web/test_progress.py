@@ -42,6 +42,12 @@ def test_lists_and_the_page_of_a_job_have_labelled_bars(client):
 
 
 @pytest.mark.usefixtures("jobs")
+def test_the_row_of_a_long_job_keeps_its_cancel_button_after_a_yield(client):
+    links = re.findall(r'hx-get="([^"]*cancel[^"]*selected[^"]*)"', client.get("jobs").text)
+    assert set(re.findall(r"\bid=(\w+)", " ".join(links))) == {"export", "upload", "yielded"}
+
+
+@pytest.mark.usefixtures("jobs")
 def test_neither_a_state_nor_metadata_is_shown_even_with_arguments(build_client):
     client = build_client(show_arguments=True)
     assert "Checkpoint 16 bytes" in client.read("job?id=yielded")
