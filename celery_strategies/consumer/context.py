@@ -197,9 +197,7 @@ class WorkerContext(SlotContext):
             # A cold shutdown calls this from a signal handler, which may have interrupted a call on self.store.
             with closing(self.broker.open_store()) as store:
                 store.connection.redirect_timeout = REPLY_TIMEOUT
-                store.unregister(
-                    self.worker_id, progress=self.table.get_all_progress(self.worker_id)
-                )
+                store.unregister(self.worker_id, stages=self.table.get_all_stages(self.worker_id))
                 with suppress(*REDIS_ERRORS):
                     UsageReporter(self).finish(store)
         except REDIS_ERRORS as error:

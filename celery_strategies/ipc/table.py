@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import ClassVar, TypeAlias
 
-from celery_strategies.broker.models import DeliveryTag, JobProgress
+from celery_strategies.broker.models import DeliveryTag, JobStage
 from celery_strategies.system import create_anonymous_file
 
 #: In bytes.
@@ -218,23 +218,21 @@ class SlotTable:
         counts = self._start_counts[: width * self.worker.peak_slots].tolist()
         return {name: sum(counts[column::width]) for name, column in self._task_columns.items()}
 
-    def get_progress(self, tag: DeliveryTag) -> JobProgress:
+    def get_stage(self, tag: DeliveryTag) -> JobStage:
         """Return how far a slot got with a job that Redis has reserved for it.
 
         Any job other than the slot's current or last one counts as not started.
         """
         phase = self.phases[tag.slot]
         if self.slots[tag.slot].job != tag.fetched_at_us or phase == Phase.FETCHED:
-            return JobProgress.NOT_STARTED
-        return (
-            JobProgress.FINISHED if phase in (Phase.FINISHED, Phase.IDLE) else JobProgress.STARTED
-        )
+            return JobStage.NOT_STARTED
+        return JobStage.FINISHED if phase in (Phase.FINISHED, Phase.IDLE) else JobStage.STARTED
 
-    def get_all_progress(self, worker_id: str) -> dict[DeliveryTag, JobProgress]:
+    def get_all_stages(self, worker_id: str) -> dict[DeliveryTag, JobStage]:
         """Return how far each slot got with its last job."""
         tags = [
             DeliveryTag(worker_id, index, slot.job)
             for index, slot in enumerate(self.slots)
             if slot.job
         ]
-        return {tag: self.get_progress(tag) for tag in tags}
+        return {tag: self.get_stage(tag) for tag in tags}

@@ -20,7 +20,7 @@ from celery.worker.consumer import Consumer
 from kombu.asynchronous import get_event_loop
 
 from celery_strategies.broker.connection import REDIS_ERRORS
-from celery_strategies.broker.models import DeliveryTag, JobProgress, RequeueReason
+from celery_strategies.broker.models import DeliveryTag, JobStage, RequeueReason
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.stalls import follow_failovers
 from celery_strategies.consumer.context import WorkerContext
@@ -177,12 +177,12 @@ class SlotPool(BasePool, Generic[Handle]):
             return
         # Without its message, a job other than the slot's last is an older one whose ack Redis has missed.
         is_older = held.message is None and held.tag.fetched_at_us != state.job
-        match JobProgress.FINISHED if is_older else self.table.get_progress(held.tag):
-            case JobProgress.NOT_STARTED:
+        match JobStage.FINISHED if is_older else self.table.get_stage(held.tag):
+            case JobStage.NOT_STARTED:
                 store.requeue(held.tag, RequeueReason.NOT_STARTED)
-            case JobProgress.STARTED:
+            case JobStage.STARTED:
                 self.on_job_lost(held.tag)
-            case JobProgress.FINISHED:
+            case JobStage.FINISHED:
                 store.ack(held.tag, stats_entry=b"" if is_older else state.stats_entry)
 
     def on_job_lost(self, tag: DeliveryTag) -> None:

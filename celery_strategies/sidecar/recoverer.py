@@ -83,7 +83,7 @@ class Recoverer:
                     max_deliveries=None
                     if context.table.worker.stopping
                     else context.max_deliveries,
-                    progress=context.table.get_all_progress(context.worker_id),
+                    stages=context.table.get_all_stages(context.worker_id),
                 )
                 return
             time.sleep(RETRY_DELAY)

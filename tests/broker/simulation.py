@@ -17,7 +17,7 @@ from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.models import (
     DeliveryTag,
-    JobProgress,
+    JobStage,
     LimitId,
     Placement,
     QueueOptions,
@@ -529,8 +529,8 @@ class Simulation:
         self.log("stop", worker.id, f"{crashed=} {lease_expires=}")
         assert not self.store.unregister(worker.id, only_if_stale=True), "a valid lease was ended"
         deliveries = list(worker.deliveries.values())
-        started: dict[DeliveryTag, JobProgress] = {
-            each.reservation.tag: JobProgress.STARTED
+        started: dict[DeliveryTag, JobStage] = {
+            each.reservation.tag: JobStage.STARTED
             for each in deliveries
             if each.started_at or lease_expires
         }
@@ -540,7 +540,7 @@ class Simulation:
             worker.id,
             only_if_stale=lease_expires,
             max_deliveries=self.max_deliveries if crashed else None,
-            progress=None if lease_expires else started,
+            stages=None if lease_expires else started,
         )
         detached = [
             each for each in deliveries if lease_expires and each.job.state is State.ACKED_EARLY

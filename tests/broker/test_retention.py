@@ -56,6 +56,6 @@ def test_a_job_that_was_acked_early_is_not_delivered_again_if_its_final_ack_is_l
     slot = fleet.slots["a1"]
     assert fleet.store.ack_early(slot.pop_tag())
     if worker_stops:
-        assert fleet.store.unregister("worker", progress={}) == (0, 0)
+        assert fleet.store.unregister("worker", stages={}) == (0, 0)
     else:
         assert fleet.store.fetch("worker", slot.index, slot.queues).message is None

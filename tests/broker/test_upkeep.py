@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.broker.models import JobProgress, QueueSpec, TaskLimit, WorkerInfo
+from celery_strategies.broker.models import JobStage, QueueSpec, TaskLimit, WorkerInfo
 from celery_strategies.broker.operations.queries import get_time_ms, get_workers
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
@@ -114,9 +114,9 @@ def test_recovery_is_linear_in_the_jobs_and_keeps_their_order(fleet: Fleet, cloc
         tenant, slots = f"t{count}-", [fleet.slot(worker="dead") for _ in range(count)]
         fleet.publish(f"{tenant}*{count}")
         names = [slot.fetch() for slot in slots]
-        progress = {slots[-1].held.tag: JobProgress.FINISHED}
+        stages = {slots[-1].held.tag: JobStage.FINISHED}
         fleet.client.config_resetstat()
-        assert fleet.store.unregister("dead", progress=progress) == (count - 1, 0)
+        assert fleet.store.unregister("dead", stages=stages) == (count - 1, 0)
         reads = fleet.client.info("commandstats")["cmdstat_hgetall"]["calls"]
         fleet.heartbeat("worker")
         assert fleet.drain().split() == names[:-1]

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import (
-    JobProgress,
+    JobStage,
     QueueOptions,
     QueueSpec,
     TaskLimit,
@@ -55,15 +55,15 @@ def test_a_worker_is_stale_only_after_its_own_lease(fleet: Fleet, clock) -> None
 
 
 @pytest.mark.parametrize(
-    ("stopping", "max_deliveries", "progress", "expected"),
+    ("stopping", "max_deliveries", "stage", "expected"),
     [
         (False, 1, None, (0, 1)),
         (False, 2, None, (1, 0)),
         (True, 1, None, (1, 0)),
         (False, None, None, (1, 0)),
         (False, 1, {}, (1, 0)),
-        (False, 1, JobProgress.FINISHED, (0, 0)),
-        (False, 1, JobProgress.STARTED, (0, 1)),
+        (False, 1, JobStage.FINISHED, (0, 0)),
+        (False, 1, JobStage.STARTED, (0, 1)),
     ],
     ids=[
         "last crash",
@@ -76,15 +76,15 @@ def test_a_worker_is_stale_only_after_its_own_lease(fleet: Fleet, clock) -> None
     ],
 )
 def test_a_crash_counts_against_started_jobs(
-    fleet: Fleet, stopping: bool, max_deliveries: int, progress: object, expected: tuple[int, int]
+    fleet: Fleet, stopping: bool, max_deliveries: int, stage: object, expected: tuple[int, int]
 ) -> None:
     fleet.publish("a*1")
     fleet.heartbeat("w", stopping=stopping)
     slot = fleet.slot(worker="w")
     slot.fetch()
     assert slot.held
-    known = {slot.held.tag: progress} if isinstance(progress, JobProgress) else progress
-    assert fleet.store.unregister("w", max_deliveries=max_deliveries, progress=known) == expected
+    known = {slot.held.tag: stage} if isinstance(stage, JobStage) else stage
+    assert fleet.store.unregister("w", max_deliveries=max_deliveries, stages=known) == expected
     assert fleet.drain() == ("a1" if expected[0] else "")
 
 
@@ -96,8 +96,8 @@ def test_a_message_acknowledged_early_comes_back_only_if_it_had_not_started(
     fleet.heartbeat("w")
     held = fleet.store.fetch("w", 1, [QueueSpec("jobs")])
     assert fleet.store.ack_early(held.tag)
-    progress = {held.tag: JobProgress.STARTED if started else JobProgress.NOT_STARTED}
-    fleet.store.unregister("w", max_deliveries=5, progress=progress)
+    stages = {held.tag: JobStage.STARTED if started else JobStage.NOT_STARTED}
+    fleet.store.unregister("w", max_deliveries=5, stages=stages)
     assert fleet.drain() == left
     assert fleet.client.xlen("strategies:{jobs}:dead") == started
 

@@ -35,8 +35,8 @@ MUTATIONS = {
     ),
     "recovery-drops-unstarted-job": Mutation(
         "broker/lua/unregister.lua",
-        "progress ~= models.JobProgress.FINISHED and",
-        "progress == models.JobProgress.STARTED and",
+        "stage ~= models.JobStage.FINISHED and",
+        "stage == models.JobStage.STARTED and",
     ),
     "recovery-reruns-acked-job": Mutation(
         "broker/lua/unregister.lua",

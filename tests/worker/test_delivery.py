@@ -105,7 +105,7 @@ def test_a_job_does_not_start_if_the_lease_was_lost_after_its_fetch(make_worker,
 
     def lose_lease(**_):
         signals.task_received.disconnect(lose_lease)
-        worker.context.store.unregister(worker.context.worker_id, progress={})
+        worker.context.store.unregister(worker.context.worker_id, stages={})
 
     signals.task_received.connect(lose_lease)
     send("a")

@@ -3,7 +3,7 @@
 -- A stale worker may only be cut off from Redis. Its jobs that were acked early cannot run elsewhere, so nothing is
 -- gained by failing them at once. They are detached, and the worker stays listed as missing for its `lost_job_grace`.
 -- If it returns, its slots settle those jobs as usual. Otherwise it becomes stale again, and they become dead letters.
--- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, progress
+-- ARGV: prefix, worker id, only if stale (0 or 1), then optionally (see Store.unregister): max deliveries, stages
 --   (JSON), delivery tags (JSON array; by default, the call reads all reservations and takes the newest)
 -- Returns: {jobs requeued, dead letters, 1 if all given tags are settled}, or nil if the worker is unknown, or must be
 --   stale and is not
@@ -24,7 +24,7 @@ local stats = require('stats')
 local workers = require('workers')
 
 local worker_id, only_if_stale, max_deliveries = ARGV[2], ARGV[3] == '1', tonumber(ARGV[4])
-local known_progress = ARGV[5] ~= '' and cjson.decode(ARGV[5])
+local known_stages = ARGV[5] ~= '' and cjson.decode(ARGV[5])
 local given_tags = ARGV[6] ~= '' and cjson.decode(ARGV[6])
 
 local lease_expiry = tonumber(call('ZSCORE', keys.workers, worker_id))
@@ -38,15 +38,15 @@ local crashed = max_deliveries and not info.stopping
 local grace_ms = math.floor(1000 * (info.lost_job_grace or 0))
 local may_return = only_if_stale and grace_ms > 0 and call('HEXISTS', worker_key, 'missing') == 0
 
--- Return how far a reserved job got, as a JobProgress. Without a report, it may have started.
-local function get_progress(reservation)
-  if not known_progress then
-    return models.JobProgress.STARTED
+-- Return how far a reserved job got, as a JobStage. Without a report, it may have started.
+local function get_stage(reservation)
+  if not known_stages then
+    return models.JobStage.STARTED
   end
   -- The report has each slot's last job. Another one is either newer, or else acked and older.
-  return known_progress[reservation.tag]
-    or reservations.is_acked(reservation.tag) and models.JobProgress.FINISHED
-    or models.JobProgress.NOT_STARTED
+  return known_stages[reservation.tag]
+    or reservations.is_acked(reservation.tag) and models.JobStage.FINISHED
+    or models.JobStage.NOT_STARTED
 end
 
 -- Each job goes to the front, so requeuing the newest first preserves their order.
@@ -58,7 +58,7 @@ for _, reservation in ipairs(found) do
   if not (may_return and reservation.detached) then
     held[#held + 1], fetched_at[reservation] = reservation, select(3, reservations.parse_tag(reservation.tag))
   end
-  started_count = started_count + (get_progress(reservation) == models.JobProgress.STARTED and 1 or 0)
+  started_count = started_count + (get_stage(reservation) == models.JobStage.STARTED and 1 or 0)
 end
 table.sort(held, function(a, b)
   return fetched_at[a] > fetched_at[b]
@@ -103,13 +103,13 @@ end
 local settled, requeued, failed, detached = 0, 0, 0, #found - #held
 
 -- End a reservation, and requeue its job or make it a dead letter. `message` is false if there is nothing to keep.
-local function settle(reservation, message, progress)
+local function settle(reservation, message, stage)
   if not message then
     reservations.forget_job(reservation)
   else
     budget.spend(message) -- Marking and hashing the message take as long as moving it.
-    message = progress == models.JobProgress.STARTED and messages.mark_redelivered(message) or message
-    local reason = progress == models.JobProgress.STARTED and get_failure_reason(reservation, message)
+    message = stage == models.JobStage.STARTED and messages.mark_redelivered(message) or message
+    local reason = stage == models.JobStage.STARTED and get_failure_reason(reservation, message)
     if reason then
       local details = { reason = reason, cause = models.FailureCause.WORKER_LOST, started = true }
       dead_letters.add(reservation, message, details)
@@ -119,7 +119,7 @@ local function settle(reservation, message, progress)
       requeued = requeued + 1
     end
   end
-  settlement.release(reservation, progress ~= models.JobProgress.NOT_STARTED)
+  settlement.release(reservation, stage ~= models.JobStage.NOT_STARTED)
   -- Otherwise the last batch would have to read such a field for every slot.
   call('HDEL', worker_key, select(2, reservations.parse_tag(reservation.tag)) .. ':call_number')
 end
@@ -144,14 +144,14 @@ end
 while settled < math.min(#held, constants.UNREGISTER_BATCH_SIZE) and budget.has_remaining() do
   settled = settled + 1
   local reservation = held[settled]
-  local progress = get_progress(reservation)
-  local message = progress ~= models.JobProgress.FINISHED and reservations.get_message(reservation)
+  local stage = get_stage(reservation)
+  local message = stage ~= models.JobStage.FINISHED and reservations.get_message(reservation)
   budget.spend(message or '')
   if may_return and message and reservations.is_acked(reservation.tag) then
     settlement.detach(reservation)
     detached = detached + 1
   else
-    settle(reservation, message, progress)
+    settle(reservation, message, stage)
   end
 end
 -- Unblocking the waiters of released limits writes to their queues, so it precedes the deletion.

@@ -44,7 +44,7 @@ from celery_strategies.broker.models.queues import (
     serialize_rule,
 )
 from celery_strategies.broker.models.reservations import (
-    JobProgress,
+    JobStage,
     Placement,
     RequeueReason,
     Reservation,
@@ -73,7 +73,7 @@ __all__ = [
     "Failure",
     "FailureCause",
     "HeartbeatReply",
-    "JobProgress",
+    "JobStage",
     "LimitId",
     "LimitScope",
     "LockState",

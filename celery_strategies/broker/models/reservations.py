@@ -82,7 +82,7 @@ class Placement(Enum):
     KOMBU_LIST = "kombu_list"
 
 
-class JobProgress(Enum):
+class JobStage(Enum):
     """How far a slot got with a reserved job."""
 
     NOT_STARTED = "not_started"

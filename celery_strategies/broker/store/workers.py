@@ -16,7 +16,7 @@ from celery_strategies.broker.constants import UNREGISTER_BATCH_SIZE
 from celery_strategies.broker.models import (
     DeliveryTag,
     HeartbeatReply,
-    JobProgress,
+    JobStage,
     LockState,
     QueueOptions,
     RecoveredJobs,
@@ -78,7 +78,7 @@ class WorkerOperations(BaseStore):
         *,
         only_if_stale: bool = False,
         max_deliveries: int | None = None,
-        progress: Mapping[DeliveryTag, JobProgress] | None = None,
+        stages: Mapping[DeliveryTag, JobStage] | None = None,
     ) -> RecoveredJobs | None:
         """Remove a stopped or dead worker. Requeue its jobs, except that started and acked ones become dead letters.
 
@@ -88,7 +88,7 @@ class WorkerOperations(BaseStore):
                 reserved for the worker's ``lost_job_grace``, after which the worker is stale once more.
             max_deliveries: For a crashed worker, the number of crashes that makes a job a dead letter (0 for
                 unlimited). None for a shutdown, which counts against no job.
-            progress: How far each job got; a missing job had not started, or had finished if it is acked. None if
+            stages: How far each job got; a missing job had not started, or had finished if it is acked. None if
                 unknown: all count as started.
 
         Returns:
@@ -99,7 +99,7 @@ class WorkerOperations(BaseStore):
                 worker_id,
                 only_if_stale=only_if_stale,
                 max_deliveries=max_deliveries,
-                progress=progress,
+                stages=stages,
             )
         )
         return RecoveredJobs.add_up(batches) if batches else None
@@ -110,16 +110,16 @@ class WorkerOperations(BaseStore):
         *,
         only_if_stale: bool = False,
         max_deliveries: int | None = None,
-        progress: Mapping[DeliveryTag, JobProgress] | None = None,
+        stages: Mapping[DeliveryTag, JobStage] | None = None,
     ) -> Iterator[RecoveredJobs]:
         """Do the work of :meth:`unregister`, yielding the result of each batch."""
 
         def run_batch(tags: Sequence[DeliveryTag] | None) -> Reply:
             """Settle the given reservations, or with None the next ones."""
             known = encoded_tags = None
-            if progress is not None:
-                reported = progress if tags is None else [tag for tag in tags if tag in progress]
-                known = json.dumps({tag.encode(): progress[tag].value for tag in reported})
+            if stages is not None:
+                reported = stages if tags is None else [tag for tag in tags if tag in stages]
+                known = json.dumps({tag.encode(): stages[tag].value for tag in reported})
             if tags is not None:
                 encoded_tags = json.dumps([tag.encode() for tag in tags])
             arguments = (worker_id, int(only_if_stale), max_deliveries, known, encoded_tags)
