@@ -23,6 +23,16 @@ def test_apps_create_their_sender_through_the_patched_factory(make_app):
     assert isinstance(app.amqp.send_task_message, StrategiesSender)
 
 
+def test_a_threads_backend_can_be_read_without_creating_it_and_be_replaced(make_app):
+    app = make_app()
+    assert upstream.get_existing_backend(app) is None
+    backend = app.backend
+    assert upstream.get_existing_backend(app) is backend
+    other = type(backend)(app=app)
+    upstream.set_backend(app, other)
+    assert app.backend is other
+
+
 def test_queue_selection_is_detected(make_app):
     app = make_app()
     assert not upstream.has_queue_selection(app)

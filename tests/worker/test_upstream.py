@@ -9,6 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 from billiard import common
+from celery import Task
+from celery.app import trace
+from celery.exceptions import Retry
 from celery.worker import WorkController, loops
 from celery.worker.consumer import Consumer as CeleryConsumer
 from celery.worker.request import Request
@@ -18,6 +21,7 @@ from kombu.mixins import ConsumerMixin
 from celery_strategies.execution import upstream
 from celery_strategies.upstream import task_stack
 from celery_strategies.worker.upstream import ReentrantMutex, unshare_fanout_queues
+from tests.support import signing
 
 
 def test_the_users_function_is_found_with_and_without_autoretry(app):
@@ -28,6 +32,62 @@ def test_the_users_function_is_found_with_and_without_autoretry(app):
     retried = app.task(name="retried", shared=False, autoretry_for=(OSError,))(function)
     for task in (plain, retried):
         assert getattr(task, upstream.get_function_attribute(task)) is function
+
+
+@pytest.mark.parametrize("error", [None, KeyError, Retry])
+def test_the_tracers_frames_show_whether_the_task_has_ended(app, error):
+    seen = {}
+
+    def note(name):
+        return lambda *_, **__: seen.setdefault(name, upstream.has_task_ended())
+
+    handler = {None: "on_success", KeyError: "on_failure", Retry: "on_retry"}[error]
+
+    @app.task(name="end", shared=False, before_start=note("before"), **{handler: note("after")})
+    def end():
+        note("during")()
+        if error:
+            raise error
+
+    trace.build_tracer(end.name, end, app=app, eager=True)("id", (), {}, {})
+    assert seen == {"before": False, "during": False, "after": True}
+
+
+@pytest.mark.parametrize("is_protected", [False, True])
+def test_a_call_in_a_job_is_told_from_the_tasks_own_call(app, monkeypatch, is_protected):
+    # These restore the class, whether an earlier test has protected it or not.
+    monkeypatch.setattr(Task, "__call__", trace._patched.get("BaseTask.__call__", Task.__call__))
+    monkeypatch.setattr(trace, "_patched", {})
+    monkeypatch.setattr(Task, "_stackprotected", False, raising=False)
+    monkeypatch.delattr(Task, "_stackprotected")
+    if is_protected:
+        trace._install_stack_protection()
+
+    class Custom(app.Task):
+        def __call__(self, *args):
+            return super().__call__(*args)
+
+    seen = []
+
+    @app.task(name="custom", shared=False, base=Custom, bind=True)
+    def custom(self, is_outer):
+        seen.append(upstream.is_nested(self))
+        if is_outer:
+            self(False)
+
+    trace.build_tracer(custom.name, custom, app=app, propagate=True)(
+        "id", (True,), {}, {"ignore_result": True}
+    )
+    assert seen == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("serializer", "expected"), [("json", "json"), ("pickle", "signed"), ("missing", "signed")]
+)
+def test_kombus_registry_maps_serializers_to_content_types_and_back(serializer, expected):
+    message = Mock(content_type=signing.CONTENT_TYPE, accept={"application/json"})
+    assert upstream.select_serializer(Mock(serializer=serializer), message) == expected
+    assert upstream.get_unsigned_serializer(expected) == expected
 
 
 def test_a_copied_context_keeps_the_current_task_and_request(app):
