@@ -78,7 +78,14 @@ def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
 
 def read_source(name: str) -> str:
     """Return the text of a script, or of another file ``lua/<name>.lua``."""
-    return _SCRIPT_PATHS.get(name, LUA_DIRECTORY / f"{name}.lua").read_text(encoding="utf-8")
+    return _read_files()[_SCRIPT_PATHS.get(name, LUA_DIRECTORY / f"{name}.lua")]
+
+
+@cache
+def _read_files() -> dict[Path, str]:
+    """Read all Lua files at once. An upgrade in place may replace them before a worker needs its last script."""
+    paths = {*_SCRIPT_PATHS.values(), *LUA_DIRECTORY.rglob("*.lua")}
+    return {path: path.read_text(encoding="utf-8") for path in paths}
 
 
 def _insert_values(source: str, kombu_names: KombuNames) -> str:

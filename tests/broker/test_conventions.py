@@ -96,3 +96,10 @@ def test_a_script_cannot_use_a_constant_that_has_no_literal(monkeypatch):
     monkeypatch.setattr("celery_strategies.broker.constants.LOCK_TTL_MS", [2000])
     with pytest.raises(TypeError, match=r"cannot use the value \[2000\]"):
         load_script.__wrapped__("fetch")
+
+
+def test_a_running_worker_keeps_the_scripts_of_its_release(monkeypatch):
+    """An upgrade in place replaces the files, and a script may first be needed at the worker's shutdown."""
+    read_source("heartbeat")
+    monkeypatch.setattr("pathlib.Path.read_text", lambda *_, **__: "-- another release")
+    assert read_source("unregister").startswith("-- Settle")
