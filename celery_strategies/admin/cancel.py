@@ -14,7 +14,7 @@ from celery.utils.functional import chunks
 
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
 from celery_strategies.admin.operation import describe_selector
-from celery_strategies.admin.search import DERIVED_ID_PREFIX, Search
+from celery_strategies.admin.search import DERIVED_ID_PREFIX, Search, StoreSearch
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor
@@ -68,14 +68,18 @@ class Cancellation:
 
     def apply(self, jobs: Iterable[Job]) -> CancelResult:
         """Cancel jobs that a search has found. They may have moved or started since."""
-        task_ids = self._store_revokes(self._select(jobs))
+        jobs = self._select(jobs)
+        task_ids = self._store_revokes(jobs)
         details = describe_selector(self._selector)
         details.update(terminate=self._terminate or None, changed=len(task_ids))
         audit.add_entry(self._store, self._actor, "cancel jobs", details)
         # Read again, because no other job can start from now on.
+        waiting = self._find_waiting([job for job in jobs if job.state is not JobState.RUNNING])
         running = self._find_running(task_ids)
-        # On the command, other workers would store REVOKED for a job that still runs. A stock worker needs it, though.
-        self._broadcast(set(task_ids) - {job.id for job in running if job.worker})
+        # On the command, workers may store REVOKED even for a job that runs or has ended. A stock worker needs it for
+        # the jobs that it holds, though.
+        told = waiting | {job.id for job in running if not job.worker}
+        self._broadcast(filter(told.__contains__, task_ids))
         obstacles = self._terminate_jobs(running) if self._terminate else {}
         return self._get_result(task_ids, running, obstacles)
 
@@ -92,7 +96,20 @@ class Cancellation:
                     f"cannot cancel more than {capacity:,} jobs, the number of revokes that Redis keeps. "
                     "Select fewer, or delete those that wait"
                 )
+        self._protect_earlier_revokes(jobs, capacity)
         return jobs.values()
+
+    def _protect_earlier_revokes(self, task_ids: Collection[str], capacity: int) -> None:
+        """Raise StrategiesError if new revokes would push out that of a job which has not ended, and would then run."""
+        room = capacity - len(task_ids)
+        surplus = (queries.get_surplus_revokes(part.store, room) for part in self._search.parts)
+        if dropped := set(chain.from_iterable(surplus)).difference(task_ids):
+            selector = JobSelector(ids=dropped, states=CANCELLABLE_STATES)
+            for job in Search(self._app, self._store, selector):
+                raise StrategiesError(
+                    f"Redis keeps {capacity:,} revokes, and would forget the revoke of job {job.id}, which has not "
+                    "ended yet. Cancel the jobs later, or delete those that wait"
+                )
 
     def _select(self, jobs: Iterable[Job]) -> list[Job]:
         """Return the jobs that a revoke can stop, and count the others."""
@@ -119,14 +136,33 @@ class Cancellation:
         self._skipped["Redis has too many revokes"] = len(task_ids) - len(kept)
         return [each for each in task_ids if each in kept]
 
-    def _find_running(self, task_ids: Collection[str]) -> list[Job]:
-        """Return those of some jobs that are running now."""
+    def _search_again(self, task_ids: Collection[str]) -> list[StoreSearch]:
+        """Return a new search for some jobs in each partition. Unlike a ``Search``, it scans no keys for queues."""
         if not task_ids:
             return []
-        selector = JobSelector(queue=self._selector.queue, ids=task_ids, states=[JobState.RUNNING])
-        search = Search(self._app, self._store, selector)
-        self._workers = {each.id: each for part in search.parts for each in part.workers}
-        return list({job.id: job for job in search.iter_running()}.values())
+        selector = JobSelector(
+            queue=self._selector.queue, tenant=self._selector.tenant, ids=task_ids
+        )
+        return [
+            StoreSearch(self._app, part.store, selector, math.inf) for part in self._search.parts
+        ]
+
+    def _find_waiting(self, jobs: Sequence[Job]) -> set[str]:
+        """Return the ids of those of some jobs that still wait in their queues."""
+        found: set[str] = set()
+        for part in self._search_again([job.id for job in jobs]):
+            part.queues = sorted({job.queue for job in jobs})
+            for job in part.iter_queued():
+                found.add(job.id)
+                if len(found) == len(jobs):
+                    return found
+        return found
+
+    def _find_running(self, task_ids: Collection[str]) -> list[Job]:
+        """Return those of some jobs that are running now."""
+        parts = self._search_again(task_ids)
+        self._workers.update((each.id, each) for part in parts for each in part.workers)
+        return list({job.id: job for part in parts for job in part.find_running()}.values())
 
     def _broadcast(self, task_ids: Iterable[str], *, terminate: bool = False) -> None:
         """Send Celery's ``revoke`` command, on which a worker stores the state ``REVOKED`` at once."""

@@ -277,7 +277,7 @@ class Jobs:
     def cancel(
         self, selector: JobSelector, *, terminate: bool = False, dry_run: bool = False
     ) -> CancelResult:
-        """Revoke jobs. They end as `REVOKED`, and their chords are told.
+        """Revoke jobs. They end as `REVOKED`, and the chords of which they are members fail.
 
         A job that waits is discarded when a worker fetches it. A running job stops at its next `checkpoint()`, and
         runs to its end if it has none. Unlike Celery's `revoke`, this needs neither a worker nor remote control.
@@ -289,7 +289,7 @@ class Jobs:
             dry_run: Count the jobs, and change none.
 
         Raises:
-            StrategiesError: Only failed jobs are selected, or more jobs than Redis keeps revokes.
+            StrategiesError: Only failed jobs are selected, or more jobs than Redis has room for revokes.
         """
         cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate=terminate)
         return cancellation.run(dry_run=dry_run)

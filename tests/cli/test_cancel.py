@@ -91,6 +91,24 @@ def test_workers_are_told_only_of_jobs_that_do_not_run(command, send, start, rev
     revoke.assert_called_once_with(["waits"], terminate=False)
 
 
+def test_workers_are_not_told_of_jobs_that_have_ended_during_the_search(
+    command, send, start, store, fake_worker, revoke, monkeypatch
+):
+    """Before version 5.7, Celery would replace their results with REVOKED."""
+    running = start("runs")
+    send("starts", task_id="starts")
+    send("waits", task_id="waits")
+
+    def end_two_first(cancellation, *args, apply=cancel.Cancellation.apply):
+        store.ack(running.tag)
+        store.keep_failed(fake_worker().fetch().tag, RaisedError("KeyError", "", ""))
+        return apply(cancellation, *args)
+
+    monkeypatch.setattr(cancel.Cancellation, "apply", end_two_first)
+    command("jobs cancel -f")
+    revoke.assert_called_once_with(["waits"], terminate=False)
+
+
 def test_a_job_that_starts_during_the_search_is_terminated(
     command, send, store, fake_worker, revoke, monkeypatch
 ):
@@ -173,6 +191,21 @@ def test_no_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
     assert get_revoked() == ["x", "y"]
 
 
+def test_a_cancel_does_not_push_out_the_revokes_of_jobs_that_still_wait(
+    command, send, get_revoked, monkeypatch
+):
+    monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
+    for name in "abc":
+        send(name, task_id=name)
+    command("jobs cancel a b -f")
+    command("jobs cancel a b -f")
+    assert "would forget the revoke of job a" in command("jobs cancel c -f", 1)
+    assert get_revoked() == ["a", "b"]
+    command("jobs delete a -f")
+    command("jobs cancel c -f")
+    assert get_revoked() == ["b", "c"]
+
+
 def test_an_application_cancels_only_the_jobs_of_the_given_tenant(
     app, queues, send, start, store, get_revoked
 ):
@@ -184,6 +217,7 @@ def test_an_application_cancels_only_the_jobs_of_the_given_tenant(
     assert not any(queues.cancel(name) for name in ("failed", "gone"))
     assert get_revoked() == []
     assert queues.cancel("waits", queue="jobs", tenant="acme")
+    assert [queues.get_progress(name).is_revoked for name in ("waits", "runs")] == [True, False]
     with pytest.raises(StrategiesError, match="cancelled, but not terminated: the threads pool"):
         queues.cancel("runs", terminate=True)
     assert get_revoked() == ["runs", "waits"]
