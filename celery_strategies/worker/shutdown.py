@@ -1,4 +1,4 @@
-"""Receive revokes during a warm shutdown, which may last for hours.
+"""Begin a warm shutdown promptly, and receive revokes during it, because it may last for hours.
 
 Celery closes remote control before it waits for the running jobs. Nobody could then terminate those jobs, and if no
 other worker runs, nobody would store a revoke.
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -19,12 +20,13 @@ from celery.utils.log import get_logger
 from celery.worker import WorkController, state
 from celery.worker.components import Pool
 from celery.worker.consumer import Control
-from kombu import Consumer
+from kombu import Connection, Consumer
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.cluster.stores import get_routing_broker
 from celery_strategies.consumer.context import WorkerContext
+from celery_strategies.ipc.table import WorkerState
 from celery_strategies.worker import upstream
 from celery_strategies.worker.control import REVOKE_COMMANDS
 
@@ -32,6 +34,27 @@ logger = get_logger(__name__)
 
 #: Seconds between two checks whether the worker has stopped, and between two attempts to connect.
 POLL_INTERVAL, RETRY_DELAY = 0.2, 1
+
+
+def end_waits_at_shutdown(connection: Connection, worker: WorkerState) -> None:
+    """Make ``drain_events`` on *connection* time out early once the worker is stopping.
+
+    In a green worker, a signal does not interrupt that call. Celery's loop would wait for up to two seconds, and then
+    that of remote control for another.
+    """
+    drain_events: Callable[..., object] = connection.drain_events
+
+    def drain_in_steps(timeout: float | None = None, **options: object) -> object:
+        while timeout is not None and timeout > POLL_INTERVAL:
+            try:
+                return drain_events(timeout=POLL_INTERVAL, **options)
+            except TimeoutError:
+                if worker.stopping:
+                    raise
+                timeout -= POLL_INTERVAL
+        return drain_events(timeout=timeout, **options)
+
+    vars(connection)["drain_events"] = drain_in_steps
 
 
 class RevokeListener:

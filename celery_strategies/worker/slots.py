@@ -34,6 +34,7 @@ from celery_strategies.worker.reconnect import (
     shorten_reconnect_delay,
 )
 from celery_strategies.worker.restore import StateRestorer
+from celery_strategies.worker.shutdown import end_waits_at_shutdown
 
 logger = get_logger(__name__)
 
@@ -75,6 +76,8 @@ class SlotsStep(bootsteps.StartStopStep):
                 shorten_reconnect_delay(connection, consumer.pool.table.worker)
             )
             broker.select_server(connection)
+            if consumer.pool.is_green:
+                end_waits_at_shutdown(connection, consumer.pool.table.worker)
             if consumer.connection is None:
                 self.restorer.on_consumer_connect()
             return allow_declarations_when_full(connection)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from threading import Thread
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -64,3 +65,16 @@ def test_the_listener_subscribes_again_after_an_error(app, listen, caplog, monke
         app.control.terminate("a")
         wait_until(lambda: commands, "a command has arrived")
     assert caplog.text.count("Cannot receive revokes during the shutdown: refused") == 1
+
+
+@pytest.mark.parametrize(
+    ("timeout", "is_stopping", "waits"),
+    [(0.5, False, [0.2, 0.2, 0.1]), (2, True, [0.2]), (None, True, [None])],
+)
+def test_a_wait_for_events_is_cut_short_only_by_a_shutdown(timeout, is_stopping, waits):
+    drain_events = Mock(side_effect=TimeoutError)
+    connection = SimpleNamespace(drain_events=drain_events)
+    shutdown.end_waits_at_shutdown(connection, Mock(stopping=is_stopping))
+    with pytest.raises(TimeoutError):
+        connection.drain_events(timeout=timeout)
+    assert [call.kwargs["timeout"] for call in drain_events.mock_calls] == pytest.approx(waits)
