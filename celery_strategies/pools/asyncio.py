@@ -18,6 +18,7 @@ from queue import SimpleQueue
 from typing import TypeAlias
 
 from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.utils.log import get_logger
 from greenlet import GreenletExit, greenlet
 
 from celery_strategies.broker.models import Reservation
@@ -28,7 +29,6 @@ from celery_strategies.execution import coroutines
 from celery_strategies.execution.current import current_delivery
 from celery_strategies.execution.delivery import Trace, TraceResult
 from celery_strategies.execution.runner import TaskConsumer
-from celery_strategies.pools.base import is_revoking
 from celery_strategies.pools.greenlet_bridge import (
     AsyncConnection,
     AsyncQueue,
@@ -44,6 +44,8 @@ from celery_strategies.pools.offload import (
     publish_off_loop,
 )
 from celery_strategies.pools.threads import CancellableDelivery, CancellablePool
+
+logger = get_logger(__name__)
 
 #: The number of connections that the slots share.
 CONNECTION_COUNT = 4
@@ -115,6 +117,11 @@ def run_coroutine(job: coroutines.CoroutineJob) -> object:
     return job.result()
 
 
+def refuse_termination(task_id: str, /, *_: object, **__: object) -> None:
+    """Take the place of a request's ``terminate``. Raising would keep the command from terminating its other jobs."""
+    logger.warning("Cannot terminate %s: the asyncio pool terminates only async def tasks", task_id)
+
+
 class AsyncDelivery(CancellableDelivery):
     """A job of a slot that is a greenlet on the event loop."""
 
@@ -133,6 +140,12 @@ class AsyncDelivery(CancellableDelivery):
     def blocking_stores(self) -> StorePool:
         """Not the slots' connections, which work only in a slot's greenlet."""
         return self._blocking_stores
+
+    def run(self, trace: Trace, flush_events: Callable[[], None]) -> None:
+        """Also keep Celery from terminating a synchronous task. It would report an end that has not happened."""
+        if not coroutines.is_async(self.request.task):
+            vars(self.request)["terminate"] = partial(refuse_termination, self.request.id)
+        super().run(trace, flush_events)
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Trace an ``async def`` task in this greenlet, and any other in a thread. Return None if cancelled."""
@@ -176,8 +189,7 @@ class AsyncDelivery(CancellableDelivery):
         if coroutine_job is not None and not coroutine_job.has_finished:
             coroutine_job.cancel(GreenletExit())
             return
-        is_cold = self.slot.table.worker.stopping and not is_revoking.get()
-        self.is_abandoned = self.thread_job is not None and is_cold
+        self.is_abandoned = self.thread_job is not None and self.slot.table.worker.stopping
         if self.cancelled_by == "shutdown" and (coroutine_job or self.is_abandoned):
             # The job is storing its result or is still running, so it must not be requeued.
             self.cancelled_by = None

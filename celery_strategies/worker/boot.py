@@ -33,6 +33,7 @@ from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.checkpointer import get_checkpoint_timeout, get_time_slice
 from celery_strategies.execution.coroutines import has_async_function
 from celery_strategies.execution.upstream import look_up_tracer_late
+from celery_strategies.pools.base import is_revoking
 from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
@@ -117,6 +118,8 @@ def _stop_fetching_at_cold_shutdown(worker: WorkController) -> None:
 
     def begin_cold_shutdown() -> None:
         """Stop fetching, and list the running jobs for Celery, which waits for them and then cancels them."""
+        # The signal may have interrupted a revoke command. Jobs that are taken for revoked would not be requeued.
+        is_revoking.set(False)
         worker.pool.on_close()
         worker.pool.sync_worker_state()
         wait_for_soft_shutdown()

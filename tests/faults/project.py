@@ -45,6 +45,13 @@ def ordered(name: str, seconds: float = 0, is_gated: bool = False) -> None:
     client.rpush(LOG, f"{name} ends")
 
 
+@signals.task_revoked.connect
+def quit_during_revoke(request: Any, **_: object) -> None:
+    """Begin a cold shutdown in the middle of the command that terminates the job with the id "quits"."""
+    if request.id == "quits":
+        signal.raise_signal(signal.SIGQUIT)
+
+
 @app.task(name="gated", acks_late=True, reject_on_worker_lost=True)
 def gated(name: str, seconds: float = 0) -> None:
     """Log the start, block until the test sets the key "gate", sleep, and log the end."""

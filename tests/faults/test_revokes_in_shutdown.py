@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 
 import pytest
+from celery import VERSION
 
 from tests.faults.conftest import get_worker_keys
 from tests.support.waiting import wait_until
@@ -114,10 +115,26 @@ def test_a_thread_that_cannot_be_terminated_is_waited_for(
     log.wait(1)
     begin_shutdown(worker, broker)
     app.control.revoke("a", terminate=True)
-    worker.wait_for_line("Terminating a")
+    worker.wait_for_line("Cannot terminate a")
     app.control.revoke("next")  # Is handled after the termination.
     wait_until(lambda: broker.client.zscore("strategies:revoked", "next"), "the revoke is stored")
+    assert get_state(app, "a") == "PENDING"  # The job's end would tell its chord a second time.
     redis.client.set("gate", 1)
     worker.wait()
     assert log.read() == ["a", "a done"]
     assert not get_worker_keys(broker)
+
+
+@pytest.mark.skipif(VERSION < (5, 5), reason="a cold shutdown waits for the job")
+@pytest.mark.parametrize("pool", ["asyncio"])
+def test_a_cold_shutdown_that_interrupts_a_revoke_requeues_the_other_jobs(
+    app, broker, start_worker, log, pool
+):
+    send_job(app, "quits", "endless_coroutine")
+    send_job(app, "other", "endless_coroutine")
+    worker = start_worker(project=PROJECT, slots=2, pool=pool)
+    log.wait(2)
+    app.control.revoke("quits", terminate=True)
+    worker.wait()
+    assert get_state(app, "quits") == "REVOKED"
+    assert broker.client.llen("jobs") == 1
