@@ -26,7 +26,6 @@ from celery_strategies.broker.connect import REPLY_TIMEOUT
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.cluster.stores import get_routing_broker
 from celery_strategies.consumer.context import WorkerContext
-from celery_strategies.ipc.table import WorkerState
 from celery_strategies.worker import upstream
 from celery_strategies.worker.control import REVOKE_COMMANDS
 
@@ -36,8 +35,13 @@ logger = get_logger(__name__)
 POLL_INTERVAL, RETRY_DELAY = 0.2, 1
 
 
-def end_waits_at_shutdown(connection: Connection, worker: WorkerState) -> None:
-    """Make ``drain_events`` on *connection* time out early once the worker is stopping.
+def _is_set(flag: object) -> bool:
+    """Return whether one of Celery's shutdown flags is set. Its value may be an exit code, such as 0."""
+    return flag is not None and flag is not False
+
+
+def end_waits_at_shutdown(connection: Connection) -> None:
+    """Make ``drain_events`` on *connection* time out early in a warm shutdown.
 
     In a green worker, a signal does not interrupt that call. Celery's loop would wait for up to two seconds, and then
     that of remote control for another.
@@ -49,7 +53,8 @@ def end_waits_at_shutdown(connection: Connection, worker: WorkerState) -> None:
             try:
                 return drain_events(timeout=POLL_INTERVAL, **options)
             except TimeoutError:
-                if worker.stopping:
+                # In a cold shutdown, the signal handler's greenlet stops the pool, and needs that time.
+                if _is_set(state.should_stop) and not _is_set(state.should_terminate):
                     raise
                 timeout -= POLL_INTERVAL
         return drain_events(timeout=timeout, **options)
@@ -128,7 +133,7 @@ class RevokeListenerStep(bootsteps.StartStopStep):
     def close(self, worker: WorkController) -> None:
         """Start a daemon thread. Nothing waits for it, so an unreachable server cannot delay the shutdown."""
         context: WorkerContext = worker.pool.context
-        if state.should_terminate or not context.table.count_busy():
+        if _is_set(state.should_terminate) or not context.table.count_busy():
             return
         for step in worker.consumer.steps:
             if isinstance(step, Control):

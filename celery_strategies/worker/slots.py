@@ -77,7 +77,7 @@ class SlotsStep(bootsteps.StartStopStep):
             )
             broker.select_server(connection)
             if consumer.pool.is_green:
-                end_waits_at_shutdown(connection, consumer.pool.table.worker)
+                end_waits_at_shutdown(connection)
             if consumer.connection is None:
                 self.restorer.on_consumer_connect()
             return allow_declarations_when_full(connection)

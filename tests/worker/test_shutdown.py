@@ -68,13 +68,30 @@ def test_the_listener_subscribes_again_after_an_error(app, listen, caplog, monke
 
 
 @pytest.mark.parametrize(
-    ("timeout", "is_stopping", "waits"),
-    [(0.5, False, [0.2, 0.2, 0.1]), (2, True, [0.2]), (None, True, [None])],
+    ("timeout", "flags", "waits"),
+    [
+        (0.5, [], [0.2, 0.2, 0.1]),
+        (0.5, ["should_stop"], [0.2]),
+        (0.5, ["should_stop", "should_terminate"], [0.2, 0.2, 0.1]),
+        (None, ["should_stop"], [None]),
+    ],
 )
-def test_a_wait_for_events_is_cut_short_only_by_a_shutdown(timeout, is_stopping, waits):
+def test_a_wait_for_events_is_cut_short_only_by_a_warm_shutdown(monkeypatch, timeout, flags, waits):
+    for flag in ("should_stop", "should_terminate"):
+        monkeypatch.setattr(shutdown.state, flag, 0 if flag in flags else None)
     drain_events = Mock(side_effect=TimeoutError)
     connection = SimpleNamespace(drain_events=drain_events)
-    shutdown.end_waits_at_shutdown(connection, Mock(stopping=is_stopping))
+    shutdown.end_waits_at_shutdown(connection)
     with pytest.raises(TimeoutError):
         connection.drain_events(timeout=timeout)
     assert [call.kwargs["timeout"] for call in drain_events.mock_calls] == pytest.approx(waits)
+
+
+@pytest.mark.parametrize(("exit_code", "listens"), [(None, True), (0, False), (1, False)])
+def test_a_cold_shutdown_starts_no_listener(monkeypatch, exit_code, listens):
+    monkeypatch.setattr(shutdown.state, "should_terminate", exit_code)
+    monkeypatch.setattr(shutdown, "threading", Mock())
+    worker = Mock()
+    worker.consumer.steps = [Mock(shutdown.Control, box=Mock())]
+    shutdown.RevokeListenerStep(worker).close(worker)
+    assert shutdown.threading.Thread.called == listens
