@@ -67,6 +67,8 @@ class Delivery:
     started_at: float | None = None
     #: The seconds for which the job has run before it has yielded.
     earlier_run_time = 0.0
+    #: Whether the job's soft time limit has been raised, in this run or before a yield. It is raised only once.
+    has_soft_timed_out = False
 
     def __init__(self, slot: Slot, reservation: Reservation) -> None:
         self.slot = slot

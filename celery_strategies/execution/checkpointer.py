@@ -15,7 +15,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from celery import Task
-from celery.exceptions import TaskPredicate
+from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
 from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed, DecodeError, EncodeError
 from kombu.serialization import dumps, loads
@@ -193,6 +193,8 @@ class Checkpointer:
         if not self._call_lock.acquire(blocking=False):
             return
         try:
+            if self._is_closed or self._must_stop():
+                return  # The call has waited for a thread. Its verdict must not replace the one that was obeyed.
             is_stopping = delivery.slot.should_stop
             competition = None if is_stopping else self._get_competition()
             with self._stores.acquire() as store:
@@ -244,10 +246,7 @@ class Checkpointer:
 
     def _interrupt_if_told(self) -> None:
         """Raise if Redis has told the job to stop. A task that catches that gets it again at each checkpoint."""
-        if not self._must_stop():
-            return
-        # Code that runs after the task has decided its outcome, such as `on_success`, must not cause a second one.
-        if isinstance(sys.exc_info()[1], TaskPredicate) or upstream.has_task_ended():
+        if not self._must_stop() or is_ending():
             return
         self._has_interrupted = True
         if self.is_cancelled:
@@ -281,6 +280,7 @@ class Checkpointer:
     def build_message(self, run_time: float | None = None, **properties: object) -> bytes:
         """Return the job's message with the latest checkpoint. *run_time* marks the job as one that has yielded."""
         latest = self.get_latest()._replace(run_time=run_time)
+        latest = latest._replace(has_soft_timed_out=self._delivery.has_soft_timed_out)
         return with_checkpoint(self._delivery.reservation.message or b"", latest, **properties)
 
     def note_start(self) -> None:
@@ -315,6 +315,22 @@ def read_state(saved: Checkpoint, task_id: str, accept: Collection[str]) -> obje
         reason = truncate_line(str(error))
         raise CheckpointError(f"The job's saved state cannot be read: {reason}") from error
     return state
+
+
+def is_ending() -> bool:
+    """Return whether the caller's job already has an outcome, which an interruption would replace.
+
+    For example, a checkpoint in a ``finally`` block would turn a time limit into a yield, in each run of the job.
+    """
+    error = sys.exc_info()[1]
+    # The pools end a job with SystemExit, GreenletExit, CancelledError or gevent's Timeout.
+    is_exit = error is not None and not isinstance(error, Exception)
+    return (
+        is_exit
+        or isinstance(error, (TaskPredicate, SoftTimeLimitExceeded))
+        or upstream.is_terminating()
+        or upstream.has_task_ended()
+    )
 
 
 def is_interruption(error: BaseException) -> bool:

@@ -122,8 +122,9 @@ class TaskDelivery(Delivery):
         """Also note whether the job resumes after a yield."""
         outcome = super().open()
         if outcome is None and CHECKPOINT_PROPERTY in self.envelope["properties"]:
-            run_time = (Checkpoint.from_envelope(self.envelope) or Checkpoint()).run_time
-            self.resumes, self.earlier_run_time = run_time is not None, run_time or 0
+            saved = Checkpoint.from_envelope(self.envelope) or Checkpoint()
+            self.resumes, self.earlier_run_time = saved.has_yielded, saved.run_time or 0
+            self.has_soft_timed_out = saved.has_yielded and bool(saved.has_soft_timed_out)
         return outcome
 
     def get_checkpointer(self) -> Checkpointer:
@@ -211,7 +212,8 @@ class TaskDelivery(Delivery):
         state.started_at = time.time()
         # Time limits apply to the whole job, without the time for which it has waited after a yield.
         started_at = time.monotonic() - self.earlier_run_time
-        state.soft_deadline = started_at + (self.time_limits.soft or math.inf)
+        soft_limit = None if self.has_soft_timed_out else self.time_limits.soft
+        state.soft_deadline = started_at + (soft_limit or math.inf)
         self._hard_deadline = started_at + (self.time_limits.hard or math.inf)
         self._checkpoint_timeout = get_checkpoint_timeout(request.task)
         self._set_hard_deadline()
@@ -304,6 +306,8 @@ class TaskDelivery(Delivery):
             logger.info("Task %s[%s] is cancelled at a checkpoint", request.type, request.id)
             upstream.discard(request, "cancelled")
         else:
+            # If this process dies from now on, the job must resume. It may be back in its queue already.
+            self.slot.set_phase(Phase.FETCHED)
             logger.info("Task %s[%s] yields at a checkpoint", request.type, request.id)
             due_at = {DUE_AT_PROPERTY: round(time.time(), 3)}
             self.slot.state.stats_entry = encode_yield_entry(request.type)

@@ -27,7 +27,7 @@ class Phase(IntEnum):
     #: The slot has not completed its first fetch.
     STARTING = 1
     IDLE = 2
-    #: The slot holds a job that has not started.
+    #: The slot holds a job that has not started, or that has stopped in order to yield.
     FETCHED = 3
     RUNNING = 4
     #: The slot is done with the job. If the reservation still exists, the next fetch acks it.

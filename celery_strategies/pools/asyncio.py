@@ -177,7 +177,7 @@ class AsyncDelivery(CancellableDelivery):
             now = time.monotonic()
             if soft_deadline <= now and soft_deadline < state.hard_deadline:
                 job.cancel(SoftTimeLimitExceeded())
-                soft_deadline = math.inf
+                soft_deadline, self.has_soft_timed_out = math.inf, True
             elif state.hard_deadline <= now:
                 task.cancel()
                 raise TimeLimitExceeded(self.time_limit)

@@ -125,6 +125,7 @@ class ProcessConsumer(TaskConsumer):
         if delivery is None or state.soft_timeout_job != state.job:
             return
         if state.soft_deadline <= time.monotonic():
+            delivery.has_soft_timed_out = True
             delivery.request.on_timeout(True, delivery.time_limits.soft)
             raise_or_defer(SoftTimeLimitExceeded)
         elif delivery.is_tracing:

@@ -31,8 +31,9 @@ from celery_strategies import (
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
 from celery_strategies.broker.connection import ConnectionLost, RedisConnection
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
+from celery_strategies.broker.models import JobStage
 from celery_strategies.broker.store import Store
-from celery_strategies.execution import checkpointer
+from celery_strategies.execution import checkpointer, upstream
 from celery_strategies.pools.process_slot import ProcessConsumer
 from celery_strategies.settings import load_settings
 from celery_strategies.worker.boot import validate_tasks
@@ -356,6 +357,17 @@ def test_a_job_leaves_a_limit_only_to_a_preferred_job_that_could_start(
     assert bool(tick(worker)) is yields
 
 
+def test_a_job_does_not_leave_a_limit_to_a_paused_tenant(make_worker, define, command):
+    long, worker = define(limit(to=1)), make_worker(slots=2, **FAIR)
+    for tenant in "ab":
+        long.apply_async([tenant], **of(tenant))
+        worker.drain()
+    command("pause --tenant b")
+    assert tick(worker) == []
+    command("resume --tenant b")
+    assert tick(worker) == [0]
+
+
 @pytest.mark.parametrize(
     ("queue", "priority", "settings", "yields"),
     [
@@ -538,6 +550,22 @@ def test_time_limits_count_the_run_time_of_all_slices(app, make_worker, define, 
     assert json.loads(record)[0]["properties"][CHECKPOINT_PROPERTY]["run_time"] is None
 
 
+def test_a_soft_time_limit_is_not_raised_again_after_a_yield(make_worker, define, send):
+    long, worker = define(soft_time_limit=900), make_worker()
+    long.apply_async(["a", 9], priority=3)
+    worker.step()
+    consumer = worker.slots[0]
+    state = consumer.slot.state
+    state.soft_deadline, state.soft_timeout_job = 0, state.job
+    with pytest.raises(SoftTimeLimitExceeded):
+        ProcessConsumer.on_soft_timeout(consumer, 0, None)
+    for _ in range(2):
+        send("urgent")
+        assert tick(worker) == [0]
+        worker.drain()
+        assert (worker.busy_slots, state.soft_deadline) == ([0], math.inf)
+
+
 @pytest.mark.parametrize("where", ["serializer", "connection"])
 def test_a_soft_time_limit_inside_a_checkpoint_reaches_the_task(
     app, make_worker, monkeypatch, where
@@ -574,6 +602,31 @@ def test_a_soft_time_limit_inside_a_checkpoint_reaches_the_task(
     assert caught == [where, "only once"]
 
 
+@pytest.mark.parametrize("error", [SoftTimeLimitExceeded, SystemExit, None])
+def test_a_yield_does_not_take_the_place_of_a_time_limit(app, make_worker, monkeypatch, error):
+    """None stands for a task that has swallowed the ``SystemExit`` of a hard time limit."""
+    passed = []
+
+    @app.task(name="slow", shared=False)
+    def slow():
+        worker.slots[0].slot.state.should_stop = True
+        if error is None:
+            with monkeypatch.context() as patch:
+                patch.setattr(upstream, "is_terminating", lambda: True)
+                checkpoint(1)
+        else:
+            try:
+                raise error
+            except error:
+                checkpoint(1)
+        passed.append(True)
+
+    worker = make_worker()
+    slow.delay()
+    worker.step()
+    assert passed
+
+
 def test_a_checkpoint_restarts_its_timeout_within_the_time_limit(make_worker, define):
     long, worker = define(checkpoint_timeout=100, time_limit=1000), make_worker()
     long.delay("a")
@@ -599,6 +652,34 @@ def test_a_job_moves_to_another_worker_in_a_warm_shutdown(make_worker, define, s
     old.stop()
     run_out(make_worker())
     assert steps == ["a0", "a stops", "a1", "a2", "a stops"]
+
+
+def test_a_job_does_not_fail_if_its_process_dies_as_it_yields(make_worker, define, monkeypatch):
+    long, worker = define(), make_worker()
+    yield_job, table, seen = Store.yield_job, worker.context.table, []
+
+    def observe(store, tag, *args):
+        seen.append(table.get_stage(tag))  # From this, the main process decides on a failure.
+        return yield_job(store, tag, *args)
+
+    monkeypatch.setattr(Store, "yield_job", observe)
+    long.apply_async(["a"], priority=3)
+    worker.step()
+    long.delay("urgent")
+    assert (tick(worker), seen) == ([0], [JobStage.NOT_STARTED])
+
+
+def test_a_late_call_to_redis_does_not_undo_a_yield(make_worker, define):
+    """Otherwise the other coroutines of a ``gather()`` would run on beside the resumed job."""
+    long, worker = define(), make_worker()
+    long.apply_async(["a"], priority=3)
+    worker.step()
+    delivery = worker.slots[0].delivery
+    long.delay("urgent")
+    assert tick(worker) == [0]
+    delivery.checkpointer._call_redis()  # It has waited for a thread of the event loop.
+    with pytest.raises(checkpointer.Interruption):
+        delivery.checkpointer.save(2, None)
 
 
 def test_a_stock_worker_resumes_a_job_that_has_yielded(app, redis, make_worker):

@@ -29,6 +29,8 @@ class Checkpoint(NamedTuple):
     progress: float | None = None
     #: The seconds for which the job has run. Set only from a yield until the job resumes.
     run_time: float | None = None
+    #: Whether the task has had its ``SoftTimeLimitExceeded``. Counts only together with ``run_time``.
+    has_soft_timed_out: bool = False
 
     @property
     def has_yielded(self) -> bool:
