@@ -96,15 +96,18 @@ class RevokeListener:
         channel: Any
         with get_routing_broker(self._context.broker).open_channel(REPLY_TIMEOUT) as channel:
             upstream.unshare_fanout_queues(channel)
-            connection = allow_declarations_when_full(channel.connection.client)
-            Consumer(
+            consumer = Consumer(
                 channel,
                 [queue],
                 no_ack=True,
+                auto_declare=False,
                 accept=mailbox.accept,
                 callbacks=[self._on_message],
                 on_decode_error=lambda _, error: logger.error("Cannot decode a command: %r", error),
-            ).consume()
+            )
+            connection = allow_declarations_when_full(consumer.connection)
+            consumer.declare()
+            consumer.consume()
             # Pub/Sub needs no binding, and the process may exit before this thread could remove it.
             channel.queue_delete(queue.name)
             self._poll(connection)  # The first poll subscribes.
