@@ -96,7 +96,7 @@ class RevokeListener:
         channel: Any
         with get_routing_broker(self._context.broker).open_channel(REPLY_TIMEOUT) as channel:
             upstream.unshare_fanout_queues(channel)
-            consumer = Consumer(
+            consumer: Any = Consumer(
                 channel,
                 [queue],
                 no_ack=True,
