@@ -180,7 +180,9 @@ class Delivery:
         if isinstance(outcome, Finished):
             self.slot.pending_ack = self.reservation.tag
         else:
-            self.slot.call_with_retry(lambda store: self._write(store, outcome))
+            self.slot.call_with_retry(
+                lambda store: self._write(store, outcome), has_started=isinstance(outcome, Yielded)
+            )
             if isinstance(outcome, (Scheduled, Throttled, BackedOff, Yielded)):
                 self.context.sidecar_wakeup.notify()  # It may have to promote the job earlier.
         self.outcome = outcome

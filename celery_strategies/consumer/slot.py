@@ -97,10 +97,11 @@ class Slot:
         self._wake_next_slot()
         return reservation
 
-    def call_with_retry(self, operation: Callable[[Store], T]) -> T:
+    def call_with_retry(self, operation: Callable[[Store], T], *, has_started: bool = False) -> T:
         """Repeat an operation until Redis has confirmed it.
 
         A refused call is repeated too. A child whose main process has died raises ConnectionLost at the first error.
+        *has_started* is for a job that yields, whose phase no longer shows that it has started.
 
         Raises:
             ConnectionLost: The worker is stopping. For a job that has started, only after ``FINAL_ACK_TIMEOUT``.
@@ -112,7 +113,7 @@ class Slot:
                     return operation(store)
             except REDIS_ERRORS as error:
                 if self.table.worker.stopping and deadline == math.inf:
-                    has_started = self.table.phases[self.index] >= Phase.RUNNING
+                    has_started |= self.table.phases[self.index] >= Phase.RUNNING
                     deadline = time.monotonic() + (FINAL_ACK_TIMEOUT if has_started else 0)
                 if time.monotonic() >= deadline or self._is_orphan():
                     raise ConnectionLost(str(error)) from error

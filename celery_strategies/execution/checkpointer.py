@@ -132,6 +132,9 @@ class Checkpointer:
     @shielded
     def save(self, state: object, progress: float | None) -> Awaitable[None]:
         """Do what ``checkpoint()`` documents."""
+        if self._has_interrupted and coroutines.is_main_coroutine():
+            # After gather(return_exceptions=True), this state would count the interrupted coroutines' work as done.
+            self._interrupt_if_told()
         serialized = self._serialize(state)
         with self._lock:
             if not self._is_closed:

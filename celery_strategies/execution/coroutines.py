@@ -93,6 +93,10 @@ class CoroutineJob:
         """Cancel the asyncio task. Runs in the event loop's thread."""
         self._task.cancel()
 
+    def is_current(self) -> bool:
+        """Return whether the caller runs in the coroutine itself, not in an asyncio task or thread that it started."""
+        return event_loop.is_current() and asyncio.current_task() is self._task
+
     def result(self) -> object:
         """Return the result of the finished coroutine, or raise its exception."""
         if self._task.cancelled():
@@ -122,6 +126,12 @@ def defer_retry(publish: Callable[[], object]) -> bool:
     elif job is not None:
         job.deferred_retries.append(publish)
     return job is not None
+
+
+def is_main_coroutine() -> bool:
+    """Return whether the caller runs in the coroutine of an ``async def`` task itself."""
+    job = _current_coroutine.get()
+    return job is not None and job.is_current()
 
 
 def bind_to_job(function: Callable[[], T]) -> Callable[[], T]:

@@ -669,6 +669,27 @@ def test_a_job_does_not_fail_if_its_process_dies_as_it_yields(make_worker, defin
     assert (tick(worker), seen) == ([0], [JobStage.NOT_STARTED])
 
 
+def test_a_yield_in_a_shutdown_outlasts_a_lost_connection(clock, make_worker, define, monkeypatch):
+    """A job that was only requeued would not count as one that has yielded, and would expire halfway."""
+    long, worker = define(), make_worker()
+    yield_job, errors = Store.yield_job, [ConnectionLost("reset")]
+
+    def fail_once(*args):
+        if errors:
+            raise errors.pop()
+        return yield_job(*args)
+
+    monkeypatch.setattr(Store, "yield_job", fail_once)
+    monkeypatch.setattr("celery_strategies.consumer.slot.FINAL_ACK_TIMEOUT", 3600)
+    result = long.apply_async(["a"], expires=1000)
+    worker.step()
+    worker.context.table.worker.stopping = True
+    worker.stop()
+    clock.advance(2000)
+    run_out(make_worker())
+    assert (errors, result.state) == ([], "SUCCESS")
+
+
 def test_a_late_call_to_redis_does_not_undo_a_yield(make_worker, define):
     """Otherwise the other coroutines of a ``gather()`` would run on beside the resumed job."""
     long, worker = define(), make_worker()
@@ -1132,3 +1153,44 @@ def test_a_coroutine_resumes(app, make_worker, style):  # noqa: C901  # Nested f
     result = outer.delay()
     assert run_with_a_yield_at_each_checkpoint(make_worker()) == 4
     assert (done, result.state) == ([0, 1, 2], "SUCCESS")
+
+
+@pytest.mark.parametrize("state", ["gathered", None])
+def test_a_task_that_has_missed_an_interruption_skips_no_step(app, make_worker, state):
+    done = []
+
+    async def work(start):
+        for step in range(start, 3):
+            done.append(step)
+            await checkpoint(step + 1)
+
+    @app.task(name="outer", shared=False)
+    async def outer():
+        if (start := last_checkpoint(0)) != "gathered":
+            await asyncio.gather(work(start), return_exceptions=True)
+            await checkpoint(state, progress=1)
+
+    outer.delay()
+    run_with_a_yield_at_each_checkpoint(make_worker())
+    assert done == [0, 1, 2]
+
+
+def test_other_coroutines_save_the_steps_that_they_finish_after_an_interruption(app, make_worker):
+    done = []
+
+    @app.task(name="outer", shared=False)
+    async def outer():
+        finished, lock = last_checkpoint([]), asyncio.Lock()
+
+        async def work(item):
+            async with lock:
+                done.append(item)
+                finished.append(item)
+                await checkpoint(finished)
+
+        pending = [work(item) for item in "abc" if item not in finished]
+        await asyncio.gather(*pending, return_exceptions=True)
+
+    outer.delay()
+    assert run_with_a_yield_at_each_checkpoint(make_worker()) == 2
+    assert done == ["a", "b", "c"]
