@@ -55,6 +55,8 @@ class CoroutineJob:
         self._coroutine = coroutine
         self._name = name
         self._cancel_reason: BaseException | None = None
+        #: Whether a checkpoint has raised in the coroutine itself, or has caused its cancellation.
+        self.is_interrupted = False
         #: Whether the coroutine has returned or raised without having been cancelled.
         self.has_finished = False
         #: Whether the slot has stopped waiting. The cleanup after a hard time limit, for example, runs after that.
@@ -93,6 +95,25 @@ class CoroutineJob:
         """Cancel the asyncio task. Runs in the event loop's thread."""
         self._task.cancel()
 
+    def propagate(self, reason: BaseException) -> None:
+        """Note that the calling asyncio task raises *reason*, which must end the coroutine even if that ignores it.
+
+        ``gather(return_exceptions=True)`` does ignore it. The cancellation waits until the caller's ``finally`` blocks
+        have run, and happens once, so that it interrupts no cleanup.
+        """
+
+        def cancel_once(_: object) -> None:
+            """Cancel the coroutine, unless it is ending already."""
+            if not (self.is_interrupted or self._cancel_reason or self._task.done()):
+                self.is_interrupted, self._cancel_reason = True, reason
+                self._task.cancel()
+
+        caller = asyncio.current_task()
+        if caller is self._task:
+            self.is_interrupted = True
+        elif caller is not None:
+            caller.add_done_callback(cancel_once)
+
     def is_current(self) -> bool:
         """Return whether the caller runs in the coroutine itself, not in an asyncio task or thread that it started."""
         return event_loop.is_current() and asyncio.current_task() is self._task
@@ -128,10 +149,16 @@ def defer_retry(publish: Callable[[], object]) -> bool:
     return job is not None
 
 
-def is_main_coroutine() -> bool:
-    """Return whether the caller runs in the coroutine of an ``async def`` task itself."""
+def propagate_to_job(reason: BaseException) -> None:
+    """On the event loop, make an exception that the caller is about to raise end the job's own coroutine too."""
+    if (job := _current_coroutine.get()) is not None and event_loop.is_current():
+        job.propagate(reason)
+
+
+def should_have_stopped() -> bool:
+    """After a job's interruption, return whether the caller is the job's own coroutine, or that is being ended."""
     job = _current_coroutine.get()
-    return job is not None and job.is_current()
+    return job is not None and (job.is_interrupted or job.is_current())
 
 
 def bind_to_job(function: Callable[[], T]) -> Callable[[], T]:

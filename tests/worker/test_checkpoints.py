@@ -11,6 +11,8 @@ import time
 import weakref
 from collections import Counter
 from datetime import timedelta
+from functools import partial
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -1175,6 +1177,55 @@ def test_a_task_that_has_missed_an_interruption_skips_no_step(app, make_worker, 
     assert done == [0, 1, 2]
 
 
+@pytest.mark.parametrize(
+    ("wrapper", "then"),
+    [
+        *product(["none", "task", "wait_for"], ["gather", "thread"]),
+        # Before Python 3.12, wait_for() passes a cancellation on too late for this, and sum() fails the job.
+        *product(["none", "task"], ["sum"]),
+    ],
+)
+def test_an_interrupted_coroutine_stops_its_whole_job(app, make_worker, then, wrapper):
+    done, cleanups = [], []
+
+    async def work(start):
+        try:
+            for step in range(start, 3):
+                done.append(step)
+                await checkpoint(step + 1)
+        finally:
+            await asyncio.sleep(0)
+            cleanups.append("inner")
+        return 0
+
+    async def body():
+        if (start := last_checkpoint(0)) != "gathered":
+            results = await asyncio.gather(work(start), return_exceptions=True)
+            if then == "sum":
+                sum(results)
+            elif then == "gather":
+                await asyncio.gather(checkpoint("gathered"), return_exceptions=True)
+            else:
+                await asyncio.to_thread(checkpoint, "gathered")
+
+    @app.task(name="outer", shared=False, ignore_result=False)
+    async def outer():
+        try:
+            wrap = {
+                "task": asyncio.create_task,
+                "wait_for": partial(asyncio.wait_for, timeout=3600),
+            }
+            await wrap.get(wrapper, lambda coroutine: coroutine)(body())
+        finally:
+            await asyncio.sleep(0)
+            cleanups.append("outer")
+
+    result = outer.delay()
+    runs = run_with_a_yield_at_each_checkpoint(make_worker())
+    assert (result.state, done) == ("SUCCESS", [0, 1, 2])
+    assert Counter(cleanups) == {"inner": 4, "outer": runs}
+
+
 def test_other_coroutines_save_the_steps_that_they_finish_after_an_interruption(app, make_worker):
     done = []
 
@@ -1192,5 +1243,7 @@ def test_other_coroutines_save_the_steps_that_they_finish_after_an_interruption(
         await asyncio.gather(*pending, return_exceptions=True)
 
     outer.delay()
-    assert run_with_a_yield_at_each_checkpoint(make_worker()) == 2
+    assert (
+        run_with_a_yield_at_each_checkpoint(make_worker()) == 3
+    )  # "c" is cancelled before its step.
     assert done == ["a", "b", "c"]
