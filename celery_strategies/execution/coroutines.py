@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from celery import Task
 from celery.app.task import Context
-from celery.exceptions import Reject
+from celery.exceptions import Reject, TaskPredicate
 from celery.utils.log import get_logger
 
 from celery_strategies.errors import StrategiesError
@@ -85,6 +85,11 @@ class CoroutineJob:
         except (SystemExit, KeyboardInterrupt) as error:
             self._cancel_reason = error
             raise asyncio.CancelledError from None
+        except asyncio.CancelledError as error:
+            if self.is_interrupted and isinstance(error.__context__, TaskPredicate):
+                # The job has an outcome and was cleaning up. If it resumed, replace() would publish a second time.
+                raise error.__context__ from None
+            raise
 
     def cancel(self, reason: BaseException) -> None:
         """Cancel the coroutine from any thread. :meth:`result` then raises *reason*."""
@@ -98,8 +103,8 @@ class CoroutineJob:
     def propagate(self, reason: BaseException) -> None:
         """Note that the calling asyncio task raises *reason*, which must end the coroutine even if that ignores it.
 
-        ``gather(return_exceptions=True)`` does ignore it. The cancellation waits until the caller's ``finally`` blocks
-        have run, and happens once, so that it interrupts no cleanup.
+        ``gather(return_exceptions=True)`` does ignore it. The cancellation happens once, after the last asyncio task
+        that gets the exception anyway has run its ``finally`` blocks. If that is the coroutine itself, there is none.
         """
 
         def cancel_once(_: object) -> None:
@@ -108,11 +113,15 @@ class CoroutineJob:
                 self.is_interrupted, self._cancel_reason = True, reason
                 self._task.cancel()
 
-        caller = asyncio.current_task()
+        if (caller := asyncio.current_task()) is None:
+            return
+        receivers = upstream.find_exception_receivers(caller)
         if caller is self._task:
             self.is_interrupted = True
-        elif caller is not None:
-            caller.add_done_callback(cancel_once)
+        elif self._task in receivers:
+            caller.add_done_callback(lambda _: setattr(self, "is_interrupted", True))
+        else:
+            receivers[-1].add_done_callback(cancel_once)
 
     def is_current(self) -> bool:
         """Return whether the caller runs in the coroutine itself, not in an asyncio task or thread that it started."""

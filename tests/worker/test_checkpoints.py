@@ -1226,6 +1226,62 @@ def test_an_interrupted_coroutine_stops_its_whole_job(app, make_worker, then, wr
     assert Counter(cleanups) == {"inner": 4, "outer": runs}
 
 
+@pytest.mark.parametrize("path", ["task", "group", "task task", "task group", "gather task group"])
+def test_an_interruption_that_passes_through_coroutines_lets_each_clean_up(app, make_worker, path):
+    if "group" in path and sys.version_info < (3, 11):
+        pytest.skip("needs TaskGroup")
+    done, cleanups = [], []
+
+    async def work(link=None, *rest):
+        try:
+            if link == "task":
+                await asyncio.create_task(work(*rest))
+            elif link == "gather":
+                sum(await asyncio.gather(work(*rest), return_exceptions=True))
+            elif link == "group":
+                # From Python 3.13 on, a group repeats another's cancellation after its own end.
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(work(*rest))
+            elif not last_checkpoint():
+                done.append("step")
+                await checkpoint(1)
+        finally:
+            await asyncio.sleep(0)
+            cleanups.append(len(rest) + bool(link))
+        return 0
+
+    result = app.task(name="outer", shared=False, ignore_result=False)(work).delay(*path.split())
+    assert run_with_a_yield_at_each_checkpoint(make_worker()) == 2
+    assert (result.state, done) == ("SUCCESS", ["step"])
+    assert cleanups == 2 * list(range(len(path.split()) + 1))
+
+
+def test_a_replaced_job_does_not_yield_when_its_cleanup_is_cancelled(app, make_worker):
+    done = []
+
+    @app.task(name="replacement", shared=False)
+    def replacement():
+        done.append("replacement")
+
+    async def report():
+        await checkpoint(1)
+
+    async def clean_up():
+        if not last_checkpoint():
+            await asyncio.wait([asyncio.create_task(report())])
+
+    @app.task(name="outer", shared=False, bind=True)
+    async def outer(self):
+        try:
+            self.replace(replacement.s())
+        finally:
+            await clean_up()
+
+    outer.delay()
+    run_with_a_yield_at_each_checkpoint(make_worker())
+    assert done == ["replacement"]
+
+
 def test_other_coroutines_save_the_steps_that_they_finish_after_an_interruption(app, make_worker):
     done = []
 
