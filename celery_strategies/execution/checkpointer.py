@@ -132,8 +132,8 @@ class Checkpointer:
     @shielded
     def save(self, state: object, progress: float | None) -> Awaitable[None]:
         """Do what ``checkpoint()`` documents."""
-        if self._has_interrupted and coroutines.should_have_stopped():
-            # This state could count the interrupted work as done, as after gather(return_exceptions=True).
+        if self._has_interrupted and coroutines.is_main_coroutine():
+            # After gather(return_exceptions=True), this state would count the interrupted coroutines' work as done.
             self._interrupt_if_told()
         serialized = self._serialize(state)
         with self._lock:
@@ -252,9 +252,9 @@ class Checkpointer:
         if not self._must_stop() or is_ending():
             return
         self._has_interrupted = True
-        reason = "was cancelled" if self.is_cancelled else "yields its slot, and resumes later"
-        coroutines.propagate_to_job(Interruption(f"the job {reason}"))
-        raise Interruption(f"the job {reason}")
+        if self.is_cancelled:
+            raise Interruption("the job was cancelled")
+        raise Interruption("the job yields its slot, and resumes later")
 
     # What the delivery calls
 

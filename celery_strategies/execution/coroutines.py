@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from celery import Task
 from celery.app.task import Context
-from celery.exceptions import Reject, TaskPredicate
+from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
 from celery_strategies.errors import StrategiesError
@@ -55,8 +55,6 @@ class CoroutineJob:
         self._coroutine = coroutine
         self._name = name
         self._cancel_reason: BaseException | None = None
-        #: Whether a checkpoint has raised in the coroutine itself, or has caused its cancellation.
-        self.is_interrupted = False
         #: Whether the coroutine has returned or raised without having been cancelled.
         self.has_finished = False
         #: Whether the slot has stopped waiting. The cleanup after a hard time limit, for example, runs after that.
@@ -85,11 +83,6 @@ class CoroutineJob:
         except (SystemExit, KeyboardInterrupt) as error:
             self._cancel_reason = error
             raise asyncio.CancelledError from None
-        except asyncio.CancelledError as error:
-            if self.is_interrupted and isinstance(error.__context__, TaskPredicate):
-                # The job has an outcome and was cleaning up. If it resumed, replace() would publish a second time.
-                raise error.__context__ from None
-            raise
 
     def cancel(self, reason: BaseException) -> None:
         """Cancel the coroutine from any thread. :meth:`result` then raises *reason*."""
@@ -99,29 +92,6 @@ class CoroutineJob:
     def _cancel_task(self) -> None:
         """Cancel the asyncio task. Runs in the event loop's thread."""
         self._task.cancel()
-
-    def propagate(self, reason: BaseException) -> None:
-        """Note that the calling asyncio task raises *reason*, which must end the coroutine even if that ignores it.
-
-        ``gather(return_exceptions=True)`` does ignore it. The cancellation happens once, after the last asyncio task
-        that gets the exception anyway has run its ``finally`` blocks. If that is the coroutine itself, there is none.
-        """
-
-        def cancel_once(_: object) -> None:
-            """Cancel the coroutine, unless it is ending already."""
-            if not (self.is_interrupted or self._cancel_reason or self._task.done()):
-                self.is_interrupted, self._cancel_reason = True, reason
-                self._task.cancel()
-
-        if (caller := asyncio.current_task()) is None:
-            return
-        receivers = upstream.find_exception_receivers(caller)
-        if caller is self._task:
-            self.is_interrupted = True
-        elif self._task in receivers:
-            caller.add_done_callback(lambda _: setattr(self, "is_interrupted", True))
-        else:
-            receivers[-1].add_done_callback(cancel_once)
 
     def is_current(self) -> bool:
         """Return whether the caller runs in the coroutine itself, not in an asyncio task or thread that it started."""
@@ -158,16 +128,10 @@ def defer_retry(publish: Callable[[], object]) -> bool:
     return job is not None
 
 
-def propagate_to_job(reason: BaseException) -> None:
-    """On the event loop, make an exception that the caller is about to raise end the job's own coroutine too."""
-    if (job := _current_coroutine.get()) is not None and event_loop.is_current():
-        job.propagate(reason)
-
-
-def should_have_stopped() -> bool:
-    """After a job's interruption, return whether the caller is the job's own coroutine, or that is being ended."""
+def is_main_coroutine() -> bool:
+    """Return whether the caller runs in the coroutine of an ``async def`` task itself."""
     job = _current_coroutine.get()
-    return job is not None and (job.is_interrupted or job.is_current())
+    return job is not None and job.is_current()
 
 
 def bind_to_job(function: Callable[[], T]) -> Callable[[], T]:

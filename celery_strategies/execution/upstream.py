@@ -1,12 +1,10 @@
-"""The private names of Celery, Kombu, billiard and asyncio that jobs need.
+"""The private names of Celery, Kombu and billiard that jobs need.
 
-``tests/worker/test_upstream.py``, ``tests/pools/test_green.py`` and ``tests/neighbours/test_auth.py`` pin them, and
-``tests/worker/test_checkpoints.py`` those of asyncio.
+``tests/worker/test_upstream.py``, ``tests/pools/test_green.py`` and ``tests/neighbours/test_auth.py`` pin them.
 """
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import threading
 import time
@@ -249,15 +247,3 @@ def renew_property_locks() -> None:
             for attribute in chain.from_iterable(vars(each).values() for each in classes):
                 if issubclass(type(attribute), cached_property) and hasattr(attribute, "lock"):
                     attribute.lock = threading.RLock()
-
-
-def find_exception_receivers(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
-    """Return an asyncio task, and those that its exception will reach through ``await`` or a ``TaskGroup``."""
-    receivers = [task]
-    for receiver in receivers:
-        for callback, _ in getattr(receiver, "_callbacks", None) or ():
-            owner = getattr(callback, "__self__", None)
-            owner = getattr(owner, "_parent_task", owner)
-            if isinstance(owner, asyncio.Task) and owner not in receivers:
-                receivers.append(owner)
-    return receivers
