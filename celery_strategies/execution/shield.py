@@ -19,7 +19,10 @@ _deferred: dict[int, type[Exception] | None] = {}
 
 
 def shielded(function: Callable[P, T]) -> Callable[P, T]:
-    """Make :func:`raise_or_defer` wait for the end of a function. Such functions must not call each other."""
+    """Make an exception that is given to :func:`defer` wait for the end of a function.
+
+    Such functions must not call each other.
+    """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -34,8 +37,9 @@ def shielded(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-def raise_or_defer(error_class: type[Exception]) -> None:
-    """Raise an exception from a signal handler: at once, or when the interrupted :func:`shielded` function ends."""
+def defer(error_class: type[Exception]) -> bool:
+    """Make the :func:`shielded` function raise at its end. False if there is none."""
     if get_ident() not in _deferred:
-        raise error_class
+        return False
     _deferred[get_ident()] = error_class
+    return True

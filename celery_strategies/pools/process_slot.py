@@ -34,7 +34,7 @@ from celery_strategies.execution import coroutines, upstream
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace, TraceResult
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
-from celery_strategies.execution.shield import raise_or_defer
+from celery_strategies.execution.shield import defer
 from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import load_settings
 from celery_strategies.strategies import CustomStrategy, Strategy
@@ -127,9 +127,10 @@ class ProcessConsumer(TaskConsumer):
         if state.soft_deadline <= time.monotonic():
             delivery.has_soft_timed_out = True
             delivery.request.on_timeout(True, delivery.time_limits.soft)
-            raise_or_defer(SoftTimeLimitExceeded)
-        elif delivery.is_tracing:
-            raise_or_defer(SoftTimeLimitExceeded)
+        elif not delivery.is_tracing:
+            return
+        if not defer(SoftTimeLimitExceeded):
+            raise SoftTimeLimitExceeded
 
 
 class NullQueue:

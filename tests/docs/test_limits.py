@@ -102,11 +102,11 @@ def test_limit_allows_the_documented_number_of_jobs(
         with connect(app) as store:
             snapshot = collect_snapshot(app, store)
         queue, found = snapshot.get_queue("exports"), redis.client.lrange("started", 0, -1)
-        return (
-            found
-            if not snapshot.count_ready_jobs(queue) and queue.counts.running == len(found)
-            else []
-        )
+        counts = queue.counts
+        # A snapshot takes several reads, and misses a job that is fetched between two of them.
+        is_complete = counts.backlog + counts.running == 12
+        is_settled = not snapshot.count_ready_jobs(queue) and counts.running == len(found)
+        return found if is_complete and is_settled else []
 
     found, expected = wait_until(started, "all remaining jobs are throttled"), STARTED[row]
     assert (Counter(found) if isinstance(expected, dict) else len(found)) == expected
