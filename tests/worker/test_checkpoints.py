@@ -1194,3 +1194,54 @@ def test_other_coroutines_save_the_steps_that_they_finish_after_an_interruption(
     outer.delay()
     assert run_with_a_yield_at_each_checkpoint(make_worker()) == 2
     assert done == ["a", "b", "c"]
+
+
+# What the guide says about signals, restarts and starting over
+
+
+def test_each_run_sends_the_signals_of_a_run_and_only_the_last_has_a_state(app, make_worker):
+    seen = []
+
+    @app.task(name="once", shared=False, after_return=lambda *_: seen.append("after_return"))
+    def once():
+        if last_checkpoint() is None:
+            checkpoint("halfway")
+
+    receivers = {
+        signals.task_received: lambda **_: seen.append("received"),
+        signals.task_postrun: lambda state, **_: seen.append(state),
+    }
+    for signal, receiver in receivers.items():
+        signal.connect(receiver)
+    try:
+        once.delay()
+        assert run_with_a_yield_at_each_checkpoint(make_worker()) == 2
+    finally:
+        for signal, receiver in receivers.items():
+            signal.disconnect(receiver)
+    assert seen == ["received", None, "received", "after_return", "SUCCESS"]
+
+
+def test_a_job_moves_to_another_slot_when_its_own_is_replaced(make_worker, define, steps):
+    long, worker = define(time_slice=math.inf), make_worker(slots=2)
+    long.delay("a")
+    worker.step(0)
+    worker.context.table.slots[0].should_stop = True  # As pool_restart does.
+    assert tick(worker) == [0]
+    run_out(worker)
+    assert steps == ["a0", "a stops", "a1", "a2", "a stops"]
+
+
+def test_a_retry_starts_over_after_a_checkpoint_without_a_state(app, make_worker):
+    seen = []
+
+    @app.task(name="afresh", shared=False, bind=True)
+    def afresh(self):
+        seen.append(last_checkpoint("start"))
+        if self.request.retries < 2:
+            checkpoint(None if self.request.retries else "halfway")
+            raise self.retry(countdown=0)
+
+    afresh.delay()
+    make_worker().drain()
+    assert seen == ["start", "halfway", "start"]
