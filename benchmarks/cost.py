@@ -1,0 +1,286 @@
+"""Measure what a job costs Redis, the workers and the producer, beside other libraries or another commit.
+
+    python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds 5] [--against COMMIT] [--write]
+
+near-empty     3 idle workers of 4 slots get 100 jobs a second, at random times
+near-empty-50  the same with 50 workers of 2 slots, which --against leaves out to save memory
+saturated      a worker of 4 slots empties a backlog, and is the bottleneck
+production     the same with stored results, task events, late acks and INFO logging
+redis-bound    32 slots empty a backlog, and their requests pile up at Redis
+
+Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures are medians over the
+rounds. The run fails unless every job runs exactly once. A missed bar doesn't fail it, because the figures are noisy.
+Everything takes about nine minutes, and needs Linux and a machine that does nothing else.
+"""
+
+from __future__ import annotations
+
+import argparse
+import compileall
+import math
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from importlib.metadata import version
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path[0] = str(ROOT)
+
+from tools import environment  # noqa: E402
+
+if __name__ == "__main__":
+    environment.activate("benchmarks")
+
+from benchmarks.fleet import MAX_SEPARATE_WORKERS, Figures, Fleet, Scenario  # noqa: E402
+from benchmarks.tables import describe_machine, format_table, write_sections  # noqa: E402
+
+SYSTEMS = {
+    "celery": "stock Celery",
+    "plain": "celery-strategies",
+    "fair": "with fair share",
+    "huey": "Huey",
+    "dramatiq": "Dramatiq",
+    "bullmq": "BullMQ",
+}
+OURS, PEERS = ("plain", "fair"), ("huey", "dramatiq", "bullmq")
+SCENARIOS = {
+    "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=300, rate=100),
+    "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=300, rate=100),
+    "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=1500),
+    "production": Scenario(1, 4, ("celery", *OURS), jobs=800, production=True),
+    "redis-bound": Scenario(1, 32, OURS, jobs=1500, redis_bound=True),
+}
+#: The label and the number of decimals of each figure.
+FIGURES = {
+    "redis_us": ("Redis CPU, µs a job", 0),
+    "script_us": ("of which in scripts, µs", 0),
+    "script_calls": ("script calls a job", 2),
+    "worker_us": ("worker CPU, µs a job", 0),
+    "producer_us": ("producer CPU, µs a job", 0),
+    "worker_mb": ("memory of a worker, MB", 0),
+    "queued_bytes": ("Redis memory, bytes a waiting job", 0),
+    "p50_ms": ("publish to start, p50, ms", 2),
+    "p95_ms": ("publish to start, p95, ms", 2),
+    "jobs_per_second": ("jobs a second", 0),
+    "redis_percent": ("Redis load, % of a core", 0),
+}
+#: The commit to which the bars refer. Against any other, only those that forbid a regression apply.
+BASELINE = "29bed99"
+#: The share of a core up to which the sizing table loads Redis.
+REDIS_LOAD = 0.6
+
+#: The medians of each system in one scenario. A system at the commit of ``--against`` has an "@" after its name.
+Medians = dict[str, Figures]
+
+
+class Bar(NamedTuple):
+    """A limit for a figure, or for its ratio to the same figure of the system *reference*."""
+
+    scenario: str
+    system: str
+    figure: str
+    limit: float
+    reference: str | None = None
+
+
+def build_bars(commit: str) -> Iterator[Bar]:
+    """Yield the project's goals for a run against *commit*."""
+    for scenario in ("near-empty", "near-empty-50"):
+        for system, redis_limit in (("plain", 2), ("fair", 3)):
+            yield Bar(scenario, system, "script_calls", 2.5)
+            yield Bar(scenario, system, "redis_us", redis_limit, "celery")
+            yield Bar(scenario, system, "p50_ms", 1, "celery")
+            yield Bar(scenario, system, "p95_ms", 1, "celery")
+    if commit.startswith(BASELINE):
+        yield Bar("saturated", "fair", "redis_us", 0.5, "fair@")
+        yield Bar("redis-bound", "fair", "redis_us", 0.5, "fair@")
+    yield Bar("saturated", "fair", "producer_us", 1.1, "celery")
+    for system in OURS:
+        yield Bar("saturated", system, "worker_mb", 1, f"{system}@")
+        for scenario in ("saturated", "production", "redis-bound"):
+            yield Bar(scenario, system, "jobs_per_second", 1, f"{system}@")
+
+
+def export_package(commit: str, folder: Path) -> Path:
+    """Put the package of a commit into *folder*, and return that."""
+    archive = subprocess.check_output(["git", "archive", commit, "celery_strategies"], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    return folder
+
+
+def compare(scenario: Scenario, sources: Mapping[str, Path], rounds: int) -> Medians:
+    """Run each system with the package in its directory, and return the medians."""
+    samples: dict[str, list[Figures]] = {name: [] for name in sources}
+    with ExitStack() as stack:
+        fleets = {}
+        for name, source in sources.items():
+            fleets[name] = Fleet(stack, name.removesuffix("@"), scenario, source)
+            if scenario.workers > MAX_SEPARATE_WORKERS:
+                fleets[name].warm_up()  # Too many workers that start at once would time out.
+        for fleet in fleets.values():
+            fleet.warm_up()
+        for number in range(rounds):
+            # The order alternates, so that a drift of the machine's speed favours no system.
+            for name in reversed(fleets) if number % 2 else fleets:
+                samples[name].append(fleets[name].measure(seed=number))
+        for fleet in fleets.values():
+            fleet.read_starts()  # A job may have run again after its round.
+    return {
+        name: {figure: median(row[figure] for row in rows) for figure in rows[0]}
+        for name, rows in samples.items()
+    }
+
+
+def format_scenario(medians: Medians) -> str:
+    """Return the figures of each system, and in brackets their ratios to stock Celery's."""
+    systems, stock = [name for name in SYSTEMS if name in medians], medians.get("celery", {})
+
+    def format_cell(system: str, figure: str) -> str:
+        value = medians[system][figure]
+        text = f"{value:,.{FIGURES[figure][1]}f}"
+        if not stock or system == "celery" or figure.startswith("script"):
+            return text
+        return f"{text} ({value / stock[figure]:.2f})"
+
+    rows = [
+        (label, *(format_cell(system, figure) for system in systems))
+        for figure, (label, _) in FIGURES.items()
+        if figure in medians[systems[0]]
+    ]
+    return format_table(("", *map(SYSTEMS.get, systems)), rows)
+
+
+def format_changes(results: Mapping[str, Medians], commit: str) -> str:
+    """Return the ratio of each figure to that of the other commit."""
+    figures = ("redis_us", "script_us", "worker_us", "producer_us", "worker_mb", "queued_bytes")
+    figures += ("p50_ms", "jobs_per_second")
+    header = ("Redis CPU", "in scripts", "worker CPU", "producer CPU", "worker memory")
+    header += ("Redis memory", "p50", "jobs a second")
+    rows = [
+        (
+            f"{scenario}, {system}",
+            *(
+                f"{medians[system][name] / old[name]:.2f}" if name in old else ""
+                for name in figures
+            ),
+        )
+        for scenario, medians in results.items()
+        for system in OURS
+        if (old := medians.get(f"{system}@"))
+    ]
+    return format_table((f"ratio to {commit}", *header), rows)
+
+
+def format_bars(results: Mapping[str, Medians], commit: str) -> str:
+    """Return each bar that the run has measured, and whether it is met."""
+    rows = []
+    for scenario, system, figure, limit, reference in build_bars(commit):
+        medians = results.get(scenario, {})
+        if system not in medians or (reference and reference not in medians):
+            continue
+        value = medians[system][figure] / (medians[reference][figure] if reference else 1)
+        value, is_minimum = round(value, 2), figure == "jobs_per_second"
+        bar = f"at {'least' if is_minimum else 'most'} {limit:g}"
+        if reference:
+            bar += f" times {'stock' if reference == 'celery' else commit}"
+        verdict = "met" if (value >= limit if is_minimum else value <= limit) else "missed"
+        rows.append((f"{scenario}, {system}", FIGURES[figure][0], bar, f"{value:.2f}", verdict))
+    return format_table(("scenario", "figure", "bar", "result", ""), rows)
+
+
+def format_sizing(results: Mapping[str, Medians]) -> str:
+    """Return the shards and the worker cores for some rates, from the CPU time for each job."""
+    cases = {
+        "near-empty": results["near-empty"]["plain"],
+        "near-empty, fair share": results["near-empty"]["fair"],
+        "saturated": results["saturated"]["plain"],
+        "saturated, fair share": results["saturated"]["fair"],
+        "production, fair share": results["production"]["fair"],
+    }
+    rates = (1000, 5000, 20_000)
+    rows = [
+        (
+            label,
+            f"{round(REDIS_LOAD * 1e6 / each['redis_us'], -2):,.0f}",
+            *(
+                f"shards: {math.ceil(rate * each['redis_us'] / 1e6 / REDIS_LOAD)}, "
+                f"worker cores: {math.ceil(rate * each['worker_us'] / 1e6)}"
+                for rate in rates
+            ),
+        )
+        for label, each in cases.items()
+    ]
+    header = ("", "jobs a second for one shard", *(f"{rate:,} jobs a second" for rate in rates))
+    return format_table(header, rows)
+
+
+def write_page(results: Mapping[str, Medians], commit: str, rounds: int) -> None:
+    """Rewrite the tables on cost in docs/performance.md."""
+    peers = ", ".join(f"{SYSTEMS[name]} {version(name)}" for name in PEERS)
+    write_sections(
+        {
+            "cost-machine": f"{describe_machine()} The other libraries are {peers}. Medians of {rounds} rounds.",
+            **{name: format_scenario(medians) for name, medians in results.items()},
+            "sizing": format_sizing(results),
+            "changes": format_changes(results, commit),
+            "bars": format_bars(results, commit),
+        }
+    )
+
+
+def parse_arguments() -> argparse.Namespace:
+    """Return the options of the command line."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="default: all")
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--jobs", type=int, help="in each round; default: enough for some seconds")
+    parser.add_argument("--pool", choices=("prefork", "threads"), default="prefork")
+    parser.add_argument("--against", metavar="COMMIT", default="", help="also run its package")
+    parser.add_argument("--write", action="store_true", help="rewrite docs/performance.md")
+    args = parser.parse_args()
+    if unknown := set(args.scenarios) - SCENARIOS.keys():
+        parser.error(f"no such scenario: {' '.join(sorted(unknown))}")
+    is_partial = args.scenarios or set(args.systems) != SYSTEMS.keys() or args.pool != "prefork"
+    if args.write and (is_partial or not args.against):
+        parser.error("--write needs --against, all scenarios and systems, and the default pool")
+    return args
+
+
+def main() -> None:
+    """Run the selected scenarios, and print their tables."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Run the cleanup on SIGTERM too.
+    args, results = parse_arguments(), {}
+    with tempfile.TemporaryDirectory() as folder:
+        other = export_package(args.against, Path(folder)) if args.against else None
+        for source in filter(None, (ROOT, other)):
+            # A worker that compiles the package itself keeps more memory.
+            compileall.compile_dir(source / "celery_strategies", quiet=1)
+        for name in args.scenarios or SCENARIOS:
+            scenario = SCENARIOS[name]
+            scenario = scenario._replace(jobs=args.jobs or scenario.jobs, pool=args.pool)
+            sources = {}
+            for system in (each for each in scenario.systems if each in args.systems):
+                sources[system] = ROOT
+                if other and system in OURS and scenario.workers <= MAX_SEPARATE_WORKERS:
+                    sources[f"{system}@"] = other
+            if sources:
+                results[name] = compare(scenario, sources, args.rounds)
+                print(f"{name}\n\n{format_scenario(results[name])}\n", flush=True)
+    if args.against:
+        print(f"{format_changes(results, args.against)}\n")
+    print(format_bars(results, args.against))
+    if args.write:
+        write_page(results, args.against, args.rounds)
+
+
+if __name__ == "__main__":
+    main()

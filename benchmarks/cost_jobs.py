@@ -1,0 +1,111 @@
+"""The job that ``cost.py`` runs, and its producer. BENCHMARK_LIBRARY selects the library.
+
+The job records its start in a file, so that the benchmark itself costs Redis nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import gc
+import json
+import os
+import sys
+import threading
+import time
+from importlib import import_module
+from typing import Any
+
+URL, LIBRARY = os.environ["BENCHMARK_REDIS"], os.environ["BENCHMARK_LIBRARY"]
+LOG = os.open(os.environ["BENCHMARK_LOG"], os.O_WRONLY | os.O_APPEND)
+TENANTS = 10
+
+
+def job(number: int, tenant: str, sent: float) -> None:
+    """Record the start. The benchmark builds a backlog by locking the log, which stops every slot here."""
+    fcntl.flock(LOG, fcntl.LOCK_SH)
+    os.write(LOG, f"{number} {threading.get_native_id()} {sent} {time.monotonic()}\n".encode())
+    fcntl.flock(LOG, fcntl.LOCK_UN)
+
+
+if LIBRARY == "huey":
+    from huey import RedisHuey
+
+    app = RedisHuey("jobs", url=URL, results=False)
+    send = app.task(name="job")(job)
+elif LIBRARY == "dramatiq":
+    import dramatiq
+    from dramatiq.brokers.redis import RedisBroker
+
+    dramatiq.set_broker(RedisBroker(url=URL))
+    send = dramatiq.actor(job).send
+elif LIBRARY == "bullmq":
+    import bullmq
+
+    queue = bullmq.Queue("jobs", {"connection": URL})
+
+    async def send(*args: Any) -> None:
+        """Publish a job. By default, BullMQ would keep it after its end."""
+        await queue.add("job", args, {"removeOnComplete": True})
+
+else:
+    from celery import Celery
+
+    app = Celery("jobs", broker=URL)
+    app.conf.update(json.loads(os.environ["BENCHMARK_SETTINGS"]))
+    if LIBRARY != "celery":
+        import celery_strategies
+
+        assert celery_strategies.__file__.startswith(os.environ["PYTHONPATH"]), "wrong commit"
+    if LIBRARY == "fair":
+        app.conf.strategies_fair_share = lambda publication: publication.argument("tenant")
+    send = app.task(name="job")(job).delay
+
+
+def run_producer() -> None:
+    """Run ``produce``, which is a coroutine for the sake of BullMQ."""
+    asyncio.run(produce())
+
+
+async def produce() -> None:
+    """Publish the jobs of each input line, and print the seconds of CPU that the calls took.
+
+    A line has the number of the first job, and for each job the seconds from now at which to publish it.
+    """
+    for line in sys.stdin:
+        first, offsets = json.loads(line)
+        began, cpu = time.monotonic(), 0.0
+        for number, offset in enumerate(offsets, first):
+            if (pause := began + offset - time.monotonic()) > 0:
+                time.sleep(pause)
+            before = time.process_time()
+            result = send(number, f"tenant {number % TENANTS}", time.monotonic())
+            if LIBRARY == "bullmq":
+                await result
+            cpu += time.process_time() - before
+        print(cpu, flush=True)
+
+
+def run_bullmq_worker(slots: int) -> None:
+    """Run a worker, for which BullMQ has no command."""
+
+    async def process(message: Any, _token: str) -> None:
+        job(*message.data)
+
+    async def work() -> None:
+        options = {"connection": URL, "concurrency": slots, "autorun": False}
+        await bullmq.Worker("jobs", process, options).run()
+
+    asyncio.run(work())
+
+
+def fork_celery_workers(count: int, arguments: list[str]) -> None:
+    """Run workers that share their imports, so that a large fleet fits on a small machine."""
+    for name in ("celery.apps.worker", "celery.worker.consumer", "kombu.transport.redis"):
+        import_module(name)
+    command = import_module("celery.bin.celery").celery
+    gc.freeze()
+    for number in range(count):
+        if not os.fork():
+            command([*arguments, "-n", f"{number}@cost"])
+    os.wait()

@@ -1,0 +1,285 @@
+"""The workers of one system with their own Redis and producer, and what a round of jobs costs them."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import accumulate
+from pathlib import Path
+from random import Random
+from statistics import median, quantiles
+from typing import Any, NamedTuple
+
+from tests.support.redis_server import RedisServer
+from tests.support.waiting import wait_until
+
+HERE = Path(__file__).resolve().parent
+SCRIPT_COMMANDS = ("eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_ro")
+#: A larger fleet of Celery workers is forked from one process. Its memory is then not that of a real fleet.
+MAX_SEPARATE_WORKERS = 3
+#: How long a round goes on after the start of its last job, so that it includes the last acks.
+SETTLE_SECONDS = 0.1
+
+Figures = dict[str, float]
+
+
+class Scenario(NamedTuple):
+    """A fleet and its load."""
+
+    workers: int
+    slots: int
+    systems: tuple[str, ...]
+    #: The jobs of one round.
+    jobs: int
+    #: Jobs a second, at random times. Without a rate, the jobs are a backlog.
+    rate: float | None = None
+    #: Store results, send task events, ack late and log at INFO.
+    production: bool = False
+    #: Let requests pile up before Redis runs, as they do on a server that is the bottleneck.
+    redis_bound: bool = False
+    pool: str = "prefork"
+
+
+class Start(NamedTuple):
+    """A line of the jobs' log. The times are those of ``time.monotonic``."""
+
+    number: float
+    thread: float
+    sent: float
+    started: float
+
+
+def build_commands(system: str, scenario: Scenario) -> list[tuple[str, ...]]:
+    """Return the arguments of Python that start the workers."""
+    slots, has_threads = str(scenario.slots), scenario.pool == "threads"
+    if system == "huey":
+        kind = "thread" if has_threads else "process"
+        command = ("-m", "huey.bin.huey_consumer", "cost_jobs.app", "-q", "-k", kind, "-w", slots)
+    elif system == "dramatiq":
+        processes, threads = ("1", slots) if has_threads else (slots, "1")
+        command = ("-m", "dramatiq", "cost_jobs", "-p", processes, "-t", threads)
+    elif system == "bullmq":
+        command = ("-c", f"import cost_jobs; cost_jobs.run_bullmq_worker({slots})")
+    else:
+        arguments = [
+            *("-A", "cost_jobs", "worker", "-c", slots),
+            *("-P", scenario.pool if system == "celery" else "strategies"),
+            *("-l", "INFO" if scenario.production else "WARNING"),
+            *("--without-mingle", "--without-gossip", "--without-heartbeat"),
+        ]
+        if scenario.workers > MAX_SEPARATE_WORKERS:
+            call = f"fork_celery_workers({scenario.workers}, {arguments})"
+            return [("-c", f"import cost_jobs; cost_jobs.{call}")]
+        return [("-m", "celery", *arguments, "-n", f"{n}@cost") for n in range(scenario.workers)]
+    return [command] * scenario.workers
+
+
+def build_settings(system: str, scenario: Scenario, url: str) -> dict[str, Any]:
+    """Return the settings of a Celery app."""
+    settings: dict[str, Any] = {"task_ignore_result": not scenario.production}
+    if scenario.production:
+        settings.update(result_backend=url, task_acks_late=True, worker_send_task_events=True)
+    if system != "celery" and scenario.pool != "prefork":
+        settings["strategies_pool"] = scenario.pool
+    return settings
+
+
+def find_family(roots: Sequence[int]) -> list[int]:
+    """Return the ids of some processes and of all their descendants."""
+    children: dict[int, list[int]] = {}
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            parent = (folder / "stat").read_text().rpartition(")")[2].split()[1]
+            children.setdefault(int(parent), []).append(int(folder.name))
+    family = list(roots)
+    for pid in family:
+        family.extend(children.get(pid, ()))
+    return family
+
+
+def get_cpu_time(pid: int) -> float:
+    """Return the seconds of user and system CPU of all threads of a process.
+
+    This is Linux's ``clock_getcpuclockid``. The times in ``/proc`` have steps of 10 ms, more than an idle worker uses.
+    """
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def get_pss_mb(pid: int) -> float:
+    """Return the proportional set size of a process, in which a shared page counts in part."""
+    text = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    return int(text.partition("Pss:")[2].split()[0]) / 1024
+
+
+class Fleet:
+    """Starts the processes. *source* is the directory from which they import ``celery_strategies``."""
+
+    def __init__(self, stack: ExitStack, system: str, scenario: Scenario, source: Path) -> None:
+        self.system, self.scenario = system, scenario
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._server = stack.enter_context(closing(RedisServer(folder)))
+        self._output = folder / "output.log"
+        self._log = stack.enter_context((folder / "jobs.log").open("w+"))
+        self._published = 0
+        self._pids: list[int] = []
+        env = {
+            **os.environ,
+            "PYTHONPATH": str(source),
+            "BENCHMARK_LIBRARY": system,
+            "BENCHMARK_LOG": self._log.name,
+            "BENCHMARK_REDIS": self._server.url,
+            "BENCHMARK_SETTINGS": json.dumps(build_settings(system, scenario, self._server.url)),
+        }
+        output = stack.enter_context(self._output.open("a"))
+
+        def start(arguments: Sequence[str], **streams: Any) -> subprocess.Popen[str]:
+            process = subprocess.Popen(
+                [sys.executable, *arguments], cwd=HERE, env=env, stderr=output, text=True, **streams
+            )
+            stack.enter_context(process)
+            stack.callback(kill_family, process.pid)
+            return process
+
+        self._workers = [start(each, stdout=output) for each in build_commands(system, scenario)]
+        program = "import cost_jobs; cost_jobs.run_producer()"
+        self._producer = start(("-c", program), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def warm_up(self) -> None:
+        """Run jobs until every slot has had one, so that no round pays for imports or connections."""
+        slots = self.scenario.workers * self.scenario.slots
+        threads = self.scenario.workers if self.system == "bullmq" else slots
+
+        def has_used_every_slot() -> bool:
+            with self._hold_slots():
+                self._publish([0] * 5 * slots)
+                time.sleep(0.2)
+            self._wait_for_jobs()
+            return len({each.thread for each in self.read_starts()}) >= threads
+
+        with self._show_output_on_failure():
+            wait_until(has_used_every_slot, f"every slot of {self.system} has run a job", 300)
+        self._pids = find_family([worker.pid for worker in self._workers])
+        if self.scenario.redis_bound:
+            self._make_redis_wait()
+
+    def measure(self, seed: int) -> Figures:
+        """Run one round. A *seed* gives every system the same times of arrival."""
+        count, rate = self.scenario.jobs, self.scenario.rate
+        with self._show_output_on_failure():
+            before = self._read_counters()
+            figures = self._run_trickle(count, rate, seed) if rate else self._run_backlog(count)
+            time.sleep(SETTLE_SECONDS)
+            after = self._read_counters()
+        figures |= {name: (after[name] - before[name]) / count for name in before}
+        if self.scenario.workers <= MAX_SEPARATE_WORKERS:
+            figures["worker_mb"] = sum(map(get_pss_mb, self._pids)) / self.scenario.workers
+        return figures
+
+    def read_starts(self) -> list[Start]:
+        """Return the starts of all jobs so far in their order, after checking that each job has run exactly once."""
+        self._log.seek(0)
+        starts = [Start(*map(float, line.split())) for line in self._log]
+        if sorted(each.number for each in starts) != list(range(self._published)):
+            raise AssertionError(f"{self.system} has lost a job, or has run one twice")
+        return sorted(starts, key=lambda each: each.started)
+
+    def _run_trickle(self, count: int, rate: float, seed: int) -> Figures:
+        random = Random(seed)
+        offsets = list(accumulate(random.expovariate(rate) for _ in range(count)))
+        # Rounds of equal length have the same idle time for each job.
+        cpu = self._publish([offset * count / rate / offsets[-1] for offset in offsets])
+        self._wait_for_jobs()
+        waits = [(each.started - each.sent) * 1000 for each in self.read_starts()[-count:]]
+        return {
+            "producer_us": cpu / count * 1e6,
+            "p50_ms": median(waits),
+            "p95_ms": quantiles(waits, n=20, method="inclusive")[-1],
+        }
+
+    def _run_backlog(self, count: int) -> Figures:
+        empty = self._get_redis_bytes()
+        with self._hold_slots():
+            cpu = self._publish([0] * count)
+            full, before = self._get_redis_bytes(), get_cpu_time(self._server.process.pid)
+        self._wait_for_jobs()
+        redis_seconds = (get_cpu_time(self._server.process.pid) - before) / count
+        # The first jobs were prefetched, and the last ones leave slots idle.
+        middle = self.read_starts()[-count:][count // 10 : -count // 10]
+        speed = (len(middle) - 1) / (middle[-1].started - middle[0].started)
+        return {
+            "producer_us": cpu / count * 1e6,
+            "queued_bytes": (full - empty) / count,
+            "jobs_per_second": speed,
+            "redis_percent": redis_seconds * speed * 100,
+        }
+
+    def _make_redis_wait(self) -> None:
+        """Put Redis on one core with the slots, where it runs only after the slots that are ready.
+
+        Python workers need more cores than a small machine has to saturate Redis. In this way, Redis still finds many
+        requests whenever it runs, and shares the cost of waking up among them.
+        """
+        redis, core = self._server.process.pid, {max(os.sched_getaffinity(0))}
+        for pid in (redis, *self._pids):
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                os.sched_setaffinity(int(thread.name), core)
+        os.sched_setscheduler(redis, os.SCHED_BATCH, os.sched_param(0))
+
+    def _publish(self, offsets: Sequence[float]) -> float:
+        """Publish a job at each of some seconds from now, and return the producer's seconds of CPU."""
+        print(json.dumps([self._published, offsets]), file=self._producer.stdin, flush=True)
+        self._published += len(offsets)
+        return float(self._producer.stdout.readline())
+
+    def _wait_for_jobs(self) -> None:
+        def have_started() -> bool:
+            assert all(worker.poll() is None for worker in self._workers), "a worker has exited"
+            return Path(self._log.name).read_bytes().count(b"\n") >= self._published
+
+        wait_until(have_started, f"{self.system} has started all jobs", 120, 0.05)
+
+    def _read_counters(self) -> Figures:
+        stats: Any = self._server.client.info("commandstats")
+        scripts = [stats[key] for name in SCRIPT_COMMANDS if (key := f"cmdstat_{name}") in stats]
+        return {
+            "redis_us": get_cpu_time(self._server.process.pid) * 1e6,
+            "script_calls": sum(each["calls"] for each in scripts),
+            "script_us": sum(each["usec"] for each in scripts),
+            "worker_us": sum(map(get_cpu_time, self._pids)) * 1e6,
+        }
+
+    def _get_redis_bytes(self) -> int:
+        info: Any = self._server.client.info("memory")
+        return info["used_memory"] - info["mem_clients_normal"]
+
+    @contextmanager
+    def _hold_slots(self) -> Iterator[None]:
+        """Keep each job from ending during the block."""
+        fcntl.flock(self._log, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            fcntl.flock(self._log, fcntl.LOCK_UN)
+
+    @contextmanager
+    def _show_output_on_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            print(self._output.read_text()[-3000:], file=sys.stderr)
+            raise
+
+
+def kill_family(pid: int) -> None:
+    """Kill a process and its descendants."""
+    for each in find_family([pid]):
+        with suppress(ProcessLookupError):
+            os.kill(each, signal.SIGKILL)

@@ -1,0 +1,46 @@
+"""Markdown tables, and their places in docs/performance.md."""
+
+from __future__ import annotations
+
+import os
+import platform
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import celery
+
+from tests.support.redis_server import RedisServer
+
+PAGE = Path(__file__).resolve().parent.parent / "docs" / "performance.md"
+
+
+def format_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Return a Markdown table that is also readable in a terminal."""
+    cells = [list(map(str, row)) for row in (header, *rows)]
+    widths = [max(3, *map(len, column)) for column in zip(*cells, strict=True)]
+    cells.insert(1, ["-" * width for width in widths])
+    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in cells)
+
+
+def write_sections(sections: Mapping[str, str]) -> None:
+    """Replace the text between ``<!-- name -->`` and ``<!-- end -->`` for each name."""
+    text = PAGE.read_text()
+    for name, section in sections.items():
+        before, marker, rest = text.partition(f"<!-- {name} -->\n")
+        if not marker:
+            raise LookupError(f"{PAGE} has no section {name!r}")
+        text = f"{before}{marker}\n{section}\n\n{rest[rest.index('<!-- end -->') :]}"
+    PAGE.write_text(text)
+
+
+def describe_machine() -> str:
+    """Return a sentence about the hardware and the versions."""
+    with tempfile.TemporaryDirectory() as folder, closing(RedisServer(Path(folder))) as server:
+        info: Any = server.client.info("server")
+    return (
+        f"Measured on {len(os.sched_getaffinity(0))} cores that Redis and the workers share, with Python "
+        f"{platform.python_version()}, Celery {celery.__version__} and Redis {info['redis_version']}."
+    )
