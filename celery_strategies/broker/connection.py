@@ -209,7 +209,10 @@ class TrackingConnection(RedisConnection):
     Notifications need RESP3, so callers may use only commands whose replies are alike in both protocols.
     """
 
-    _invalidated = _has_resp3 = False
+    def __init__(self, connector: Connector, timeout: float) -> None:
+        super().__init__(connector, timeout)
+        self._has_resp3 = False
+        self._invalidated: set[bytes] = set()
 
     def enable_tracking(self) -> bool:
         """Turn on tracking until the next reconnect. Return False if that or RESP3 is refused, as by some proxies."""
@@ -220,40 +223,33 @@ class TrackingConnection(RedisConnection):
         return not isinstance(reply, ResponseError)
 
     def check_queues(
-        self, lists: Sequence[str], counters: Sequence[str], *, track: bool
+        self, lists: Sequence[str], counters: Sequence[str]
     ) -> tuple[bool, list[bytes | None]]:
-        """Read these keys and, with *track*, ask Redis to report the next change to each.
+        """Read these keys, and ask Redis to report the next change to each.
 
         Without a successful :meth:`enable_tracking`, this only reads them.
 
         Returns:
             Whether any of the lists has messages, and the values of the counters.
         """
-        exists, read = ("EXISTS", *lists), ("MGET", *counters)
-        if track:
-            # CACHING applies to the next command only, and not to keys that a script reads.
-            caching = ("CLIENT", "CACHING", "YES")
-            _, count, _, values = self.pipeline(caching, exists, caching, read)
-        else:
-            count, values = self.pipeline(exists, read)
+        # CACHING applies to the next command only, and not to keys that a script reads.
+        caching = ("CLIENT", "CACHING", "YES")
+        _, count, _, values = self.pipeline(
+            caching, ("EXISTS", *lists), caching, ("MGET", *counters)
+        )
         for reply in (count, values):
             if isinstance(reply, ResponseError):
                 raise reply
         return count > 0, values
 
-    def read_counters(self, counters: Sequence[str]) -> list[bytes | None]:
-        """Return the values of counters without tracking them."""
-        return self.execute("MGET", *counters)
-
     def wait_for_invalidation(
-        self, timeout: float, interrupt_fds: Sequence[int] = (), *, listen: bool = True
-    ) -> bool:
-        """Wait until a tracked key changes, and return whether one did.
+        self, timeout: float, interrupt_fds: Sequence[int] = ()
+    ) -> set[bytes]:
+        """Wait until a tracked key changes, and return the keys that have. An empty key stands for all of them.
 
         Args:
             timeout: The longest wait, in seconds.
             interrupt_fds: File descriptors that end the wait when they become readable.
-            listen: If false, a change does not end the wait, but is still reported.
 
         Raises:
             ConnectionLost: The connection failed.
@@ -262,29 +258,27 @@ class TrackingConnection(RedisConnection):
         if raw is None:
             raise ConnectionLost("not connected")
         try:
-            if not listen:
-                wait_readable(interrupt_fds, timeout)
             # An invalidation may have arrived with the last reply, and be in the parser's buffer.
-            elif not self._invalidated and not raw.can_read(0):
+            if not self._invalidated and not raw.can_read(0):
                 wait_readable((upstream.get_fileno(raw), *interrupt_fds), timeout)
             while raw.can_read(0):
                 upstream.read_push(raw)
         except Exception as error:
             raise self._close_after(error) from error
-        invalidated, self._invalidated = self._invalidated, False
+        invalidated, self._invalidated = self._invalidated, set()
         return invalidated
 
     def _open(self) -> AbstractConnection:
         """Connect, with RESP3 if possible, and install the invalidation handler. Tracking is not enabled yet."""
         raw = self._connector.connect(self._timeout, prefer_resp3=True)
-        self._invalidated, self._has_resp3 = False, raw.protocol == 3
+        self._invalidated, self._has_resp3 = set(), raw.protocol == 3
         if self._has_resp3:
             upstream.set_invalidation_handler(raw, self._on_invalidation)
         return raw
 
-    def _on_invalidation(self, push: object) -> None:
-        """Note for :meth:`wait_for_invalidation` that a tracked key has changed."""
-        self._invalidated = True
+    def _on_invalidation(self, push: Reply) -> None:
+        """Note for :meth:`wait_for_invalidation` which keys have changed. After a flush, Redis names none."""
+        self._invalidated.update(push[1] or [b""])
 
 
 def is_out_of_memory(error: ResponseError) -> bool:

@@ -184,7 +184,7 @@ class Delivery:
                 lambda store: self._write(store, outcome), has_started=isinstance(outcome, Yielded)
             )
             if isinstance(outcome, (Scheduled, Throttled, BackedOff, Yielded)):
-                self.context.sidecar_wakeup.notify()  # It may have to promote the job earlier.
+                self.slot.request_promotion()
         self.outcome = outcome
 
     def _write(self, store: Store, outcome: Outcome) -> None:

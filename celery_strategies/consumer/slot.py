@@ -53,7 +53,7 @@ class Slot:
         self.last_ack: DeliveryTag | None = None
         #: The queue for which the last job has yielded. The next fetch tries it first.
         self.waiting_queue: str | None = None
-        self._woken = False
+        self._woken = self._skips_fetch = False
 
     @property
     def should_stop(self) -> bool:
@@ -70,7 +70,11 @@ class Slot:
 
     def fetch(self, queues: Sequence[QueueSpec], strategy: Strategy) -> Reservation | None:
         """Send the pending ack and reserve the next job, in one call. Record the result in the slot table."""
+        if self._skips_fetch:
+            self._skips_fetch = False
+            return None
         self.state.call_number += 1
+        is_idle = self.table.phases[self.index] == Phase.IDLE
         with self.stores.acquire() as store:
             reservation = store.fetch(
                 self.context.worker_id,
@@ -81,20 +85,20 @@ class Slot:
                 ack=self.pending_ack,
                 call_number=self.state.call_number,
                 stats_entry=self.state.stats_entry,
+                look_for_more=self.table.count_idle() > is_idle,
+                on_timer=self.request_promotion,
             )
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if reservation is None:
-            if self.table.phases[self.index] == Phase.FINISHED:
-                # If a woken slot has found nothing, this slot may have taken the job, rather than another worker.
-                self.table.worker.has_run_job = True
             self.set_phase(Phase.IDLE)
             return None
         # In this order: if the process dies between the two lines, the job counts as not started.
         self.set_phase(Phase.FETCHED)
         self.state.job = reservation.tag.fetched_at_us
         self.state.label = self.state.stats_entry = b""
-        self._wake_next_slot()
+        self.table.worker.has_fetched_job = True
+        self._pass_on_wakeup(reservation.has_more)
         return reservation
 
     def call_with_retry(self, operation: Callable[[Store], T], *, has_started: bool = False) -> T:
@@ -127,16 +131,20 @@ class Slot:
             self.context.sidecar_wakeup.notify()
         self.context.log_redis_error(error, self.stores.acquire)
 
-    def _wake_next_slot(self) -> None:
-        """After finding a job, wake another idle slot, since the sidecar wakes only one however many jobs arrive.
-
-        Does so only if this slot was woken or the sidecar is not tracking. A woken slot also sets ``has_run_job``.
-        """
-        if self._woken:
-            self.table.worker.has_run_job = True
+    def _pass_on_wakeup(self, has_more: bool) -> None:
+        """After finding a job, wake the next idle slot or else the sidecar, which wakes only one slot for many jobs."""
         if (self._woken or not self.table.worker.tracking) and self.table.has_idle_slot():
-            self.context.slot_wakeup.notify()
+            if has_more:
+                self.context.slot_wakeup.notify()
+            else:
+                self.request_tracking()
         self._woken = False
+
+    def request_promotion(self, delay: float = -math.inf) -> None:
+        """Make the sidecar promote a job that is due in *delay* seconds, unless it plans a promotion before that."""
+        if time.monotonic() + delay < self.table.worker.promote_at:
+            self.table.worker.needs_promotion = True
+            self.context.sidecar_wakeup.notify()
 
     def request_tracking(self) -> None:
         """Wake the sidecar to track the queues, unless it is tracking them already."""
@@ -144,8 +152,14 @@ class Slot:
             self.context.sidecar_wakeup.notify()
 
     def wait_for_work(self, timeout: float) -> None:
-        """Sleep until a job may be available, for up to *timeout* seconds."""
+        """Sleep until a job may be available, for up to *timeout* seconds.
+
+        A fetch after the timeout is only a safeguard. So one slot of the worker makes it, and the others skip theirs.
+        """
         self._woken = self.context.slot_wakeup.wait(timeout)
+        if not self._woken and (now := time.monotonic()) >= self.table.worker.next_idle_fetch_at:
+            self._woken, self.table.worker.next_idle_fetch_at = True, now + timeout
+        self._skips_fetch = not self._woken
 
     def consume_wakeup(self) -> None:
         """Consume one notification. For event loops that poll the wakeup pipe instead of :meth:`wait_for_work`."""

@@ -208,6 +208,13 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
             delivery.reservation.tag, limits, task_id, resumes=delivery.resumes
         )
     )
+    if (
+        is_acquired
+        and delivery.reservation.throttled_by
+        and any(each.cost is not None for each in limits)
+    ):
+        # The fetch has set the timer of the next waiter for a cost of 1, and this call has moved it.
+        delivery.slot.request_promotion()
     return None if is_acquired else Throttled()
 
 

@@ -80,10 +80,15 @@ class WorkerState(SharedStruct):
     next_heartbeat_at: float
     #: Whether the current sidecar process has finished loading.
     sidecar_started: bool
-    #: Whether Redis will notify the sidecar of new messages.
+    #: Whether Redis will notify the sidecar of new messages. If not, slots report when no job is left for idle ones.
     tracking: bool
-    #: Whether a woken slot has found a job, or a busy one has run out of jobs, since the sidecar last woke one.
-    has_run_job: bool
+    #: Whether a slot has fetched a job since the sidecar last checked the queues.
+    has_fetched_job: bool
+    #: When a slot may next fetch although nothing has woken it.
+    next_idle_fetch_at: float
+    #: When the sidecar will next promote scheduled and throttled jobs, and whether it must do so at once.
+    promote_at: float
+    needs_promotion: bool
     #: Whether slots must not start jobs yet, because Celery has not sent ``worker_ready``.
     starting: bool
     #: Whether the asyncio pool's event loop has been blocked for so long that the worker needs a restart.
@@ -174,6 +179,10 @@ class SlotTable:
     def has_idle_slot(self) -> bool:
         """Return whether any slot is waiting for a job."""
         return Phase.IDLE in self.phases.tobytes()
+
+    def count_idle(self) -> int:
+        """Return the number of slots that are waiting for a job."""
+        return self.phases.tobytes().count(Phase.IDLE)
 
     def count_slots(self) -> int:
         """Return the number of slots that exist."""

@@ -50,7 +50,9 @@ class Sidecar:
         self.waker = Waker(context)
         self.recoverer = Recoverer(context)
         self.reporter = UsageReporter(context)
-        self._promote_at = self._poll_at = 0.0
+        self._worker = context.table.worker
+        self._worker.needs_promotion = True
+        self._poll_at = 0.0
         self._fetch_count = 0
         self._maintained_at = -math.inf
         self._next_starvation_log: dict[str, float] = {}
@@ -71,13 +73,14 @@ class Sidecar:
     @property
     def next_run(self) -> float:
         """When the next duty is due."""
-        if self.has_unfinished_work:
+        if self.has_unfinished_work or self._worker.needs_promotion:
             return 0.0
-        return min(self.heartbeat.next_run, self._poll_at, self._promote_at, self.waker.next_run)
+        promote_at = self._worker.promote_at
+        return min(self.heartbeat.next_run, self._poll_at, promote_at, self.waker.next_run)
 
     def run(self) -> None:
         """Run until the worker stops, reconnecting as needed. If the main process died, recover its jobs."""
-        self.context.table.worker.sidecar_started = True
+        self._worker.sidecar_started = True
         while self._is_worker_running():
             try:
                 self._connect()
@@ -86,17 +89,17 @@ class Sidecar:
                     self._wait()
             except REDIS_ERRORS as error:
                 self._on_redis_error(error)
-        if not self.context.table.worker.stopped:
+        if not self._worker.stopped:
             self.recoverer.recover_own_worker()
             with suppress(*REDIS_ERRORS):
                 self.reporter.finish(self.context.store)
 
     def _is_worker_running(self) -> bool:
         """Return whether the main process is alive and has not finished its shutdown."""
-        return os.getppid() == self.context.info.pid and not self.context.table.worker.stopped
+        return os.getppid() == self.context.info.pid and not self._worker.stopped
 
     def _connect(self) -> None:
-        """Connect, enable tracking, wake a slot, and make a heartbeat due at once."""
+        """Connect, enable tracking, and make a heartbeat and a check of the queues due at once."""
         self.heartbeat.on_connect()
         self.waker.on_connect()
 
@@ -104,7 +107,7 @@ class Sidecar:
         """Announce and track a changed set of queues at once. Other commands do not concern the sidecar."""
         if isinstance(command, (AddQueue, RemoveQueue)):
             self.heartbeat.next_run = 0.0
-            self.waker.on_queues_changed()
+            self.waker.reset()
 
     def run_duties(self) -> None:
         """Run each duty that is due."""
@@ -120,7 +123,7 @@ class Sidecar:
             self._poll(now, only_after_fetch=True)
         if now >= self.reporter.next_run:
             self._operations.setdefault("report", self.reporter.report(self.context.store))
-        if now >= self._promote_at:
+        if self._worker.needs_promotion or now >= self._worker.promote_at:
             self._promote(now)
         self._classify()
         self._advance_operation()
@@ -139,8 +142,11 @@ class Sidecar:
 
     def _promote(self, now: float) -> None:
         """Promote the scheduled and throttled jobs that are due, and plan the next run."""
+        # In this order: a slot that sets a timer during the call must ask for another one.
+        self._worker.promote_at, self._worker.needs_promotion = math.inf, False
         delay_ms = self.context.store.promote_scheduled(self.context.queue_names)
-        self._promote_at = math.inf if delay_ms is None else now + delay_ms / 1000
+        if delay_ms is not None:
+            self._worker.promote_at = now + delay_ms / 1000
 
     def _classify(self) -> None:
         """Sort one batch of each backlog by tenant. A fetch classifies only a few messages, and busy slots none."""
@@ -197,12 +203,12 @@ class Sidecar:
             return
         work = context.store.find_pending_work(context.control_log.queues, context.tenant_queues)
         if work.has_unreported_failures:
-            context.table.worker.has_unreported_failures = True
+            self._worker.has_unreported_failures = True
         # No key changes when a lock expires or a standby's next poll is due, so a slot must look for such jobs.
         if self.heartbeat.can_fetch and (work.has_classified_jobs or work.has_unreported_failures):
             context.slot_wakeup.notify()
         if work.has_timers:
-            self._promote_at = 0.0  # The worker that scheduled a job may be gone.
+            self._worker.needs_promotion = True  # The worker that scheduled a job may be gone.
         if work.has_unclassified_jobs:
             self._unclassified = context.store.find_queues_with_messages(context.tenant_queues)
 
@@ -218,26 +224,20 @@ class Sidecar:
             )
 
     def _wait(self) -> None:
-        """Sleep until a duty is due, a tracked key changes, a slot sends a notification, or the worker exits.
-
-        A changed key then wakes a slot. A notification makes promotion due, and plans when tracking resumes.
-        """
-        timeout, listen = self.next_run - time.monotonic(), self.waker.is_listening
-        if self.context.connection.wait_for_invalidation(
-            timeout, self._interrupt_fds, listen=listen
-        ):
-            self.waker.on_invalidation()
+        """Sleep until a duty is due, a tracked key changes, a slot sends a notification, or the worker exits."""
+        timeout = self.next_run - time.monotonic()
+        if keys := self.context.connection.wait_for_invalidation(timeout, self._interrupt_fds):
+            self.waker.on_invalidation(keys)
         if self.context.sidecar_wakeup.drain(4096):
-            # A slot has become idle, has scheduled or throttled a job, or could not call Redis.
+            # A slot has found no further job, needs a promotion, or could not call Redis.
             self.heartbeat.on_notification()
-            self._promote_at = 0.0
-            self.waker.on_slot_idle()
+            self.waker.on_slot_report()
 
     def _on_redis_error(self, error: Exception) -> None:
         """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
         context.log_redis_error(error, lambda: nullcontext(context.store))
-        context.table.worker.tracking = False
+        self.waker.reset()
         context.store.close()
         context.sidecar_wakeup.wait(RECONNECT_DELAY)
 

@@ -179,6 +179,7 @@ class Simulation:
         if previous := worker.deliveries.pop(slot, None):
             model.release(model.jobs.pop(previous.job.name), started=True)
             ack = previous.reservation.tag
+        timers, delays = self._read_timers(), list[float]()
         for _ in range(self.random.choice([1] * 8 + [2, 3])):  # Only the last reply arrives.
             arguments = (worker.id, slot, self.queues, worker.strategy)
             call = partial(
@@ -187,12 +188,17 @@ class Simulation:
                 priority_across_queues=worker.priority_across_queues,
                 ack=ack,
                 call_number=next(self.numbers),
+                look_for_more=True,
+                on_timer=delays.append,
             )
             if slot in worker.last_fetches:
                 worker.old_fetches.append(worker.last_fetches[slot])
             worker.last_fetches[slot], reservation = call, call()
         job = model.jobs[get_name(reservation.message)] if reservation else None
         self.log("fetch", worker.id, slot, "acks", previous and previous.job.name, "gets", job)
+        for _, _, due_ms in self._read_timers() - timers:
+            reported_ms = model.now + round(1000 * min(delays, default=1e12))
+            assert reported_ms <= due_ms, f"the fetch has not reported a timer at {due_ms}"
 
         self.header_limits.read()
         queues = model.order_queues(
@@ -220,7 +226,21 @@ class Simulation:
         worker.deliveries[slot] = Delivery(job, reservation)
         worker.served = [*(queue for queue in worker.served if queue != job.queue), job.queue]
         worker.last_job_at = model.now
+        if not reservation.has_more:
+            self._idle_worker = worker  # Its other slots sleep on, as after an empty fetch.
         return job
+
+    def _read_timers(self) -> set[tuple[str, bytes, float]]:
+        """Return the queue, the limit and the due time of each timer."""
+        names = [queue.name for queue in self.queues]
+        replies = self.store.connection.pipeline(
+            *(("ZRANGE", self.store.keys.timers(name), 0, -1, "WITHSCORES") for name in names)
+        )
+        return {
+            (name, limit, float(due_ms))
+            for name, reply in zip(names, replies, strict=True)
+            for limit, due_ms in zip(reply[::2], reply[1::2], strict=True)
+        }
 
     def get_weights(self, queue: str, tenant: str | None) -> set[float]:
         """Return the weights that a tenant may have."""

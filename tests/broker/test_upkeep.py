@@ -88,12 +88,12 @@ def test_the_interval_and_the_lease_are_as_set_unless_a_lock_depends_on_the_inte
     assert fleet.heartbeat("worker").interval == 0.5
     info = WorkerInfo("worker", queues=("jobs",), stale_after=12, heartbeat_interval=3)
     reply = fleet.declare(info, FAIR)
-    assert (reply.interval, reply.peers) == (3, 300)
+    assert (reply.interval, reply.competitors) == (3, 299)
     [record] = get_workers(fleet.store, 0, "worker")
     assert fleet.client.zscore("strategies:workers", "worker") - record.last_heartbeat_ms == 12_000
 
     reply = fleet.declare(replace(info, queues=("jobs", "ledger")), FAIR, SINGLE)
-    assert (reply.interval, reply.peers, reply.competitors) == (0.5, 1, 299)
+    assert (reply.interval, reply.competitors) == (0.5, 299)
 
 
 def test_a_backward_step_of_the_clock_shortens_the_leases_of_a_large_fleet(fleet: Fleet, set_clock):

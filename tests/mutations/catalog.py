@@ -68,6 +68,14 @@ MUTATIONS = {
     "queue-limit-wakes-no-worker": Mutation(
         "broker/lua/lib/limits.lua", "queues.wake_workers(queue) -- The whole queue was blocked."
     ),
+    "fetch-overlooks-other-tenants": Mutation(
+        "broker/lua/fetch.lua",
+        "if require('fair_share').has_eligible(queue, priority) then",
+        "if false then",
+    ),
+    "fetch-keeps-its-timer-secret": Mutation(
+        "broker/lua/fetch.lua", "timer_at = require('queues').first_new_timer"
+    ),
     "new-slots-unblock-no-queue": Mutation(
         "broker/lua/lib/slots.lua", "limits.mark_changed(ids.queue_limit(queue))"
     ),

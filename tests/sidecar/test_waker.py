@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import math
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -13,15 +13,15 @@ from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import TrackingConnection
 from celery_strategies.broker.models import LockState, QueueSpec
 from celery_strategies.sidecar import waker as module
-from celery_strategies.sidecar.waker import MAX_COOLDOWN, MAX_DEFERRAL, Waker
+from celery_strategies.sidecar.waker import MAX_COOLDOWN, MAX_DEFERRAL, RECHECK_DELAY, State, Waker
 
 
 class IdleWorker:
-    """A worker of the queues ``shared`` and ``own``, which has just begun to track them."""
+    """A worker of the queues ``shared`` and ``own``, which has just begun to track them. The time is always 0."""
 
-    def __init__(self, redis, peers, competitors, locks):
+    def __init__(self, redis, competitors, locks):
         self.client = redis.client
-        self.state = SimpleNamespace(tracking=False, has_run_job=False)
+        self.state = SimpleNamespace(tracking=False, has_fetched_job=False, needs_promotion=False)
         self.store = Broker([Connection(redis.url)]).open_store(TrackingConnection)
         self.notify = Mock()
         context = SimpleNamespace(
@@ -34,31 +34,43 @@ class IdleWorker:
         )
         self.waker = Waker(context)
         self.waker.on_connect()
-        self.waker.on_heartbeat(SimpleNamespace(peers=peers, competitors=competitors, locks=locks))
-        for _ in range(2):  # The first check wakes a slot, because it has no counters to compare.
-            self.waker.on_slot_idle()
-            self.check()
+        self.waker.on_heartbeat(SimpleNamespace(competitors=competitors, locks=locks))
+        self.check()
         assert self.state.tracking
-        self.notify.reset_mock()
+        self.notify.assert_not_called()
 
     def check(self):
-        self.waker.run_if_due(self.waker.next_run)
+        assert self.waker.next_run < math.inf
+        next_run, self.waker._check_at = self.waker.next_run, 0
+        self.waker.run_if_due(0)
+        return next_run
+
+    def listen(self):
+        """Pass the notifications of Redis to the waker, and return whether there were any."""
+        self.store.connection.execute("PING")  # Any notification precedes the reply.
+        if keys := self.store.connection.wait_for_invalidation(0):
+            self.waker.on_invalidation(keys)
+        return bool(keys)
 
     def publish(self, queue="shared", *, is_taken=False):
         """Push a job, which another worker may take at once. Return whether Redis notifies this worker."""
         self.client.lpush(queue, "job")
         if is_taken:
             self.client.rpop(queue)
-        self.store.connection.execute("PING")  # Any notification precedes the reply.
-        if is_notified := self.store.connection.wait_for_invalidation(0):
-            self.waker.on_invalidation()
-        return is_notified
+        return self.listen()
+
+    def fetch(self, queue="shared"):
+        """Let the woken slot fetch, and report that no job is left."""
+        self.notify.assert_called_once()
+        self.notify.reset_mock()
+        self.state.has_fetched_job |= bool(self.client.rpop(queue))
+        self.listen()
+        self.waker.on_slot_report()
 
     def lose_race(self):
         assert self.publish(is_taken=True)
-        self.notify.assert_called_once()
-        self.notify.reset_mock()
-        self.waker.on_slot_idle()
+        self.fetch()
+        assert self.check() == 0
 
 
 @pytest.fixture
@@ -68,8 +80,8 @@ def start(redis, monkeypatch):
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0))
     workers = []
 
-    def start(peers=100, competitors=99, locks=None):
-        workers.append(IdleWorker(redis, peers, competitors, locks or LockState({}, ())))
+    def start(competitors=99, locks=None):
+        workers.append(IdleWorker(redis, competitors, locks or LockState({}, ())))
         return workers[-1]
 
     yield start
@@ -77,118 +89,132 @@ def start(redis, monkeypatch):
         worker.store.close()
 
 
+def test_a_leader_wakes_one_slot_for_each_job_and_then_tracks_again(start):
+    worker = start()
+    for _ in range(3):
+        assert worker.publish()
+        assert (worker.waker.state, worker.state.tracking) == (State.FETCHING, False)
+        worker.fetch()
+        assert worker.check() == 0
+        assert (worker.waker.state, worker.waker.next_run) == (State.TRACKING, math.inf)
+
+
 @pytest.mark.parametrize(
     ("consumers", "expected"),
-    [(2, [0.02] * 6), (6, [0.1] * 6), (100, [0.1, 0.2, 0.4, 0.8, MAX_COOLDOWN, MAX_COOLDOWN])],
+    [
+        (2, [0.04] * 6),
+        (5, [0.05] + [0.1] * 5),
+        (100, [0.05, 0.1, 0.2, 0.4, 0.8, MAX_COOLDOWN, MAX_COOLDOWN]),
+    ],
 )
 def test_the_cooldown_grows_without_a_fetch_while_others_take_the_jobs(start, consumers, expected):
-    worker = start(consumers, consumers - 1)
+    worker = start(consumers - 1)
     worker.lose_race()
-    worker.check()
     delays = []
     for _ in expected:
         assert worker.publish(is_taken=True)
-        worker.check()
-        assert not worker.waker.is_listening
-        delays.append(worker.waker.next_run)
+        assert not worker.publish(is_taken=True)
+        delays.append(worker.check())
     assert delays == pytest.approx(expected)
     worker.notify.assert_not_called()
 
 
-def test_a_job_that_no_other_worker_takes_ends_the_contention(start):
+def test_a_job_that_no_other_worker_takes_makes_a_follower_the_leader(start):
     worker = start()
     worker.lose_race()
-    worker.check()
     worker.publish()
     worker.notify.assert_not_called()
-    assert worker.waker.next_run <= MAX_DEFERRAL
     worker.check()
+    worker.fetch()  # The notification of the slot's own fetch wakes no other slot.
+    assert worker.check() == 0
+    worker.publish()
     worker.notify.assert_called_once()
 
-    worker.client.rpop("shared")
-    worker.state.has_run_job = True
-    worker.waker.on_slot_idle()
-    worker.check()
+
+def test_a_job_that_a_busy_slot_has_taken_before_the_woken_one_is_no_lost_race(start):
+    worker = start()
+    worker.state.has_fetched_job = True
+    worker.lose_race()
     worker.publish()
+    worker.notify.assert_called_once()
+
+
+def test_a_queue_does_not_wait_for_the_cooldown_of_another(start):
+    worker = start()
+    worker.lose_race()
+    worker.publish(is_taken=True)
+    assert worker.waker.next_run > MAX_DEFERRAL
+    assert worker.publish("own")
+    assert worker.check() <= MAX_DEFERRAL
+    worker.notify.assert_called_once()
+
+
+def test_messages_that_may_not_start_are_checked_rarely_and_do_not_delay_another_queue(start):
+    worker = start()
+    worker.publish()
+    worker.fetch("nothing")  # As if the queue were paused.
+    worker.check()
+    for _ in range(3):
+        worker.fetch("nothing")
+        assert worker.waker.state is State.TRACKING
+        assert worker.check() == RECHECK_DELAY
+    worker.publish()  # While the slot is fetching.
+    worker.fetch("nothing")
+    assert worker.waker.next_run > MAX_DEFERRAL
+    worker.publish("own")
+    assert worker.check() <= MAX_DEFERRAL
+    worker.notify.assert_called_once()
+
+
+def test_another_slot_is_woken_if_the_first_never_reports(start):
+    worker = start()
+    worker.publish()
+    assert worker.check() == RECHECK_DELAY
     assert worker.notify.call_count == 2
 
 
-def test_a_queue_with_fewer_consumers_does_not_wait_for_the_cooldown_of_a_busy_one(start):
-    worker = start(peers=1)
-    worker.lose_race()
-    worker.check()
-    worker.publish(is_taken=True)
-    worker.check()
-    assert worker.waker.next_run > MAX_DEFERRAL
-    assert worker.waker.is_listening
-    assert not worker.publish(is_taken=True)
-    assert worker.publish("own")
-    assert worker.waker.next_run <= MAX_DEFERRAL
-    worker.check()
-    worker.notify.assert_called_once()
-
-
-def test_messages_that_may_not_start_do_not_delay_those_of_another_queue(start):
-    worker = start()
-    worker.publish()  # As if the queue were paused, the slot finds nothing.
-    for _ in range(8):
-        worker.waker.on_slot_idle()
-        worker.check()
-    worker.waker.on_slot_idle()
-    assert worker.waker.next_run == MAX_COOLDOWN
-    assert worker.waker.is_listening
-    worker.notify.reset_mock()
-    worker.publish("own")
-    worker.notify.assert_called_once()
-
-
-def test_the_notification_of_a_woken_slots_own_fetch_starts_no_cooldown(start):
+@pytest.mark.parametrize("left", [None, "subqueues", "scheduled"])
+def test_a_changed_counter_makes_a_follower_act_only_on_what_is_left(start, left):
     worker = start()
     worker.lose_race()
-    worker.client.lpush("shared", "job")
+    keys = worker.store.keys
+    if left:
+        key = keys.subqueues("own", 0) if left == "subqueues" else keys.scheduled("own")
+        worker.client.zadd(key, {"job": 1})
+    worker.client.incr(keys.wakeup("own"))
+    assert worker.listen()
     worker.check()
-    worker.state.has_run_job = True
-    assert worker.publish(is_taken=True)
-    worker.waker.on_slot_idle()
-    assert worker.waker.next_run == 0
+    assert worker.notify.called == (left == "subqueues")
+    assert worker.state.needs_promotion == (left == "scheduled")
 
 
-def test_a_worker_that_has_run_a_job_since_its_cooldown_defers_to_no_other(start):
+def test_the_queues_are_tracked_again_after_a_flush(start):
     worker = start()
-    worker.lose_race()
+    worker.client.flushall()
+    assert worker.listen()
+    worker.fetch()
     worker.check()
-    worker.state.has_run_job = True
+    assert worker.publish()
+
+
+@pytest.mark.parametrize(
+    ("held", "cooldown"), [({"shared": 1, "own": 1}, 0.02), ({"own": 1}, 0.05)]
+)
+def test_a_worker_that_holds_the_locks_of_all_its_queues_has_no_competitors(start, held, cooldown):
+    worker = start(locks=LockState(held, ()))
+    worker.lose_race()
     worker.publish()
-    worker.notify.assert_called_once()
-
-
-@pytest.mark.parametrize(("held", "wakeups"), [({"shared": 1, "own": 1}, 1), ({"own": 1}, 0)])
-def test_a_worker_that_holds_the_locks_of_all_its_queues_defers_to_no_other(start, held, wakeups):
-    worker = start(peers=1, locks=LockState(held, ()))
-    worker.lose_race()
-    worker.check()
-    worker.publish()
-    assert worker.notify.call_count == wakeups
+    assert worker.check() == cooldown
 
 
 @pytest.mark.parametrize("queues", [("shared",), ("own", "shared")])
 def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_run_a_job(
     start, queues
 ):
-    worker = start(peers=1, locks=LockState({}, queues))
-    worker.state.has_run_job = True
-    worker.waker.on_slot_idle()
+    worker = start(locks=LockState({}, queues))
+    worker.state.has_fetched_job = True
+    worker.waker.on_slot_report()
     worker.publish()
     worker.notify.assert_not_called()
-    assert len(queues) < worker.waker.next_run / MAX_DEFERRAL <= len(queues) + 1
-    worker.check()
+    assert len(queues) < worker.check() / MAX_DEFERRAL <= len(queues) + 1
     worker.notify.assert_called_once()
-
-
-def test_a_sidecar_that_does_not_listen_sleeps_through_a_notification_and_then_reports_it(start):
-    worker = start()
-    worker.client.lpush("shared", "job")
-    worker.store.connection.execute("PING")  # The notification precedes the reply.
-    started_at = time.monotonic()
-    assert worker.store.connection.wait_for_invalidation(0.1, listen=False)
-    assert time.monotonic() - started_at >= 0.09

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import threading
 import time
@@ -12,14 +11,12 @@ from queue import Empty, SimpleQueue
 import pytest
 from kombu import Connection
 
-from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.models import QueueOptions, QueueSpec
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.consumer.context import SlotContext, WorkerContext
+from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.mixin import StrategyConsumerMixin
 from celery_strategies.consumer.outcomes import Finished
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.ipc.control_log import AddQueue
-from celery_strategies.ipc.shared import WorkerConfig
 from celery_strategies.settings import Settings
 from tests.support.waiting import wait_until
 
@@ -105,24 +102,6 @@ def test_no_wake_up_is_ever_lost(redis, start_workers, slots):
         time.sleep(rng.choice([0, 0, 0.0002, 0.001]))
     with pytest.raises(Empty):
         workers.fetched.get(timeout=0.01)
-
-
-def test_a_slot_that_runs_out_of_jobs_ends_the_cooldown_although_it_was_not_woken(redis):
-    config = WorkerConfig("worker", WorkerInfo("worker", pid=os.getpid()), (), 1)
-    context = SlotContext(config, Connection(redis.url), Settings())
-    context.control_log.broadcast(AddQueue(QueueSpec("jobs"), QueueOptions(), 0))
-    slot = PlainConsumer(context, 0, StorePool(context.broker, 1), SimpleQueue())
-    with slot._slot.stores.acquire() as store:
-        store.heartbeat("worker", config.info)
-    assert not slot.consume_one()
-    redis.client.lpush("jobs", "job")
-    assert slot.consume_one()
-    assert not context.table.worker.has_run_job
-    assert not slot.consume_one()
-    assert context.table.worker.has_run_job
-    store.close()
-    for fd in config.inherited_fds:
-        os.close(fd)
 
 
 def test_one_job_wakes_few_of_many_idle_workers(redis, start_workers):

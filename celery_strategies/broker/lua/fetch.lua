@@ -1,10 +1,11 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
---   job (optional; see stats.py), 1 if priorities count across queues, then for each queue in rank order: name,
---   priorities (digits, such as '0369')
--- Returns: {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks, 1 if any task id is
---   revoked}, or nil if no job may run
+--   job (optional; see stats.py), 1 if priorities count across queues, 1 to look for more jobs, then for each queue in
+--   rank order: name, priorities (digits, such as '0369')
+-- Returns: {job, 1 unless the call has looked for more jobs and found none, milliseconds until the first timer that the
+--   call has set}. The job is {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks, 1 if
+--   any task id is revoked}, or nil if no job may run.
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
 --   INVALID if lib/strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
@@ -18,8 +19,8 @@ local reservations = require('reservations')
 
 local call = commands.call
 
-local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues = unpack(ARGV, 2, 8)
-local FIRST_QUEUE_ARGUMENT = 9
+local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues, looks_for_more = unpack(ARGV, 2, 9)
+local FIRST_QUEUE_ARGUMENT = 10
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
@@ -37,8 +38,8 @@ elseif tonumber(call_number) < tonumber(last_call or 0) then
   return redis.error_reply('LATE call: this slot has called again since')
 end
 
--- Return the script's reply for a reservation. Absent values are false, because nil would truncate the array.
-local function build_reply(reservation, message)
+-- Return the job of the script's reply. Absent values are false, because nil would truncate the array.
+local function describe_job(reservation, message)
   local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
   local sequence_id = false
   if reservation.ordered then
@@ -76,7 +77,7 @@ if previous and previous.tag ~= acked_tag then
   call('HSET', worker_key, call_field, call_number)
   -- An acked job has started. Its final ack was lost in a failover, or went to another server of a failover list.
   local message = reservations.get_message(previous)
-  return build_reply(previous, not reservations.is_acked(previous.tag) and message)
+  return { describe_job(previous, not reservations.is_acked(previous.tag) and message), true, false }
 end
 
 if previous then
@@ -200,8 +201,8 @@ local function get_length(position)
   return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
 end
 
--- Reserve the next job that may run. Returns the reply, or nil. Also stores the call number and the round robin
--- position, and acquires the lock of a single-active queue.
+-- Reserve the next job that may run, and describe it. Returns nil if there is none. Also stores the call number and the
+-- round robin position, and acquires the lock of a single-active queue.
 local function reserve_next()
   local pop = across_queues == '1' and pop_by_priority or pop_by_queue
   local turns = across_queues == '1' and strategy == 'round_robin' and require('turns')
@@ -225,20 +226,43 @@ local function reserve_next()
   if reservation.fencing_token then
     require('locks').acquire(worker_id, reservation)
   end
-  return build_reply(reservation, message)
+  return describe_job(reservation, message)
 end
 
-local reply = reserve_next()
-if not reply then
+-- Return whether a queue has a message in Kombu's lists, or an eligible tenant. Such a job may still have to wait.
+local function has_more()
+  for position, queue in ipairs(queue_names) do
+    if not is_known_empty(position) then
+      if redis.call('EXISTS', unpack(KEYS, first_key[position], first_key[position + 1] - 1)) > 0 then
+        return true
+      end
+      for priority in (encoded_options[position] and priorities[position] or ''):gmatch('%d') do
+        if require('fair_share').has_eligible(queue, priority) then
+          return true
+        end
+      end
+    end
+  end
+  return false
+end
+
+local job = reserve_next()
+if not job then
   call('HDEL', worker_key, slot)
   call('HSET', worker_key, call_field, call_number)
 end
 if is_standby_poll then
   call('HSET', worker_key, 'next_poll', clock.now_ms + standby.poll_interval_ms)
 end
+local timer_at
 if is_loaded('limits') then
   require('limits').finish()
+  timer_at = require('queues').first_new_timer
 elseif is_loaded('fair_share') then
   require('fair_share').wake_workers()
 end
-return reply
+return {
+  job or false,
+  job ~= nil and (looks_for_more ~= '1' or has_more()),
+  timer_at and timer_at - clock.now_ms or false,
+}

@@ -147,7 +147,6 @@ return cjson.encode({
   stale_workers = may_recover and find_stale_workers(interval_ms) or {},
   held = refresh_locks(),
   standby = registration.standby,
-  peers = math.min(registration.peers, fleet_size),
   competitors = math.min(registration.competitors or 0, fleet_size - 1),
   needs_refresh = needs_refresh,
   problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),

@@ -79,8 +79,6 @@ class HeartbeatReply(NamedTuple):
     locks: LockState
     #: Seconds until the next heartbeat. The shortest interval if a queue has a single active consumer.
     interval: float
-    #: Each of the worker's queues has at least this many consumers.
-    peers: int
     #: The most other consumers that any of the worker's queues has.
     competitors: int
     #: Whether the worker's reservations must be refreshed before that is next due.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from kombu.utils import json as kombu_json
@@ -48,6 +48,8 @@ class ReservationOperations(BaseStore):
         ack: DeliveryTag | None = None,
         call_number: int = 0,
         stats_entry: bytes = b"",
+        look_for_more: bool = False,
+        on_timer: Callable[[float], None] | None = None,
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
 
@@ -60,6 +62,8 @@ class ReservationOperations(BaseStore):
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
             stats_entry: How the acked job has ended, from ``stats.encode_stats_entry``.
+            look_for_more: Whether to find out if another slot might get a job too. See ``Reservation.has_more``.
+            on_timer: If the call has set timers of limits, this is called with the seconds until the first is due.
 
         Returns:
             The slot's reservation, or None if no job may run.
@@ -67,11 +71,15 @@ class ReservationOperations(BaseStore):
         lists, queue_arguments = encode_queues(self.keys.names, tuple(queues))
         acked = ack.encode() if ack else None
         arguments = (worker_id, slot, acked, strategy, call_number, stats_entry)
-        across_queues = int(priority_across_queues)
-        reply = self.run_script("fetch", *arguments, across_queues, *queue_arguments, keys=lists)
-        if not reply:
+        flags = int(priority_across_queues), int(look_for_more)
+        job, has_more, timer_ms = self.run_script(
+            "fetch", *arguments, *flags, *queue_arguments, keys=lists
+        )
+        if timer_ms is not None and on_timer:
+            on_timer(timer_ms / 1000)
+        if not job:
             return None
-        tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes = reply
+        tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes = job
         source = SubqueueId.parse(subqueue.decode(errors="replace")) if subqueue else SubqueueId()
         return Reservation(
             DeliveryTag.parse(tag.decode()),
@@ -83,6 +91,7 @@ class ReservationOperations(BaseStore):
             paused_tasks,
             source.tenant,
             bool(has_revokes),
+            bool(has_more),
         )
 
     def acquire_limits(

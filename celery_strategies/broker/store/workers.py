@@ -65,7 +65,6 @@ class WorkerOperations(BaseStore):
             reply["stale_workers"],
             LockState(held, tuple(sorted(reply["standby"]))),
             reply["interval_ms"] / 1000,
-            reply["peers"],
             reply["competitors"],
             reply["needs_refresh"],
             list(reply["problems"]),

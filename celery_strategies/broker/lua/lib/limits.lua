@@ -214,7 +214,7 @@ local function unblock_waiters(limit_id)
         queues.wake_workers(queue) -- The whole queue was blocked.
       end
     elseif not state.saturated then
-      call('ZADD', keys.timers(queue), state.available_at, limit_id)
+      queues.set_timer(queue, limit_id, state.available_at)
     end
   end
 end

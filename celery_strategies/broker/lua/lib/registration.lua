@@ -6,7 +6,6 @@
 --   stale_after_ms, interval_ms   the worker's lease, and its heartbeat interval
 --   standby                       the queues on which it is a standby
 --   single_active                 its queues with a single active consumer
---   peers                         the fewest consumers that any of its queues has; 1 for a standby, or with a lock
 --   competitors                   the most other consumers that any of its queues has
 local call = require('commands').call
 local clock = require('clock')
@@ -79,14 +78,13 @@ local function release_surplus_locks(worker_id, queue_names, standby)
   return single_active
 end
 
--- Return the fewest and the most consumers that any of these queues has. Both are 1 if there is no queue.
+-- Return the most consumers that any of these queues has, and at least 1.
 local function count_consumers(queue_names)
-  local fewest, most = nil, 1
+  local most = 1
   for _, queue in ipairs(queue_names) do
-    local count = call('ZCARD', keys.consumers(queue))
-    fewest, most = math.min(fewest or count, count), math.max(most, count)
+    most = math.max(most, call('ZCARD', keys.consumers(queue)))
   end
-  return fewest or 1, most
+  return most
 end
 
 -- Register a worker for its queues. `request` has the digest, encoded_info and options of heartbeat.lua, and whether
@@ -110,7 +108,6 @@ function registration.register(worker_id, request)
   local single_active = release_surplus_locks(worker_id, info.queues, standby)
   local interval_ms = math.floor(info.heartbeat_interval * 1000)
   local ttl_ms = math.max(HEARTBEATS_PER_REGISTRATION * interval_ms, #consumed * TTL_PER_QUEUE_MS)
-  local fewest_consumers, most_consumers = count_consumers(consumed)
   local result = {
     digest = request.digest,
     revision = redis.call('MGET', keys.revision)[1],
@@ -121,8 +118,7 @@ function registration.register(worker_id, request)
     interval_ms = interval_ms,
     standby = standby,
     single_active = single_active,
-    peers = (#single_active > 0 or #preferred > 0) and 1 or fewest_consumers,
-    competitors = most_consumers - 1,
+    competitors = count_consumers(consumed) - 1,
   }
   call('HSET', keys.worker(worker_id), 'registration', cjson.encode(result))
   require('limits').finish() -- New slots may have raised a percent limit.

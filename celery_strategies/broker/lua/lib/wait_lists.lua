@@ -8,6 +8,7 @@ local clock = require('clock')
 local fair_share = require('fair_share')
 local ids = require('ids')
 local keys = require('keys')
+local queues = require('queues')
 local running = require('running')
 
 local wait_lists = {}
@@ -205,7 +206,7 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
     call('ZREM', key, waiter)
   end
   if not prune(limit_id, queue) then
-    call('ZADD', keys.timers(queue), clock.now_ms + UNBLOCK_DELAY_MS, limit_id)
+    queues.set_timer(queue, limit_id, clock.now_ms + UNBLOCK_DELAY_MS)
     call('HSET', keys.state(queue), unblocked_field(limit_id), waiter)
   end
   if not waiter then
@@ -246,7 +247,7 @@ function wait_lists.postpone_timer(limit_id, queue)
   if has_due or not (is_first and fair_share.is_turn_near(queue, priority, tenant)) then
     return false
   end
-  call('ZADD', keys.timers(queue), clock.now_ms + RECHECK_MS, limit_id)
+  queues.set_timer(queue, limit_id, clock.now_ms + RECHECK_MS)
   return true
 end
 

@@ -1,0 +1,110 @@
+"""The script calls that a job costs on an idle worker, whose sidecar and slots act only when they are woken."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from celery_strategies.broker.store.base import BaseStore
+from celery_strategies.consumer import slot
+from celery_strategies.ipc.table import Phase
+from celery_strategies.sidecar import main, waker
+
+
+class IdleWorker:
+    """An in-process worker with four slots. ``calls`` has the name of each script that it has called."""
+
+    def __init__(self, worker, monkeypatch):
+        self.worker, self.context, self.calls = worker, worker.context, []
+        self.sidecar = worker.create_sidecar()
+        connection, run_script = self.sidecar.context.connection, BaseStore.run_script
+        wait = connection.wait_for_invalidation
+
+        def record(client, name, *arguments, **options):
+            if name != "report_usage":  # It follows the real time, and not the jobs.
+                self.calls.append(name)
+            return run_script(client, name, *arguments, **options)
+
+        def read_invalidations(*_):
+            connection.execute("PING")  # Any notification precedes the reply.
+            return wait(0)
+
+        monkeypatch.setattr(BaseStore, "run_script", record)
+        monkeypatch.setattr(connection, "wait_for_invalidation", read_invalidations)
+        self.sidecar._connect()
+        self.run()
+
+    def run(self):
+        """Let the sidecar and the woken slots act until none has anything to do. Return their calls."""
+        self.calls.clear()
+        for _ in range(20):
+            self.sidecar._wait()
+            self.sidecar.run_duties()
+            for index, consumer in enumerate(self.worker.slots):
+                phase = self.context.table.phases[index]
+                if phase == Phase.IDLE and self.context.slot_wakeup.is_pending():
+                    consumer.slot.consume_wakeup()
+                elif phase != Phase.FINISHED:
+                    continue
+                self.step(index)
+        return self.calls
+
+    def step(self, index):
+        """Call ``step()`` of the worker, which would drop the wakeups of other slots."""
+        pending = sum(iter(self.context.slot_wakeup.drain, False))
+        self.worker.step(index)
+        self.context.slot_wakeup.notify(pending)
+
+
+@pytest.fixture
+def start(make_worker, clock, monkeypatch):
+    for module in (slot, main, waker):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=clock.time, sleep=None))
+    return lambda **settings: IdleWorker(make_worker(slots=4, **settings), monkeypatch)
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+@pytest.mark.parametrize("fair_share", [None, True])
+def test_a_job_costs_one_call_to_fetch_it_and_one_to_ack_it(
+    start, send, log, fair_share, acks_late
+):
+    idle = start(strategies_fair_share=fair_share, task_acks_late=acks_late)
+    send("later", countdown=3600)
+    idle.run()
+    for number in range(3):
+        send(f"a{number}", tenant="a")
+        assert idle.run() == ["fetch", "fetch"]
+    assert len(log.wait(3)) == 3
+
+
+@pytest.mark.parametrize("fair_share", [None, True])
+def test_each_job_of_a_batch_wakes_one_slot(start, send, fair_share):
+    idle = start(strategies_fair_share=fair_share)
+    send("a b c", "jobs", "work", 60, tenant="a")
+    assert idle.run() == ["fetch"] * 3
+    assert idle.worker.busy_slots == [0, 1, 2]
+    assert idle.context.table.worker.tracking
+
+
+def test_a_rate_is_reached_while_the_jobs_keep_their_slots(start, send, clock):
+    idle = start(
+        strategies_fair_share=True, strategies_limits={"queues": {"jobs": {"rate": "5/s"}}}
+    )
+    send("a b c d", "jobs", "work", 60, tenant="a")
+    for started in range(1, 5):
+        idle.run()
+        assert len(idle.worker.busy_slots) == started
+        clock.advance(0.201)
+
+
+def test_only_one_of_the_slots_that_nothing_has_woken_fetches(start, clock, monkeypatch):
+    idle = start()
+    monkeypatch.setattr(idle.context.slot_wakeup, "wait", lambda timeout: False)
+    for _ in range(2):
+        idle.calls.clear()
+        for index, consumer in enumerate(idle.worker.slots):
+            consumer.slot.wait_for_work(10)
+            idle.step(index)
+        assert idle.calls == ["fetch"]
+        clock.advance(10)
