@@ -23,6 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from kombu import Connection
 
+from celery_strategies.broker.connection import RedisConnection
 from celery_strategies.broker.models import (
     DeliveryTag,
     LimitId,
@@ -49,6 +50,7 @@ redis.call('HDEL', KEYS[2], ARGV[1])
 redis.call('ZREM', KEYS[3], ARGV[1])
 return raw
 """
+STATS_ENTRY = b"1500 succeeded:3:proj.tasks.send"
 ROUNDS, CALLS, SLOTS = 15, 200, 40
 #: Microseconds after which a call is too long: other clients wait meanwhile.
 SLOW_CALL_US = 10_000
@@ -116,29 +118,38 @@ class Case:
 
     def fetch(self) -> None:
         """Pipeline one fetch for each slot, so that Redis is measured while busy."""
-        calls = CommandRecorder()
-        for slot, tag in enumerate(self.tags):
-            Store(calls).fetch("worker", slot, [self.queue], ack=tag)  # type: ignore[arg-type]
-        self.tags = [
-            DeliveryTag.parse(reply[0].decode())
-            for reply in self.store.connection.pipeline(*calls.commands)
-        ]
+        store = self.store
+        with CommandRecorder(store.connection) as commands:
+            for slot, tag in enumerate(self.tags):
+                store.fetch("worker", slot, [self.queue], ack=tag, stats_entry=STATS_ENTRY)
+        replies = store.connection.pipeline(*commands)
+        self.tags = [DeliveryTag.parse(reply[0][0].decode()) for reply in replies]
         if self.limits:
-            calls = CommandRecorder()
-            for tag in self.tags:
-                limit = TaskLimit(f"limit {next(self.numbers) % self.limits}", LimitRule(1000))
-                Store(calls).acquire_limits(tag, [limit])  # type: ignore[arg-type]
-            assert all(self.store.connection.pipeline(*calls.commands))
+            with CommandRecorder(store.connection) as commands:
+                for tag in self.tags:
+                    name = f"limit {next(self.numbers) % self.limits}"
+                    store.acquire_limits(tag, [TaskLimit(name, LimitRule(1000))])
+            assert all(store.connection.pipeline(*commands))
 
 
 class CommandRecorder:
-    """A connection that records commands instead of sending them."""
+    """Makes a connection record its commands instead of sending them."""
 
-    def __init__(self) -> None:
+    def __init__(self, connection: RedisConnection) -> None:
+        self.connection = connection
         self.commands: list[tuple[object, ...]] = []
 
-    def execute(self, *command: object) -> None:
+    def __enter__(self) -> list[tuple[object, ...]]:
+        self.connection.execute = self.record  # type: ignore[method-assign]
+        return self.commands
+
+    def record(self, *command: object) -> list[None]:
+        """Return the reply of a fetch that has found nothing."""
         self.commands.append(command)
+        return [None, None, None]
+
+    def __exit__(self, *_: object) -> None:
+        del self.connection.execute
 
 
 class Baseline:
@@ -166,7 +177,7 @@ def get_script_time_us(store: Store) -> float:
     """Return what scripts have taken for a job since the last reset, in microseconds: the sum of their medians."""
     durations = defaultdict(list)
     for entry in store.connection.execute("SLOWLOG", "GET", 2 * CALLS):
-        if entry[3][0] == b"EVALSHA":
+        if entry[3][0] in (b"EVALSHA", b"FCALL"):
             durations[entry[3][1]].append(entry[2])
     return sum(map(statistics.median, durations.values()))
 
@@ -260,8 +271,9 @@ def get_longest_calls(store: Store) -> dict[str, int]:
     names = {load_script(name).sha1.encode(): name for name in SCRIPT_NAMES}
     longest = Counter[str]()
     for _, _, duration, command, *_ in store.connection.execute("SLOWLOG", "GET", 100_000):
-        if command[0] == b"EVALSHA":
-            longest[names[command[1]]] = max(longest[names[command[1]]], duration)
+        if command[0] in (b"EVALSHA", b"FCALL"):
+            name = names.get(command[1]) or command[1].decode().split("_", 2)[2]
+            longest[name] = max(longest[name], duration)
     return dict(longest.most_common())
 
 

@@ -143,7 +143,7 @@ def measure_upkeep(workers: int = 1000, slots: int = 16, seconds: float = 80) ->
         # The time of a script includes that of its commands.
         busy_us = sum(
             stats.get(f"cmdstat_{name}", {"usec": 0})["usec"]
-            for name in ("evalsha", "exists", "zcount")
+            for name in ("evalsha", "fcall", "exists", "zcount")
         )
         return {
             "percent of a core": 100 * share,

@@ -341,7 +341,8 @@ class Control:
     def roll_back(self, queue: str) -> int:
         """Move all jobs of a queue back to Kombu's lists, where stock workers find them.
 
-        The jobs of dead workers are recovered first.
+        The jobs of dead workers are recovered first. If no worker is left at all, the package's Redis Functions are
+        deleted, too.
 
         Args:
             queue: The queue name.
@@ -389,6 +390,9 @@ class Control:
         self._audit("rollback", queue=queue, changed=total)
         if moved is None:
             raise StrategiesError(f"a worker has just started to consume {queue}: stop it first")
+        if not any(worker.is_alive for worker in self.snapshot.workers):
+            for store in self.store.partitions.get_all():
+                store.delete_functions()
         return total
 
     def set_retention(self, retention: Retention) -> None:

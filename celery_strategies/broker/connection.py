@@ -6,6 +6,7 @@ layer below the client: a redis-py connection and its parser.
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Sequence
@@ -41,6 +42,9 @@ class Connector(Protocol):
 
 #: Seconds between two attempts after a :class:`RedirectError`. The delay does not grow.
 REDIRECT_DELAY = 0.05
+
+#: Matches the error for a write to a replica. The one for a function is spelled without the space.
+_DEMOTED = re.compile(r"read ?only replica")
 
 
 class RefusedError(RedisConnectionError):
@@ -164,8 +168,7 @@ class RedisConnection:
             self.close()  # The next call would otherwise wait for a reply that redis-py has dropped.
             raise
         if any(
-            isinstance(reply, ResponseError) and "read only replica" in str(reply)
-            for reply in replies
+            isinstance(reply, ResponseError) and _DEMOTED.search(str(reply)) for reply in replies
         ):
             self.close()  # The server was demoted. Reconnecting finds the new primary.
         return replies[-len(commands) :]

@@ -11,7 +11,7 @@ from celery_strategies.broker.models import ALL_PRIORITIES, LimitId, QueueSpec, 
 
 #: What follows ``KEY_ROOT`` in each key. A script gets the key ``jobs`` with ``keys.jobs(queue, priority, subqueue)``.
 TEMPLATES = {
-    # Never exists. See ``lua/lib/prelude.lua``.
+    # Never exists. See ``_FIRST_WRITE`` in ``scripts.py``.
     "nothing": "nothing",
     "queues": "queues",
     "workers": "workers",

@@ -34,11 +34,38 @@ _SCRIPT_PATHS = {
     for path in directory.glob("*.lua")
 }
 SCRIPT_NAMES = tuple(sorted(_SCRIPT_PATHS))
-#: The scripts that add jobs, and so must not get past ``maxmemory``. See ``lib/prelude.lua``.
+#: The scripts that run for each job, or several times a second. They are also functions: see ``functions.py``.
+FUNCTION_SCRIPTS = (
+    "ack",
+    "acquire_limits",
+    "classify",
+    "fetch",
+    "heartbeat",
+    "maintain_queues",
+    "promote_scheduled",
+)
+#: The scripts that add jobs, and so must not get past ``maxmemory``.
 PRODUCER_SCRIPTS = ("publish_unique",)
-_FIRST_WRITE = "redis.call('DEL', KEYS[#KEYS])"
+#: Redis checks ``maxmemory`` only at a script's first write, and always allows DEL, so workers can drain a full server.
+#: On a replica, this fails before the script has changed anything. The last of KEYS is always ``nothing``. It
+#: never exists, so a cluster refuses the whole call while the hash slot is migrating, when some of the script's keys
+#: may already be on another node.
+_FIRST_WRITE = "redis.call('DEL', KEYS[#KEYS])\n"
+#: Redis refuses this write when it is full, as it does a plain publish.
+_PRODUCER_WRITE = "redis.call('LPUSHX', KEYS[#KEYS], '')\n"
+#: A function needs no first write. Redis refuses it wherever it refuses writes, and these flags allow it the rest of
+#: what a script may do.
+_FUNCTION = """redis.register_function({{
+function_name = FUNCTION_PREFIX .. '{name}',
+flags = {{ 'allow-oom', 'allow-cross-slot-keys' }},
+callback = function(call_keys, call_arguments)
+KEYS, ARGV = call_keys, call_arguments
+begin_call()
+{body}end }})
+"""
 #: The names that ``lib/keys.lua`` defines by itself.
-_OTHER_KEYS = ("unacked", "unacked_index", "kombu_list", "displaced")
+_OTHER_KEYS = ("kombu_list", "displaced")
+_KOMBU_KEYS = ("unacked", "unacked_index")
 _COMMENT_LINE = re.compile(r"^ *--.*$", re.MULTILINE)
 #: An argument of a call, with up to two levels of parentheses, and a key with its arguments.
 _ARGUMENT = r"(?:[^(),]|\((?:[^()]|\([^()]*\))*\))+"
@@ -46,34 +73,47 @@ _KEY = re.compile(rf"(?<![\w.])keys\.(\w+)(?:\(({_ARGUMENT}(?:,{_ARGUMENT})*)\))
 
 
 class Script(NamedTuple):
-    """A bundled script, and the digest by which Redis caches it."""
+    """A bundled script or library, and the digest by which Redis knows it."""
 
     source: str
     sha1: str
+
+    @classmethod
+    def from_source(cls, source: str) -> Script:
+        """Return the script with this source."""
+        return cls(source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
 
 
 @cache
 def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
     """Return ``lua/<name>.lua``, preceded by the prelude and by every module that it needs."""
-    body = read_source(name)
+    first_write = _PRODUCER_WRITE + _FIRST_WRITE if name in PRODUCER_SCRIPTS else _FIRST_WRITE
+    return _bundle(first_write, f"begin_call()\n{read_source(name)}", kombu_names)
+
+
+@cache
+def load_library(kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
+    """Return the code of a library with a function for each of ``FUNCTION_SCRIPTS``, and ``ping``, which does nothing.
+
+    The caller must define ``FUNCTION_PREFIX`` before the code. It begins the name of each function.
+    """
+    bodies = {name: read_source(name) for name in FUNCTION_SCRIPTS} | {"ping": ""}
+    functions = (_FUNCTION.format(name=name, body=body) for name, body in bodies.items())
+    return _bundle("local KEYS, ARGV\n", "".join(functions), kombu_names)
+
+
+def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:
+    """Return *opening*, the prelude, the modules that *body* needs, and *body*."""
     modules: dict[str, str] = {}
     _collect_modules(body, modules)
-    # Redis runs the whole script in every call, and one function is created faster than one for each module.
+    # Redis runs a whole script in every call, and one function is created faster than one for each module.
     branches = (
         f"if name == '{module}' then\n{_presize_table(module, text)}end\n"
         for module, text in modules.items()
     )
     loader = f"function load_module(name)\n{''.join(branches)}end\n"
-    prelude = read_source("lib/prelude")
-    if name in PRODUCER_SCRIPTS:
-        # Redis refuses this write when it is full, as it does a plain publish.
-        prelude = prelude.replace(
-            _FIRST_WRITE,
-            f"redis.call('LPUSHX', KEYS[#KEYS], '')\n{_FIRST_WRITE}",
-        )
-    code = _COMMENT_LINE.sub("", prelude + loader + body)
-    source = _insert_values(_KEY.sub(_expand_key, code), kombu_names)
-    return Script(source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
+    code = _COMMENT_LINE.sub("", opening + read_source("lib/prelude") + loader + body)
+    return Script.from_source(_insert_values(_KEY.sub(_expand_key, code), kombu_names))
 
 
 def read_source(name: str) -> str:
@@ -127,6 +167,8 @@ def _expand_key(match: re.Match[str]) -> str:
     name, arguments = match[1], match[2] or ""
     if name in _OTHER_KEYS:
         return match[0]
+    if name in _KOMBU_KEYS:
+        return f"(ARGV[1] .. kombu_names.{name.upper()}_KEY)"
     # The parts alternate between text and the names of parameters.
     texts, values = PARAMETER.split(TEMPLATES[name])[::2], re.findall(_ARGUMENT, arguments)
     if len(values) != len(texts) - 1:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,7 +16,7 @@ from redis import Redis
 from celery_strategies.broker import publish
 from celery_strategies.broker.connection import RedisConnection
 from celery_strategies.broker.keys import KombuNames
-from celery_strategies.broker.scripts import Script, load_script
+from celery_strategies.broker.scripts import Script, load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.ipc import runs
 
@@ -36,11 +35,15 @@ def extend_short_expiries(source: str) -> str:
 
 
 @cache
+def use_clock(script: Script) -> Script:
+    """Return a script or library that reads the time from ``KEY``."""
+    source = script.source.replace("redis.call('TIME')", READ_KEY)
+    return Script.from_source(extend_short_expiries(source))
+
+
 def load_with_clock(name: str, kombu_names: KombuNames) -> Script:
     """Return a script that reads the time from ``KEY``."""
-    source = load_script(name, kombu_names).source.replace("redis.call('TIME')", READ_KEY)
-    source = extend_short_expiries(source)
-    return Script(source, hashlib.sha1(source.encode()).hexdigest())
+    return use_clock(load_script(name, kombu_names))
 
 
 class Clock:
@@ -121,6 +124,7 @@ class Clock:
             patch("celery.worker.request.datetime", StoppedDatetime),
             patch.object(RedisConnection, "execute", execute_with_clock),
             patch.object(base, "load_script", load_with_clock),
+            patch.object(base, "load_library", lambda names: use_clock(load_library(names))),
             patch.object(publish, "load_script", load_with_clock),
             patch.object(self, "is_installed", True),
             patch.object(time, "time", self.time_while_installed),

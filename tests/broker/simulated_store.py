@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 from collections.abc import Sequence
@@ -10,9 +9,8 @@ from functools import cache
 from typing import NamedTuple
 
 from celery_strategies.broker.connection import Argument, ConnectionLost, RedisConnection, Reply
-from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.operations.store import OperatorStore
-from celery_strategies.broker.scripts import Script, load_script
+from celery_strategies.broker.scripts import Script
 from celery_strategies.testing.clock import extend_short_expiries
 
 # One script, because a round trip for each key after each step would take most of the test's time.
@@ -82,17 +80,16 @@ class Snapshot(NamedTuple):
 
 
 @cache
-def load_script_with_clock(name: str, kombu_names: KombuNames) -> Script:
-    """Return a script that takes the time, in microseconds, from an additional last argument."""
-    source = "local now_us = table.remove(ARGV)\n" + load_script(name, kombu_names).source.replace(
-        "redis.call('TIME')", "{ now_us:sub(1, -7), now_us:sub(-6) }"
-    )
-    source = extend_short_expiries(source)
-    return Script(source, hashlib.sha1(source.encode()).hexdigest())
+def use_simulated_clock(script: Script) -> Script:
+    """Return a script or library that takes the time, in microseconds, from an additional last argument."""
+    source = script.source.replace(
+        "function begin_call()", "function begin_call() now_us = table.remove(ARGV)"
+    ).replace("redis.call('TIME')", "{ now_us:sub(1, -7), now_us:sub(-6) }")
+    return Script.from_source("local now_us\n" + extend_short_expiries(source))
 
 
 class SimulatedStore(OperatorStore):
-    """A store for the scripts of :func:`load_script_with_clock`. Each call takes one microsecond."""
+    """A store for the scripts of :func:`use_simulated_clock`. Each call takes one microsecond."""
 
     def __init__(self, connection: RedisConnection) -> None:
         super().__init__(connection)

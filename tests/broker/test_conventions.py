@@ -29,6 +29,41 @@ def test_a_script_states_its_contract_and_begins_with_a_harmless_write(name):
     assert first_call.startswith(f"redis.call('{command}', KEYS[#KEYS]")
 
 
+def find_state(source: str) -> list[str]:
+    """Return the lines of a Lua module that would carry something from one call of a function to the next."""
+    code = re.sub(r"--.*", "", source)
+    functions = r"(?ms)^(?:local )?function .*?^end$|^  \w+ = function\(.*?^  end,$"
+    top_level = re.sub(functions, "", code)
+    of_one_call = r"\b(?:ARGV|KEYS|this_call|key_root)\b|\b(?:redis|keys)\.|\bclock\.[a-z]|\bcall\("
+    found = [line for line in top_level.splitlines() if re.search(of_one_call, line)]
+    # luacheck forbids shadowing, so these names mean the same in the whole file.
+    names = "|".join(", ".join(re.findall(r"(?m)^local ([\w, ]+?)(?: =|$)", top_level)).split(", "))
+    assignment = rf"^ +(?:[\w.\[\]]+, )*(?:{names})(?:[.\[,][^={{]*)? =(?!=)(?!.*,$)"
+    change = rf"{assignment}|table\.(?:insert|remove|sort)\((?:{names})\b"
+    return found + [line for line in code.splitlines() if re.search(change, line)]
+
+
+def test_modules_keep_nothing_between_calls():
+    paths = set((scripts.LUA_DIRECTORY / "lib").glob("*.lua"))
+    found = {path.stem: find_state(path.read_text()) for path in paths if path.stem != "prelude"}
+    assert {name: lines for name, lines in found.items() if lines} == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "local now = clock.now_ms",
+        "local names = {\n  prefix = ARGV[1],\n}",
+        "local left = 100\nfunction m.spend()\n  left = left - 1\nend",
+        "local seen = {}\nfunction m.see(id)\n  id, seen[id] = 1, true\nend",
+        "local m = {}\nfunction m.stop()\n  m.has_stopped = true\nend",
+        "local seen = {}\nfunction m.see(id)\n  table.insert(seen, id)\nend",
+    ],
+)
+def test_state_in_a_module_is_found(source):
+    assert find_state(source)
+
+
 @pytest.mark.parametrize(
     "name", ["constants.LOCK_TLL_MS", "models.Placement.BACK", "kombu_names.sepp", "keys.wokers"]
 )

@@ -21,6 +21,7 @@ from typing import TypeVar
 import pytest
 
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
+from celery_strategies.broker.functions import Functions
 from celery_strategies.broker.models import (
     LimitId,
     QueueOptions,
@@ -32,6 +33,8 @@ from celery_strategies.broker.models import (
 from celery_strategies.broker.operations import browse, queries
 from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
 from celery_strategies.broker.operations.editing import Edit, Planner, QueueEditor
+from celery_strategies.broker.scripts import load_library, load_script
+from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
 from celery_strategies.broker.store import reservations as reservation_operations
 from celery_strategies.broker.usage.storage import fold_reports
@@ -40,7 +43,7 @@ from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet, get_name
 from tests.broker.long_jobs import LongJobSimulation
 from tests.broker.model import Job, State
-from tests.broker.simulated_store import SimulatedStore, load_script_with_clock
+from tests.broker.simulated_store import SimulatedStore, use_simulated_clock
 from tests.broker.simulation import PRIORITIES, Simulation, Worker
 from tests.broker.test_groups import GROUPS
 
@@ -85,7 +88,10 @@ pytestmark = [pytest.mark.medium, pytest.mark.real_time, pytest.mark.timeout(120
 @pytest.fixture
 def store(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> SimulatedStore:
     store = SimulatedStore(fleet.store.connection)
-    monkeypatch.setattr("celery_strategies.broker.store.base.load_script", load_script_with_clock)
+    monkeypatch.setattr(base, "load_script", lambda *args: use_simulated_clock(load_script(*args)))
+    monkeypatch.setattr(
+        base, "load_library", lambda names: use_simulated_clock(load_library(names))
+    )
     for module in (queue_operations, reservation_operations):
         monkeypatch.setattr(module, "time", store)
     monkeypatch.setattr(
@@ -665,7 +671,8 @@ class FairShareRun(Simulation):
 
 
 def run_seed(kind: type[RandomRun | FairShareRun], store: SimulatedStore, seed: int) -> None:
-    """Run one simulation. On a failure, print how to repeat it, and the end of its history."""
+    """Run one simulation, with scripts for every third seed. On a failure, print the seed and the last steps."""
+    store.functions = Functions(store.connection, store.keys) if seed % 3 else None
     simulation = kind(store, Random(seed))
     try:
         simulation.run()

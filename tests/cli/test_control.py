@@ -97,6 +97,7 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
     command("rollback jobs")
     assert sorted(get_queued_names(redis)) == ["a", "b", "c"]
     assert get_queued_names(redis)[0] == "a"
+    assert redis.client.info("memory").get("number_of_libraries", 0) == 0
 
 
 @pytest.mark.parametrize(

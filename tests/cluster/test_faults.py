@@ -266,12 +266,12 @@ def test_revokes_reach_a_partition_that_has_refused_them_for_a_while(
     map_queues(jobs="a", reports="b")
     worker = start_worker(pool="solo")
     client = cluster.get_primary("b").client
-    client.execute_command("ACL SETUSER", "default", "-evalsha")
+    client.execute_command("ACL SETUSER", "default", "-@scripting")
     try:
         for task_id in ("first", "second"):
             assert app.control.revoke(task_id, reply=True, destination=[worker.name], timeout=20)
     finally:
-        client.execute_command("ACL SETUSER", "default", "+evalsha")
+        client.execute_command("ACL SETUSER", "default", "+@scripting")
     wait_until(lambda: client.zcard("{b}:strategies:revoked") == 2, "both revokes are copied")
     assert worker.log().count("Cannot store revoked task ids in partition b") == 1
 
@@ -317,12 +317,12 @@ def test_the_remote_limit_command_goes_on_after_a_partition_has_failed(
     map_queues(jobs="c", reports="a", other="b")
     worker = start_worker(pool="solo")
     client = cluster.get_primary("a").client
-    client.execute_command("ACL SETUSER", "default", "-evalsha")
+    client.execute_command("ACL SETUSER", "default", "-@scripting")
     try:
         arguments = {"name": "work", "to": 7}
         [reply] = app.control.broadcast("limit", arguments, [worker.name], reply=True, timeout=10)
     finally:
-        client.execute_command("ACL SETUSER", "default", "+evalsha")
+        client.execute_command("ACL SETUSER", "default", "+@scripting")
     assert "partition a" in reply[worker.name]["error"]
     assert cluster.get_primary("b").client.exists("{b}:strategies:overrides")
     assert reply[worker.name]["changed_partitions"] == ["b", "c", "default"]

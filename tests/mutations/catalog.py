@@ -74,7 +74,7 @@ MUTATIONS = {
         "if false then",
     ),
     "fetch-keeps-its-timer-secret": Mutation(
-        "broker/lua/fetch.lua", "timer_at = require('queues').first_new_timer"
+        "broker/lua/fetch.lua", "this_call.first_timer and this_call.first_timer - clock.now_ms or "
     ),
     "new-slots-unblock-no-queue": Mutation(
         "broker/lua/lib/slots.lua", "limits.mark_changed(ids.queue_limit(queue))"

@@ -1,5 +1,5 @@
 -- Ack a slot's previous message and reserve its next one.
--- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key of the prelude
+-- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
 --   job (optional; see stats.py), 1 if priorities count across queues, 1 to look for more jobs, then for each queue in
 --   rank order: name, priorities (digits, such as '0369')
@@ -10,8 +10,8 @@
 --   INVALID if lib/strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
 --
--- `dequeue`, `fair_share`, `limits`, `settlement` and others are required only where needed, because loading them takes
--- as long as a whole fetch from a plain queue.
+-- `dequeue`, `fair_share`, `limits`, `settlement` and others are required only where needed. On a server without
+-- functions, loading them takes as long as a whole fetch from a plain queue.
 local clock = require('clock')
 local commands = require('commands')
 local keys = require('keys')
@@ -180,7 +180,7 @@ local function pop_by_priority(order)
         local message, reservation = pop_queue(position, index, index)
         if message then
           return position, message, reservation
-        elseif is_loaded('dequeue') and require('dequeue').has_given_up then
+        elseif this_call.has_given_up then
           return nil -- The workers are woken. No lower priority may overtake the tenants that were not reached.
         end
       end
@@ -254,15 +254,13 @@ end
 if is_standby_poll then
   call('HSET', worker_key, 'next_poll', clock.now_ms + standby.poll_interval_ms)
 end
-local timer_at
-if is_loaded('limits') then
+if this_call.changed_limits then
   require('limits').finish()
-  timer_at = require('queues').first_new_timer
-elseif is_loaded('fair_share') then
+elseif this_call.activated_queues then
   require('fair_share').wake_workers()
 end
 return {
   job or false,
   job ~= nil and (looks_for_more ~= '1' or has_more()),
-  timer_at and timer_at - clock.now_ms or false,
+  this_call.first_timer and this_call.first_timer - clock.now_ms or false,
 }

@@ -76,6 +76,7 @@ def probe_worker_commands(store: OperatorStore) -> None:
         store.keys,
         store.connection.execute,
     )
+    store.functions = None  # Workers must be able to fall back to scripts, and a check must leave no library behind.
     store.heartbeat(worker_id, WorkerInfo(worker_id))
     store.set_queue_options(
         PROBE_QUEUE, QueueOptions(tenant_header="tenant", weight_header="weight")

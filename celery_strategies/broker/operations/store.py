@@ -8,6 +8,7 @@ from kombu import Connection
 
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, get_address, split_failover_list
 from celery_strategies.broker.connection import Argument
+from celery_strategies.broker.functions import delete_libraries
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     LimitId,
@@ -55,6 +56,10 @@ class OperatorStore(Store):
     def set_weight(self, queue: str, tenant: str | None, weight: float | None) -> None:
         """Override a tenant's weight, also for waiting jobs. With None, the message headers decide again."""
         self.run_script("set_weight", queue, SubqueueId(tenant).encode(), weight)
+
+    def delete_functions(self) -> None:
+        """Delete the libraries of functions that workers have loaded into the server."""
+        delete_libraries(self.connection, self.keys)
 
     def rollback(self, queue: str, batch_size: int = 100) -> int | None:
         """Move a batch of classified and scheduled messages back to Kombu's lists, where stock workers find them.

@@ -14,11 +14,12 @@ from celery_strategies.broker.connection import (
     RedisConnection,
     Reply,
 )
+from celery_strategies.broker.functions import Functions, FunctionUnavailableError
 from celery_strategies.broker.keys import DEFAULT_NAMES, Keys, KombuNames
 from celery_strategies.broker.models import (
     QueueSpec,
 )
-from celery_strategies.broker.scripts import load_script
+from celery_strategies.broker.scripts import FUNCTION_SCRIPTS, load_library, load_script
 
 #: The number of members of a sorted set that one call reads or writes.
 PAGE_SIZE = 100
@@ -35,12 +36,21 @@ class BaseStore:
     def __init__(self, connection: RedisConnection, names: KombuNames = DEFAULT_NAMES) -> None:
         self.connection = connection
         self.keys = Keys(names)
+        #: None makes the store use only scripts.
+        self.functions: Functions | None = Functions(connection, self.keys)
 
     def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
         """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
-        script = load_script(name, self.keys.names)
         argv = ["" if argument is None else argument for argument in arguments]
         rest = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *argv)
+        if name in FUNCTION_SCRIPTS and self.functions:
+            library = load_library(self.keys.names)
+            if self.functions.is_ready(library):
+                try:
+                    return self.functions.call(library, name, *rest)
+                except FunctionUnavailableError:
+                    pass
+        script = load_script(name, self.keys.names)
         try:
             return self.connection.execute("EVALSHA", script.sha1, *rest)
         except NoScriptError:

@@ -20,8 +20,8 @@ local call = commands.call
 
 local dead_letters = {}
 
--- How many more letters this call may drop. A later call continues.
-local evictions_left = 100
+-- How many letters one call may drop. A later call continues.
+local MAX_EVICTIONS = 100
 
 -- Return the fields of a dead letter by name, as strings, or nil if the id is malformed or the stream has no such
 -- entry.
@@ -136,10 +136,10 @@ function dead_letters.trim(queue)
     end
     if not entry_id then
       return true
-    elseif evictions_left <= 0 or not budget.has_remaining() then
+    elseif (this_call.evictions or 0) >= MAX_EVICTIONS or not budget.has_remaining() then
       return false
     end
-    evictions_left = evictions_left - 1
+    this_call.evictions = (this_call.evictions or 0) + 1
     evict(victim_queue, entry_id, is_protected)
   end
 end

@@ -1,5 +1,5 @@
 -- Take the next job from a queue that has options: tenants, limits, a pause or a single active consumer.
--- Requires `classifier` and `locks` only when the queue needs them, because loading a module takes time in every call.
+-- Requires `classifier` and `locks` only when the queue needs them, because a script loads its modules in every call.
 local clock = require('clock')
 local commands = require('commands')
 local fair_share = require('fair_share')
@@ -13,16 +13,23 @@ local wait_lists = require_lazily('wait_lists')
 
 local call = commands.call
 
-local dequeue = {
-  -- Whether this call has left a priority before it had tried all of its tenants.
-  has_given_up = false,
-}
+local dequeue = {}
 
 -- A fetch classifies a small backlog completely. It leaves most of a large one to the sidecar.
 local SMALL_BACKLOG, MIN_CLASSIFIED = 100, 10
 
--- How many more subqueues this call may block. A new limit may apply to thousands; the next fetch continues.
-local blocks_left = 100
+-- How many subqueues one call may block. A new limit may apply to thousands; the next fetch continues.
+local MAX_BLOCKS = 100
+
+-- Return whether this call may block another subqueue.
+local function may_block()
+  return (this_call.blocks or 0) < MAX_BLOCKS
+end
+
+-- Count a subqueue that this call has blocked.
+local function count_block()
+  this_call.blocks = (this_call.blocks or 0) + 1
+end
 
 -- Return the subqueue with a tenant's next job. Due jobs go first, then jobs that a limit has unblocked, then the rest.
 -- The second result is the tenant's first unblocked subqueue, if any. In an ordered sequence, unblocked jobs precede
@@ -149,7 +156,7 @@ local function serve_tenant(turn, options, tag)
 end
 
 -- Pop the next job of a priority's subqueues in fair share order, blocking those that must wait. Returns what
--- serve_tenant() does. Also gives up when `blocks_left` runs out; limits.finish() then wakes the workers.
+-- serve_tenant() does. Also gives up after MAX_BLOCKS; limits.finish() then wakes the workers.
 local function pop_eligible(queue, priority, options, tag)
   while true do
     local turn = fair_share.take_turn(queue, priority)
@@ -162,9 +169,9 @@ local function pop_eligible(queue, priority, options, tag)
       return message, reservation, states
     end
     limits.unblock_changed()
-    blocks_left = blocks_left - 1
-    if blocks_left <= 0 then
-      fair_share.activated_queues[queue] = true
+    count_block()
+    if not may_block() then
+      fair_share.mark_activated(queue)
       return nil
     end
   end
@@ -184,7 +191,8 @@ end
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
 -- each. Returns the message and a reservation without its queue, or nil if no job may run. The caller stores the
 -- reservation, acquires the lock if there is a fencing token, and calls limits.finish(). On the way, this may classify
--- new messages, block the queue or its subqueues, and drop unused empty options.
+-- new messages, block the queue or its subqueues, and drop unused empty options. It sets
+-- `this_call.has_given_up` if it leaves a priority before it has tried all of its tenants.
 function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   local fencing_token = options.single_active and require('locks').check(queue, worker_id)
   if options.single_active and not fencing_token then
@@ -204,8 +212,8 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   for i, list in ipairs(lists) do
     local priority = priorities:sub(i, i)
     local message, reservation, states = pop_eligible(queue, priority, options, tag)
-    if not message and blocks_left <= 0 and fair_share.has_eligible(queue, priority) then
-      dequeue.has_given_up = true
+    if not message and not may_block() and fair_share.has_eligible(queue, priority) then
+      this_call.has_given_up = true
       return nil -- No other job of the queue may overtake the tenants that this call has not reached.
     end
     local reads_list = not message and has_new and not options.tenant_header
@@ -244,13 +252,14 @@ function dequeue.peek(reservation, queue, priority)
     classify_new(queue, priority, { list }, options)
   end
   local turn = fair_share.peek(queue, priority)
-  while turn and blocks_left > 0 do
+  while turn and may_block() do
     if check_turn(turn, options, true) then
       return turn
     end
     subqueues.remove_tenant_if_idle(queue, priority, turn.tenant)
     limits.unblock_changed()
-    turn, blocks_left = fair_share.peek(queue, priority), blocks_left - 1
+    count_block()
+    turn = fair_share.peek(queue, priority)
   end
   local is_listed = not options.tenant_header and (commands.call_list('LLEN', list) or 0) > 0
   return is_listed and not subqueues.is_sequence_blocked(queue, priority, ids.NO_TENANT, options) or nil

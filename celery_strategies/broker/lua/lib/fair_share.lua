@@ -31,8 +31,6 @@ local BUSY = '-inf'
 local fair_share = {
   BLOCKED = 'inf',
   DEFAULT_STRIDE = constants.TURN_UNITS * TIE_RANGE,
-  -- The set of queues in which this script has made a job eligible. limits.finish() wakes their workers.
-  activated_queues = {},
 }
 
 -- Return the field of the queue's state hash that holds the weight from a tenant's latest message.
@@ -197,9 +195,15 @@ function fair_share.has_eligible(queue, priority)
   return get_first(queue, priority) ~= nil
 end
 
--- Wake the workers of each of the `activated_queues` that still has an eligible tenant.
+-- Note that this call has made a job of a queue eligible. limits.finish() wakes the queue's workers.
+function fair_share.mark_activated(queue)
+  this_call.activated_queues = this_call.activated_queues or {}
+  this_call.activated_queues[queue] = true
+end
+
+-- Wake the workers of each activated queue that still has an eligible tenant.
 function fair_share.wake_workers()
-  for queue in pairs(fair_share.activated_queues) do
+  for queue in pairs(this_call.activated_queues or {}) do
     for priority in (call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS):gmatch('%d') do
       if get_first(queue, priority) then
         require('queues').wake_workers(queue)
@@ -334,7 +338,7 @@ end
 
 -- Make a tenant eligible, one stride after the current virtual time: the tenant neither waits for another's backlog
 -- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
--- score, so the caller must check that the tenant is new or blocked. Adds the queue to `activated_queues`.
+-- score, so the caller must check that the tenant is new or blocked. Marks the queue as activated.
 -- With `resume`, a tenant that remove() has set aside keeps its turn, but has saved up no more while it waited.
 function fair_share.activate(queue, priority, tenant, resume)
   local state = get_state(queue, priority, tenant)
@@ -349,7 +353,7 @@ function fair_share.activate(queue, priority, tenant, resume)
     finish_time = math.min(finish_time, math.max(kept_time, state.virtual_time - lag))
   end
   place(state, finish_time, count_running(state))
-  fair_share.activated_queues[queue] = true
+  fair_share.mark_activated(queue)
 end
 
 -- List a subqueue in the index as BLOCKED, so that fetches skip it. Returns whether it was not listed before.

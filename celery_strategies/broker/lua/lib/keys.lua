@@ -1,21 +1,17 @@
 -- The Redis keys that scripts use: keys.workers is a name, and keys.jobs(queue, priority, subqueue) returns one.
 -- TEMPLATES in keys.py lists them, and docs/architecture.md describes their contents. scripts.py replaces each use of a
--- template with its text, so only the other keys are here, and a key's name cannot be computed.
-local prefix = ARGV[1]
-
-local keys = {
-  unacked = prefix .. kombu_names.UNACKED_KEY,
-  unacked_index = prefix .. kombu_names.UNACKED_INDEX_KEY,
-}
+-- template with its text, and so it does with Kombu's keys.unacked and keys.unacked_index. Only the other keys are
+-- here, and a key's name cannot be computed.
+local keys = {}
 
 -- Return the name to which a key of the wrong type is moved.
 function keys.displaced(key)
-  return keys.foreign_value(key:sub(#prefix + #constants.KEY_ROOT + 1))
+  return keys.foreign_value(key:sub(#ARGV[1] + #constants.KEY_ROOT + 1))
 end
 
 -- Return the key of the list to which Kombu publishes a priority of a queue. The next message is at the right end.
 function keys.kombu_list(queue, priority)
-  return prefix .. queue .. (tonumber(priority) == 0 and '' or kombu_names.SEP .. priority)
+  return ARGV[1] .. queue .. (tonumber(priority) == 0 and '' or kombu_names.SEP .. priority)
 end
 
 return keys

@@ -46,12 +46,10 @@ local EXPIRY_FIELDS = {
   'burst',
 }
 
-local now = clock.now_ms
-local changed = {}
-
 -- Note that a limit's capacity may have changed, so that unblock_changed() re-evaluates its waiters.
 function limits.mark_changed(limit_id)
-  changed[limit_id] = true
+  this_call.changed_limits = this_call.changed_limits or {}
+  this_call.changed_limits[limit_id] = true
 end
 
 -- Return the rule of a queue or tenant limit that no operator has overridden, or nil. A rule that names the tenant goes
@@ -99,6 +97,7 @@ function limits.get_state(limit_id, options)
     concurrency = math.min(concurrency or 1, 1) -- An override can slow a group down, but cannot break its order.
   end
   interval_ms, burst, next_start = (interval_ms or 0) / (tonumber(workers) or 1), burst or 1, tonumber(next_start) or 0
+  local now = clock.now_ms
   if next_start > now + interval_ms * math.max(burst, tonumber(debt) or 0) then
     next_start = now -- No rate gets this far ahead: the clock was set back, or the rule has changed.
   end
@@ -133,6 +132,7 @@ end
 -- `state` comes from get_state(). A cost above the burst leaves a debt, which later jobs wait for.
 function limits.charge(limit_id, state, cost)
   local key = keys.limit(limit_id)
+  local now = clock.now_ms
   local next_start = math.max(now - RATE_TOLERANCE_MS, state.next_start) + cost * state.interval_ms
   if state.interval_ms > 0 then
     call('HSET', key, 'next_start', next_start)
@@ -146,7 +146,7 @@ function limits.charge(limit_id, state, cost)
   if not state.override then
     call('PEXPIRE', key, clock.DAY_MS + math.floor(math.min(next_start - now, MAX_DEBT_MS)))
   end
-  changed[limit_id] = true
+  limits.mark_changed(limit_id)
 end
 
 -- Count a reserved job toward a limit's concurrency, and charge() its cost, by default 1. The caller must
@@ -162,7 +162,7 @@ function limits.mark_count_changed(limit_id)
   if tenant then
     fair_share.update_load(queue, tenant)
   end
-  changed[limit_id] = true
+  limits.mark_changed(limit_id)
 end
 
 -- Return some units to a limit's rate, and mark the limit as changed.
@@ -171,7 +171,7 @@ function limits.refund(limit_id, units)
   if state.interval_ms > 0 and state.next_start > 0 then -- A job may count without having been charged.
     call('HSET', keys.limit(limit_id), 'next_start', state.next_start - units * state.interval_ms)
   end
-  changed[limit_id] = true
+  limits.mark_changed(limit_id)
 end
 
 -- Stop counting a job toward a limit's concurrency, and return `refund` units to its rate, if that is a number. Marks
@@ -186,14 +186,14 @@ function limits.release(limit_id, reservation, refund)
   if refund then
     limits.refund(limit_id, refund)
   end
-  changed[limit_id] = true
+  limits.mark_changed(limit_id)
 end
 
 -- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
 -- limit as changed.
 function limits.block_queue(limit_id, queue)
   call('SADD', keys.blocked_queues(limit_id), queue)
-  changed[limit_id] = true
+  limits.mark_changed(limit_id)
 end
 
 -- If a limit has capacity, unblock its first waiter in each queue; fetching that job unblocks the next waiter, and so
@@ -225,7 +225,7 @@ function limits.count_subqueues(limit_id, delta)
   if ids.is_keyed_limit(limit_id) and call('HINCRBY', keys.limit(limit_id), 'subqueues', delta) <= 0 then
     call('HDEL', keys.limit(limit_id), 'subqueues')
   end
-  changed[limit_id] = true
+  limits.mark_changed(limit_id)
 end
 
 -- Keep a keyed limit's hash only while it can hold back a job. There may be one for every order or document. The next
@@ -242,6 +242,7 @@ local function review_expiry(limit_id)
   end
   -- The stored times count even if the limit has no rate now, because its rule may be about to return.
   local after_backoff = (tonumber(backoff_until) or 0) + (tonumber(interval_ms) or 0) * ((tonumber(burst) or 1) - 1)
+  local now = clock.now_ms
   local rate_ms = math.min(math.max(tonumber(next_start) or 0, after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
   local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0) - now
   local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms))
@@ -256,8 +257,8 @@ end
 
 -- Run unblock_waiters() and review_expiry() for each limit that has changed since the last call.
 function limits.unblock_changed()
-  local limit_ids = changed
-  changed = {}
+  local limit_ids = this_call.changed_limits or {}
+  this_call.changed_limits = nil
   for limit_id in pairs(limit_ids) do
     unblock_waiters(limit_id)
     review_expiry(limit_id)

@@ -9,14 +9,12 @@ local keys = require('keys')
 
 local lookups = {}
 
-local is_anyone_looking
-
 -- Record that a job has left its list, and is now in a `state`: 'running' or 'scheduled'.
 function lookups.note_move(message, queue, subqueue, state)
-  if is_anyone_looking == nil then
-    is_anyone_looking = call('EXISTS', keys.lookups) == 1
+  if this_call.is_anyone_looking == nil then
+    this_call.is_anyone_looking = call('EXISTS', keys.lookups) == 1
   end
-  local task_id = is_anyone_looking and require('messages').read_id(message)
+  local task_id = this_call.is_anyone_looking and require('messages').read_id(message)
   if task_id then
     local move = cjson.encode({ clock.now_us, state, queue, (ids.parse_subqueue(subqueue)) })
     call('SET', keys.lookup(task_id), move, 'XX', 'KEEPTTL')

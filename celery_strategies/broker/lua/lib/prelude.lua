@@ -1,17 +1,20 @@
--- scripts.py puts this file before every script, followed by load_module(), which contains the modules that the script
--- needs. ARGV[1] of every script is Kombu's global_keyprefix.
--- luacheck: ignore is_loaded key_root load_module require require_lazily
+-- scripts.py puts this file before every script, and before the library of functions. load_module() follows, which
+-- contains the modules that are needed. ARGV[1] of every script is Kombu's global_keyprefix.
+--
+-- In the library, a module runs once and then serves all calls, whatever their database and key prefix. So a module
+-- must not change its own variables, and its top level must not read ARGV, a key's name or the clock. Whatever belongs
+-- to one call is a field of `this_call`, which the module that owns the field creates when it needs it.
+-- luacheck: ignore begin_call key_root load_module require require_lazily this_call
+local this_call, key_root
 
--- Redis checks maxmemory only at a script's first write, and always allows DEL, so workers can drain a full server. On
--- a replica, this line fails before the script has changed anything.
--- Callers pass the key `nothing` as the last of KEYS. It never exists, so a cluster refuses the whole script while
--- the hash slot is migrating, when some of the script's keys may already be on another node.
-redis.call('DEL', KEYS[#KEYS])
+-- Forget the previous call.
+local function begin_call()
+  this_call, key_root = {}, ARGV[1] .. constants.KEY_ROOT
+end
 
-local key_root = ARGV[1] .. constants.KEY_ROOT
 local loaded, load_module = {}, nil
 
--- Return a module of lib/, running its file on first use. Module state lasts for one script call.
+-- Return a module of lib/, running its file on first use.
 local function require(name)
   local module = loaded[name]
   if not module then
@@ -19,11 +22,6 @@ local function require(name)
     loaded[name] = module
   end
   return module
-end
-
--- Return whether a module has run in this call.
-local function is_loaded(name)
-  return loaded[name] ~= nil
 end
 
 local stand_ins = {}

@@ -5,10 +5,7 @@ local keys = require('keys')
 
 local call = commands.call
 
-local queues = {
-  -- When the first of the timers that this call has set is due, in Unix milliseconds.
-  first_new_timer = false,
-}
+local queues = {}
 
 -- Return the options of a queue, or nil for a plain queue, which has only Kombu's lists. Invalid options are reported,
 -- and also give nil.
@@ -69,10 +66,11 @@ function queues.keeps_order(options, tenant)
   return options.single_active or queues.is_group(options, tenant)
 end
 
--- Make promote_scheduled.lua re-evaluate a limit's waiters in a queue at a time, in Unix milliseconds.
+-- Make promote_scheduled.lua re-evaluate a limit's waiters in a queue at a time, in Unix milliseconds. The earliest
+-- such time of a call is `this_call.first_timer`.
 function queues.set_timer(queue, limit_id, due_ms)
   call('ZADD', keys.timers(queue), due_ms, limit_id)
-  queues.first_new_timer = math.min(queues.first_new_timer or due_ms, due_ms)
+  this_call.first_timer = math.min(this_call.first_timer or due_ms, due_ms)
 end
 
 -- Make promote_scheduled.lua re-evaluate all timers of a queue, after its workers have changed or the clock has

@@ -24,8 +24,6 @@ local TOTAL = ''
 -- stream allocates 4 KB ahead.
 local ROUNDING, BYTES_PER_LETTER, BYTES_PER_QUEUE = 1.25, 300, 5000
 
-local limits
-
 -- Return the estimated memory of a queue's letters of one kind.
 local function estimate(payload_bytes, count)
   return count > 0 and math.ceil(ROUNDING * payload_bytes) + count * BYTES_PER_LETTER + BYTES_PER_QUEUE or 0
@@ -45,8 +43,8 @@ end
 -- `room`, the memory that all letters may take before Redis is nearly full. get_failed_budget() in queries.py is the
 -- twin of max_bytes.
 local function get_limits()
-  if limits then
-    return limits
+  if this_call.retention then
+    return this_call.retention
   end
   local jobs, bytes, age = unpack(call('HMGET', keys.retention, 'max_jobs', 'max_bytes', 'max_age'))
   local used, maxmemory = memory.read()
@@ -58,14 +56,14 @@ local function get_limits()
     room =
       math.max(constants.MIN_FAILED_BYTES, free + get_total(keys.evictable_bytes) + get_total(keys.protected_bytes))
   end
-  limits = {
+  this_call.retention = {
     max_jobs = tonumber(jobs) or constants.RETENTION_MAX_JOBS,
     max_age_ms = 1000 * (tonumber(age) or constants.RETENTION_MAX_AGE),
     max_bytes = tonumber(bytes) or default_bytes,
     max_protected_bytes = math.max(default_bytes, math.min(tonumber(bytes) or 0, room)),
     room = room,
   }
-  return limits
+  return this_call.retention
 end
 
 -- Add to the payload bytes in a field of a queue's state, and update the queue in that kind's sorted set.

@@ -120,7 +120,7 @@ function settlement.requeue_front(reservation, message, keep_charge)
     return
   end
   subqueues.push(queue, priority, subqueue, message, { front = true, due = true, weight = reservation.weight })
-  fair_share.activated_queues[queue] = true
+  fair_share.mark_activated(queue)
   if reservation.stride and not keep_charge then
     refund_turn(reservation)
   end

@@ -252,7 +252,7 @@ function wait_lists.postpone_timer(limit_id, queue)
 end
 
 -- Make a tenant eligible, unless it already is. If its own limit has no capacity, the next fetch blocks it again. A
--- blocked tenant leaves that limit's wait list. Always adds the queue to fair_share.activated_queues.
+-- blocked tenant leaves that limit's wait list. Always marks the queue as activated.
 function wait_lists.unblock_tenant(queue, priority, tenant)
   local score = fair_share.get_score(queue, priority, tenant)
   if score == fair_share.BLOCKED then
@@ -261,7 +261,7 @@ function wait_lists.unblock_tenant(queue, priority, tenant)
   if not score or score == fair_share.BLOCKED then
     fair_share.activate(queue, priority, tenant, not score)
   end
-  fair_share.activated_queues[queue] = true
+  fair_share.mark_activated(queue)
 end
 
 return wait_lists
