@@ -6,7 +6,7 @@ near-empty     3 idle workers of 4 slots get 100 jobs a second, at random times
 near-empty-50  the same with 50 workers of 2 slots, which --against leaves out to save memory
 saturated      a worker of 4 slots empties a backlog, and is the bottleneck
 production     the same with stored results, task events, late acks and INFO logging
-redis-bound    32 slots empty a backlog, and their requests pile up at Redis
+redis-bound    32 slots empty a backlog, and Redis runs only when all of them wait for it
 
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures are medians over the
 rounds. The run fails unless every job runs exactly once. A missed bar doesn't fail it, because the figures are noisy.
@@ -54,12 +54,13 @@ SCENARIOS = {
     "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=300, rate=100),
     "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=1500),
     "production": Scenario(1, 4, ("celery", *OURS), jobs=800, production=True),
-    "redis-bound": Scenario(1, 32, OURS, jobs=1500, redis_bound=True),
+    "redis-bound": Scenario(1, 32, OURS, jobs=1000, redis_bound=True),
 }
 #: The label and the number of decimals of each figure.
 FIGURES = {
     "redis_us": ("Redis CPU, µs a job", 0),
-    "script_us": ("of which in scripts, µs", 0),
+    "publish_us": ("of which publishing, µs", 0),
+    "script_us": ("time in scripts, µs a job", 0),
     "script_calls": ("script calls a job", 2),
     "worker_us": ("worker CPU, µs a job", 0),
     "producer_us": ("producer CPU, µs a job", 0),
@@ -103,7 +104,7 @@ def build_bars(commit: str) -> Iterator[Bar]:
     yield Bar("saturated", "fair", "producer_us", 1.1, "celery")
     for system in OURS:
         yield Bar("saturated", system, "worker_mb", 1, f"{system}@")
-        for scenario in ("saturated", "production", "redis-bound"):
+        for scenario in ("saturated", "production"):
             yield Bar(scenario, system, "jobs_per_second", 1, f"{system}@")
 
 

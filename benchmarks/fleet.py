@@ -27,6 +27,7 @@ SCRIPT_COMMANDS = ("eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_r
 MAX_SEPARATE_WORKERS = 3
 #: How long a round goes on after the start of its last job, so that it includes the last acks.
 SETTLE_SECONDS = 0.1
+TIMEOUT_SECONDS = 120
 
 Figures = dict[str, float]
 
@@ -119,8 +120,28 @@ def get_pss_mb(pid: int) -> float:
     return int(text.partition("Pss:")[2].split()[0]) / 1024
 
 
+def is_runnable(pid: int) -> bool:
+    """Return whether a thread of a process is running, or waits for a core."""
+    states = (
+        path.read_text().rpartition(")")[2] for path in Path(f"/proc/{pid}").glob("task/*/stat")
+    )
+    return any(state.startswith(" R") for state in states)
+
+
+def send_signal(pids: Sequence[int], signum: int) -> None:
+    """Send a signal to those of some processes that still exist."""
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signum)
+
+
+def kill_family(pid: int) -> None:
+    """Kill the leader of a process group, its descendants, and any orphans in its group."""
+    send_signal([*find_family([pid]), -pid], signal.SIGKILL)
+
+
 class Fleet:
-    """Starts the processes. *source* is the directory from which they import ``celery_strategies``."""
+    """Processes that run until *stack* closes, and import ``celery_strategies`` from the directory *source*."""
 
     def __init__(self, stack: ExitStack, system: str, scenario: Scenario, source: Path) -> None:
         self.system, self.scenario = system, scenario
@@ -128,7 +149,8 @@ class Fleet:
         self._server = stack.enter_context(closing(RedisServer(folder)))
         self._output = folder / "output.log"
         self._log = stack.enter_context((folder / "jobs.log").open("w+"))
-        self._published = 0
+        self._tail = stack.enter_context((folder / "jobs.log").open("rb"))
+        self._published = self._started = 0
         self._pids: list[int] = []
         env = {
             **os.environ,
@@ -142,7 +164,13 @@ class Fleet:
 
         def start(arguments: Sequence[str], **streams: Any) -> subprocess.Popen[str]:
             process = subprocess.Popen(
-                [sys.executable, *arguments], cwd=HERE, env=env, stderr=output, text=True, **streams
+                [sys.executable, *arguments],
+                cwd=HERE,
+                env=env,
+                stderr=output,
+                text=True,
+                start_new_session=True,
+                **streams,
             )
             stack.enter_context(process)
             stack.callback(kill_family, process.pid)
@@ -165,10 +193,10 @@ class Fleet:
             return len({each.thread for each in self.read_starts()}) >= threads
 
         with self._show_output_on_failure():
-            wait_until(has_used_every_slot, f"every slot of {self.system} has run a job", 300)
+            wait_until(
+                has_used_every_slot, f"every slot of {self.system} has run a job", TIMEOUT_SECONDS
+            )
         self._pids = find_family([worker.pid for worker in self._workers])
-        if self.scenario.redis_bound:
-            self._make_redis_wait()
 
     def measure(self, seed: int) -> Figures:
         """Run one round. A *seed* gives every system the same times of arrival."""
@@ -205,33 +233,44 @@ class Fleet:
         }
 
     def _run_backlog(self, count: int) -> Figures:
-        empty = self._get_redis_bytes()
+        redis = self._server.process.pid
+        empty, began = self._get_redis_bytes(), get_cpu_time(redis)
         with self._hold_slots():
             cpu = self._publish([0] * count)
-            full, before = self._get_redis_bytes(), get_cpu_time(self._server.process.pid)
+            full, published = self._get_redis_bytes(), get_cpu_time(redis)
+        figures = {"publish_us": (published - began) / count * 1e6}
+        if self.scenario.redis_bound:
+            deadline = time.monotonic() + TIMEOUT_SECONDS
+            while not self._have_jobs_started():  # wait_until would pause between the turns.
+                assert time.monotonic() < deadline, f"{self.system} has not started all jobs"
+                self._take_turns()
+            return figures
         self._wait_for_jobs()
-        redis_seconds = (get_cpu_time(self._server.process.pid) - before) / count
         # The first jobs were prefetched, and the last ones leave slots idle.
         middle = self.read_starts()[-count:][count // 10 : -count // 10]
         speed = (len(middle) - 1) / (middle[-1].started - middle[0].started)
-        return {
+        return figures | {
             "producer_us": cpu / count * 1e6,
             "queued_bytes": (full - empty) / count,
             "jobs_per_second": speed,
-            "redis_percent": redis_seconds * speed * 100,
+            "redis_percent": (get_cpu_time(redis) - published) / count * speed * 100,
         }
 
-    def _make_redis_wait(self) -> None:
-        """Put Redis on one core with the slots, where it runs only after the slots that are ready.
+    def _take_turns(self) -> None:
+        """Run the workers until they all wait for Redis, and then Redis.
 
-        Python workers need more cores than a small machine has to saturate Redis. In this way, Redis still finds many
-        requests whenever it runs, and shares the cost of waking up among them.
+        Python workers need more cores than a small machine has to saturate Redis. In this way, Redis still finds a
+        request of every slot whenever it runs, as it does when it is the bottleneck.
         """
-        redis, core = self._server.process.pid, {max(os.sched_getaffinity(0))}
-        for pid in (redis, *self._pids):
-            for thread in Path(f"/proc/{pid}/task").iterdir():
-                os.sched_setaffinity(int(thread.name), core)
-        os.sched_setscheduler(redis, os.SCHED_BATCH, os.sched_param(0))
+        self._server.process.send_signal(signal.SIGSTOP)
+        try:
+            while any(map(is_runnable, self._pids)):
+                time.sleep(0.005)
+            send_signal(self._pids, signal.SIGSTOP)
+        finally:
+            self._server.process.send_signal(signal.SIGCONT)
+        self._server.client.ping()
+        send_signal(self._pids, signal.SIGCONT)
 
     def _publish(self, offsets: Sequence[float]) -> float:
         """Publish a job at each of some seconds from now, and return the producer's seconds of CPU."""
@@ -239,12 +278,15 @@ class Fleet:
         self._published += len(offsets)
         return float(self._producer.stdout.readline())
 
-    def _wait_for_jobs(self) -> None:
-        def have_started() -> bool:
-            assert all(worker.poll() is None for worker in self._workers), "a worker has exited"
-            return Path(self._log.name).read_bytes().count(b"\n") >= self._published
+    def _have_jobs_started(self) -> bool:
+        assert all(worker.poll() is None for worker in self._workers), "a worker has exited"
+        self._started += self._tail.read().count(b"\n")
+        return self._started >= self._published
 
-        wait_until(have_started, f"{self.system} has started all jobs", 120, 0.05)
+    def _wait_for_jobs(self) -> None:
+        wait_until(
+            self._have_jobs_started, f"{self.system} has started all jobs", TIMEOUT_SECONDS, 0.05
+        )
 
     def _read_counters(self) -> Figures:
         stats: Any = self._server.client.info("commandstats")
@@ -276,10 +318,3 @@ class Fleet:
         except Exception:
             print(self._output.read_text()[-3000:], file=sys.stderr)
             raise
-
-
-def kill_family(pid: int) -> None:
-    """Kill a process and its descendants."""
-    for each in find_family([pid]):
-        with suppress(ProcessLookupError):
-            os.kill(each, signal.SIGKILL)

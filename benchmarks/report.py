@@ -1,23 +1,18 @@
-"""Measure everything on docs/performance.md, and rewrite that page's plots and tables.
+"""Measure job lengths, network delay and large installations for docs/performance.md, and rewrite that part of it.
 
     python3 benchmarks/report.py [--rounds 3] [PART ...]
 
-All parts take about 17 minutes, and need a machine that does nothing else. The figures are kept in results.json, so
-that naming some parts repeats only those, and ``--draw`` none.
+``cost.py`` writes the tables on cost. The parts here take about ten minutes, and need a machine that does nothing else.
+The figures are kept in results.json, so that naming some parts repeats only those, and ``--draw`` none.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import math
-import os
-import platform
-import re
 import signal
 import sys
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -29,13 +24,13 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate("benchmarks")
 
-import celery  # noqa: E402
 from matplotlib import rcParams  # noqa: E402
 from matplotlib.figure import Figure  # noqa: E402
 
-from benchmarks import idle, scale, speed  # noqa: E402
+from benchmarks import scale, speed  # noqa: E402
+from benchmarks.tables import PAGE, describe_machine, format_table, write_sections  # noqa: E402
 
-RESULTS, PAGE = HERE / "results.json", HERE.parent / "docs" / "performance.md"
+RESULTS = HERE / "results.json"
 PICTURES = PAGE.parent / "pictures"
 SLOTS = 4
 #: The label and the colour of each library.
@@ -45,66 +40,36 @@ LIBRARIES = {
     "huey": ("Huey", "#e8a33d"),
     "dramatiq": ("Dramatiq", "#5aa469"),
 }
-POOL_LABELS = {"prefork": "processes", "threads": "threads", "solo": "solo"}
 JOB_LENGTHS_MS = (1, 10, 100)
-TARGET_RATES = (1000, 5000, 20_000, 100_000)
-#: The share of a core up to which the sizing table loads Redis.
-REDIS_LOAD = 0.6
 
 Results = dict[str, Any]
 
 
-def compare(
-    names: Iterable[str],
-    count: int,
-    rounds: int,
-    *,
-    production: bool,
-    ms: float = 0,
-    delay_ms: float = 0,
-) -> Results:
-    """Return the medians of some workers as JSON data."""
-    tools = speed.build_tools(SLOTS, production=production)
-    selected = {name: tools[name] for name in names}
+def compare(count: int, rounds: int, *, ms: float = 0, delay_ms: float = 0) -> Results:
+    """Return the jobs a second of each library, with processes and production settings."""
+    tools = speed.build_tools(SLOTS, production=True)
+    selected = {name: tools[f"{name} prefork"] for name in LIBRARIES}
     medians = speed.compare(selected, count, ms / 1000, rounds, delay_ms)
-    return {name: each._asdict() for name, each in medians.items()}
-
-
-def get_names(*pools: str) -> list[str]:
-    """Return the workers of every library that has one of these pools."""
-    available = speed.build_tools(SLOTS)
-    return [
-        name
-        for pool in pools
-        for library in LIBRARIES
-        if (name := f"{library} {pool}") in available
-    ]
+    return {name: each.jobs_per_second for name, each in medians.items()}
 
 
 def measure_lengths(rounds: int) -> Results:
     """Run jobs of each length with production settings, for about two seconds."""
-    return {
-        str(ms): compare(
-            get_names("prefork"), min(1000, 8000 // ms), rounds, production=True, ms=ms
-        )
-        for ms in JOB_LENGTHS_MS
-    }
+    return {str(ms): compare(min(1000, 8000 // ms), rounds, ms=ms) for ms in JOB_LENGTHS_MS}
 
 
-def measure_wakeup(rounds: int) -> Results:
-    """Return the latencies of 50 idle workers of each kind."""
+def measure_delay(rounds: int) -> Results:
+    """Run jobs that do nothing, with and without a delay of the network."""
     return {
-        name: each._asdict() for name, (each, _) in idle.compare("prefork", 50, rounds, 100).items()
+        "same machine": compare(2500, rounds),
+        "1 ms more for each round trip": compare(800, rounds, delay_ms=1),
     }
 
 
 #: Each is called with the number of rounds.
 PARTS: dict[str, Callable[[int], Results]] = {
-    "bare": partial(compare, [*get_names(*POOL_LABELS), "tenants prefork"], 4000, production=False),
-    "production": partial(compare, get_names("prefork", "threads"), 2500, production=True),
     "lengths": measure_lengths,
-    "delay": partial(compare, get_names("prefork"), 800, production=True, delay_ms=1),
-    "wakeup": measure_wakeup,
+    "delay": measure_delay,
     **{name: lambda _, measure=measure: measure() for name, measure in scale.MEASUREMENTS.items()},
 }
 
@@ -125,131 +90,25 @@ def draw_bars(name: str, unit: str, panels: dict[str, dict[str, float]]) -> None
     figure.savefig(PICTURES / f"{name}.svg", metadata={"Date": None})
 
 
-def select(results: Results, pool: str, field: str = "jobs_per_second") -> dict[str, float]:
-    """Return one figure of each library that was measured with a pool."""
-    return {
-        name: results[f"{name} {pool}"][field] for name in LIBRARIES if f"{name} {pool}" in results
-    }
-
-
 def draw_plots(results: Results) -> None:
     """Save all plots."""
     rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "report", "axes.titlesize": 11})
-    speed_unit, production = "jobs a second", results["production"]
-    for part, pools in (("bare", POOL_LABELS), ("production", ("prefork", "threads"))):
-        panels = {POOL_LABELS[pool]: select(results[part], pool) for pool in pools}
-        draw_bars(f"speed-{part}", speed_unit, panels)
     busy = {
-        f"jobs of {ms} ms": {
-            name: rate * int(ms) / 10 / SLOTS for name, rate in select(each, "prefork").items()
-        }
+        f"jobs of {ms} ms": {name: rate * int(ms) / 10 / SLOTS for name, rate in each.items()}
         for ms, each in results["lengths"].items()
     }
     draw_bars("speed-lengths", "% of slot time spent in jobs", busy)
-    delays = {"same machine": production, "1 ms more for each round trip": results["delay"]}
-    draw_bars(
-        "speed-delay",
-        speed_unit,
-        {title: select(each, "prefork") for title, each in delays.items()},
-    )
-    memory = {
-        POOL_LABELS[pool]: select(production, pool, "memory_mb") for pool in ("prefork", "threads")
-    }
-    draw_bars("memory", "MB", memory)
-
-
-def format_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Return a Markdown table."""
-    return "\n".join(
-        f"| {' | '.join(map(str, row))} |" for row in (header, ["---"] * len(header), *rows)
-    )
-
-
-def format_speed(results: Results) -> str:
-    """Return the throughput of stock Celery and of this package in every setting."""
-    cases = [
-        *(
-            (f"production, {POOL_LABELS[pool]}", results["production"], pool)
-            for pool in ("prefork", "threads")
-        ),
-        *((f"bare, {label}", results["bare"], pool) for pool, label in POOL_LABELS.items()),
-        *(
-            (f"production, jobs of {ms} ms", each, "prefork")
-            for ms, each in results["lengths"].items()
-        ),
-        ("production, 1 ms of network delay", results["delay"], "prefork"),
-    ]
-    rows = []
-    for label, each, pool in cases:
-        stock, ours = (select(each, pool)[name] for name in ("celery", "strategies"))
-        rows.append((label, f"{stock:,.0f}", f"{ours:,.0f}", f"{ours / stock:.2f}"))
-    return format_table(("jobs a second", "stock Celery", "celery-strategies", "ratio"), rows)
+    draw_bars("speed-delay", "jobs a second", results["delay"])
 
 
 def format_scale(results: Results) -> str:
-    """Return the figures of ``scale.py`` and ``idle.py``."""
+    """Return the figures of ``scale.py``."""
     rows = [
         (name, label, f"{value:,.1f}")
         for name in scale.MEASUREMENTS
         for label, value in results[name].items()
     ]
-    for library, each in results["wakeup"].items():
-        rows.append(
-            (
-                "wakeup",
-                f"p50 with 50 idle workers, {LIBRARIES[library][0]}, ms",
-                f"{each['p50_ms']:.1f}",
-            )
-        )
     return format_table(("benchmark", "figure", "result"), rows)
-
-
-def format_sizing(results: Results) -> str:
-    """Return the cores and shards for some rates, from the measured CPU time for each job."""
-    settings = {
-        "bare": results["bare"]["strategies prefork"],
-        "bare, fair share": results["bare"]["tenants prefork"],
-        "production": results["production"]["strategies prefork"],
-    }
-    rows = [
-        (
-            "**measured:** CPU time for each job",
-            *(
-                f"Redis {each['redis_cpu_us']:.0f} µs, worker {each['worker_cpu_us']:.0f} µs"
-                for each in settings.values()
-            ),
-        )
-    ]
-    for rate in TARGET_RATES:
-        cells = (
-            f"shards: {math.ceil(rate * each['redis_cpu_us'] / 1e6 / REDIS_LOAD)}, "
-            f"worker cores: {math.ceil(rate * each['worker_cpu_us'] / 1e6)}"
-            for each in settings.values()
-        )
-        rows.append((f"*extrapolated:* {rate:,} jobs a second", *cells))
-    return format_table(("", *settings), rows)
-
-
-def write_page(results: Results) -> None:
-    """Replace the text between each pair of the page's markers."""
-    sections = {
-        "machine": results["machine"],
-        "speed": format_speed(results),
-        "scale": format_scale(results),
-        "sizing": format_sizing(results),
-    }
-    marked = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-    PAGE.write_text(marked.sub(lambda m: f"{m[1]}\n{sections[m[2]]}\n\n{m[3]}", PAGE.read_text()))
-
-
-def describe_machine() -> str:
-    """Return a sentence about the hardware and the versions."""
-    with scale.run_redis() as server:
-        info: Any = server.client.info("server")
-    return (
-        f"Measured on {len(os.sched_getaffinity(0))} cores that Redis and the workers share, with Python "
-        f"{platform.python_version()}, Celery {celery.__version__} and Redis {info['redis_version']}."
-    )
 
 
 def main() -> None:
@@ -271,7 +130,7 @@ def main() -> None:
     if missing := PARTS.keys() - results.keys():
         sys.exit(f"The page also needs: {' '.join(sorted(missing))}")
     draw_plots(results)
-    write_page(results)
+    write_sections({"machine": results["machine"], "scale": format_scale(results)})
 
 
 if __name__ == "__main__":
