@@ -1,9 +1,9 @@
 """Measure what a job costs Redis, the workers and the producer, beside other libraries or another commit.
 
-    python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds 5] [--against COMMIT] [--write]
+    python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds 7] [--against COMMIT] [--write]
 
 near-empty     3 idle workers of 4 slots get 100 jobs a second, at random times
-near-empty-50  the same with 50 workers of 2 slots, which --against leaves out to save memory
+near-empty-50  the same with 50 workers of 2 slots, one system after the other, and without --against
 saturated      a worker of 4 slots empties a backlog, and is the bottleneck
 production     the same with stored results, task events, late acks and INFO logging
 redis-bound    32 slots empty a backlog, and Redis runs only when all of them wait for it
@@ -37,7 +37,7 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate("benchmarks")
 
-from benchmarks.fleet import MAX_SEPARATE_WORKERS, Figures, Fleet, Scenario  # noqa: E402
+from benchmarks.fleet import Figures, Fleet, Scenario  # noqa: E402
 from benchmarks.tables import describe_machine, format_table, write_sections  # noqa: E402
 
 SYSTEMS = {
@@ -50,16 +50,16 @@ SYSTEMS = {
 }
 OURS, PEERS = ("plain", "fair"), ("huey", "dramatiq", "bullmq")
 SCENARIOS = {
-    "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=300, rate=100),
-    "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=300, rate=100),
-    "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=1500),
-    "production": Scenario(1, 4, ("celery", *OURS), jobs=800, production=True),
-    "redis-bound": Scenario(1, 32, OURS, jobs=1000, redis_bound=True),
+    "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
+    "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
+    "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=900),
+    "production": Scenario(1, 4, ("celery", *OURS), jobs=500, production=True),
+    "redis-bound": Scenario(1, 32, OURS, jobs=640, redis_bound=True),
 }
 #: The label and the number of decimals of each figure.
 FIGURES = {
     "redis_us": ("Redis CPU, µs a job", 0),
-    "publish_us": ("of which publishing, µs", 0),
+    "publish_us": ("of which while publishing, µs", 0),
     "script_us": ("time in scripts, µs a job", 0),
     "script_calls": ("script calls a job", 2),
     "worker_us": ("worker CPU, µs a job", 0),
@@ -117,13 +117,15 @@ def export_package(commit: str, folder: Path) -> Path:
 
 def compare(scenario: Scenario, sources: Mapping[str, Path], rounds: int) -> Medians:
     """Run each system with the package in its directory, and return the medians."""
+    if scenario.is_large and len(sources) > 1:
+        # The idle workers of one large fleet would take the cores from another.
+        return {name: compare(scenario, {name: sources[name]}, rounds)[name] for name in sources}
     samples: dict[str, list[Figures]] = {name: [] for name in sources}
     with ExitStack() as stack:
-        fleets = {}
-        for name, source in sources.items():
-            fleets[name] = Fleet(stack, name.removesuffix("@"), scenario, source)
-            if scenario.workers > MAX_SEPARATE_WORKERS:
-                fleets[name].warm_up()  # Too many workers that start at once would time out.
+        fleets = {
+            name: Fleet(stack, name.removesuffix("@"), scenario, source)
+            for name, source in sources.items()
+        }
         for fleet in fleets.values():
             fleet.warm_up()
         for number in range(rounds):
@@ -242,7 +244,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="default: all")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--jobs", type=int, help="in each round; default: enough for some seconds")
     parser.add_argument("--pool", choices=("prefork", "threads"), default="prefork")
     parser.add_argument("--against", metavar="COMMIT", default="", help="also run its package")
@@ -271,7 +273,7 @@ def main() -> None:
             sources = {}
             for system in (each for each in scenario.systems if each in args.systems):
                 sources[system] = ROOT
-                if other and system in OURS and scenario.workers <= MAX_SEPARATE_WORKERS:
+                if other and system in OURS and not scenario.is_large:
                     sources[f"{system}@"] = other
             if sources:
                 results[name] = compare(scenario, sources, args.rounds)

@@ -93,7 +93,8 @@ def run_bullmq_worker(slots: int) -> None:
         job(*message.data)
 
     async def work() -> None:
-        options = {"connection": URL, "concurrency": slots, "autorun": False}
+        # With redis-py's default of 5 s, an idle worker's blocking read times out, and it pauses for 15 s.
+        options = {"connection": f"{URL}?socket_timeout=60", "concurrency": slots, "autorun": False}
         await bullmq.Worker("jobs", process, options).run()
 
     asyncio.run(work())

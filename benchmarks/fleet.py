@@ -23,8 +23,6 @@ from tests.support.waiting import wait_until
 
 HERE = Path(__file__).resolve().parent
 SCRIPT_COMMANDS = ("eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_ro")
-#: A larger fleet of Celery workers is forked from one process. Its memory is then not that of a real fleet.
-MAX_SEPARATE_WORKERS = 3
 #: How long a round goes on after the start of its last job, so that it includes the last acks.
 SETTLE_SECONDS = 0.1
 TIMEOUT_SECONDS = 120
@@ -47,6 +45,11 @@ class Scenario(NamedTuple):
     #: Let requests pile up before Redis runs, as they do on a server that is the bottleneck.
     redis_bound: bool = False
     pool: str = "prefork"
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the workers are forked from one process. Their memory is then not that of a real fleet."""
+        return self.workers > 10
 
 
 class Start(NamedTuple):
@@ -76,7 +79,7 @@ def build_commands(system: str, scenario: Scenario) -> list[tuple[str, ...]]:
             *("-l", "INFO" if scenario.production else "WARNING"),
             *("--without-mingle", "--without-gossip", "--without-heartbeat"),
         ]
-        if scenario.workers > MAX_SEPARATE_WORKERS:
+        if scenario.is_large:
             call = f"fork_celery_workers({scenario.workers}, {arguments})"
             return [("-c", f"import cost_jobs; cost_jobs.{call}")]
         return [("-m", "celery", *arguments, "-n", f"{n}@cost") for n in range(scenario.workers)]
@@ -207,7 +210,7 @@ class Fleet:
             time.sleep(SETTLE_SECONDS)
             after = self._read_counters()
         figures |= {name: (after[name] - before[name]) / count for name in before}
-        if self.scenario.workers <= MAX_SEPARATE_WORKERS:
+        if not self.scenario.is_large:
             figures["worker_mb"] = sum(map(get_pss_mb, self._pids)) / self.scenario.workers
         return figures
 
