@@ -55,13 +55,22 @@ _FIRST_WRITE = "redis.call('DEL', KEYS[#KEYS])\n"
 _PRODUCER_WRITE = "redis.call('LPUSHX', KEYS[#KEYS], '')\n"
 #: A function needs no first write. Redis refuses it wherever it refuses writes, and these flags allow it the rest of
 #: what a script may do.
-_FUNCTION = """redis.register_function({{
+_FUNCTION = """register_function({{
 function_name = FUNCTION_PREFIX .. '{name}',
 flags = {{ 'allow-oom', 'allow-cross-slot-keys' }},
 callback = function(call_keys, call_arguments)
 KEYS, ARGV = call_keys, call_arguments
+copy_globals()
 begin_call()
 {body}end }})
+"""
+#: A function finds a global slowly, through a metatable. Most globals do not exist yet while a library is loaded, so
+#: the first call copies these to locals.
+_GLOBALS = "cjson, ipairs, math, pairs, pcall, redis, tonumber, type, unpack"
+_LIBRARY_OPENING = f"""local register_function = redis.register_function
+local function get_globals() return {_GLOBALS} end
+local KEYS, ARGV, {_GLOBALS}
+local function copy_globals() if not redis then {_GLOBALS} = get_globals() end end
 """
 #: The names that ``lib/keys.lua`` defines by itself.
 _OTHER_KEYS = ("kombu_list", "displaced")
@@ -99,7 +108,7 @@ def load_library(kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
     """
     bodies = {name: read_source(name) for name in FUNCTION_SCRIPTS} | {"ping": ""}
     functions = (_FUNCTION.format(name=name, body=body) for name, body in bodies.items())
-    return _bundle("local KEYS, ARGV\n", "".join(functions), kombu_names)
+    return _bundle(_LIBRARY_OPENING, "".join(functions), kombu_names)
 
 
 def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:

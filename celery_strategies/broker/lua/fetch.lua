@@ -106,7 +106,6 @@ for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
 end
 local encoded_options = #queue_names > 0 and call('HMGET', keys.queues, unpack(queue_names)) or {}
 
-local tag = reservations.build_tag(worker_id, slot)
 standby = commands.decode(standby, worker_key)
 local is_standby_poll = false
 
@@ -150,6 +149,7 @@ local function pop_queue(position, first, last)
     if not options then
       return nil
     end
+    local tag = reservations.build_tag(worker_id, slot)
     return require('dequeue').pop(worker_id, tag, queue, digits:sub(first, last), lists, options)
   end
   for i = first, last do
@@ -212,7 +212,8 @@ local function reserve_next()
   if not position then
     return nil
   end
-  reservation.queue, reservation.tag = queue_names[position], tag
+  reservation.queue = queue_names[position]
+  reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
   if message:byte(-2) == constants.MARKER_BYTE then
     message = require('unique').on_reserved(reservation, message)
   end
@@ -236,7 +237,8 @@ local function has_more()
       if redis.call('EXISTS', unpack(KEYS, first_key[position], first_key[position + 1] - 1)) > 0 then
         return true
       end
-      for priority in (encoded_options[position] and priorities[position] or ''):gmatch('%d') do
+      local has_subqueues = encoded_options[position] and require('queues').has_subqueues(queue, priorities[position])
+      for priority in (has_subqueues and priorities[position] or ''):gmatch('%d') do
         if require('fair_share').has_eligible(queue, priority) then
           return true
         end
@@ -248,7 +250,9 @@ end
 
 local job = reserve_next()
 if not job then
-  call('HDEL', worker_key, slot)
+  if held then
+    call('HDEL', worker_key, slot)
+  end
   call('HSET', worker_key, call_field, call_number)
 end
 if is_standby_poll then

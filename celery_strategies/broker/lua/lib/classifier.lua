@@ -89,6 +89,11 @@ function Batch:add(message)
   end
 end
 
+-- Return the index of a list's nth element from the right. Redis takes several times as long to format a number.
+local function from_end(n)
+  return ('-%d'):format(n)
+end
+
 -- Return an iterator over chunks of up to `limit` messages in all, from the oldest end of one of Kombu's lists. A chunk
 -- has its oldest message last. Chunks grow while the messages are small.
 local function read_oldest(list, limit)
@@ -97,7 +102,8 @@ local function read_oldest(list, limit)
     if count >= limit then
       return nil
     end
-    local chunk = commands.call_list('LRANGE', list, -math.min(count + size, limit), -count - 1) or {}
+    local first, last = from_end(math.min(count + size, limit)), from_end(count + 1)
+    local chunk = commands.call_list('LRANGE', list, first, last) or {}
     count, size = count + #chunk, math.min(2 * size, MAX_READ)
     for i = 1, #chunk do
       size = #chunk[i] > MAX_SMALL_BYTES and 1 or size
@@ -137,7 +143,7 @@ function classifier.classify(queue, priority, options, batch_size)
   local count = fill_batch(batch, source, batch_size)
   batch:flush()
   if count > 0 then
-    commands.call_list('LTRIM', source, 0, -count - 1)
+    commands.call_list('LTRIM', source, '0', from_end(count + 1))
     subqueues.adjust_size(queue, count)
   end
   return count

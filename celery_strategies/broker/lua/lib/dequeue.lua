@@ -73,14 +73,14 @@ local function block(queue, priority, subqueue, limit_id)
   end
 end
 
--- Pop a subqueue's next message and charge its tenant's turn. If it `is_counted`, the job adds to the tenant's load.
--- Returns the message (false if the lists were deleted from outside) and a partial reservation. A throttled subqueue
--- then rejoins its wait list, or is removed if it is empty.
-local function pop_and_charge(turn, subqueue, tag, is_counted)
+-- Pop a subqueue's next message and charge its tenant's turn. With a `tag`, the job adds to the tenant's load. Returns
+-- the message (false if the lists were deleted from outside), the stride, and true if the job had come due. A throttled
+-- subqueue then rejoins its wait list, or is removed if it is empty. So is a tenant that has become idle.
+local function pop_and_charge(turn, subqueue, tag)
   local queue, priority = turn.queue, turn.priority
   local tenant, throttled_by = ids.parse_subqueue(subqueue)
   local message, due = subqueues.pop(queue, priority, subqueue)
-  local stride = fair_share.charge(turn, message and is_counted and tag)
+  local stride = fair_share.charge(turn, message and tag)
   if throttled_by then
     wait_lists.advance_time(queue, priority, subqueue)
     if subqueues.get_length(queue, priority, subqueue) == 0 then
@@ -90,8 +90,20 @@ local function pop_and_charge(turn, subqueue, tag, is_counted)
       wait_lists.join(queue, priority, subqueue)
     end
   end
-  local held = is_counted and { ids.tenant_limit(queue, tenant) } or nil
-  return message, { subqueue = subqueue, due = due, stride = stride, weight = turn.header, limits = held }
+  subqueues.remove_tenant_if_idle(queue, priority, tenant)
+  return message, stride, due
+end
+
+-- Do what pop_and_charge() does with fewer commands, for a tenant that has only a backlog.
+local function pop_backlog_and_charge(turn, _, tag)
+  local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
+  local message, is_empty = subqueues.pop_backlog(queue, priority, tenant)
+  local has_throttled = is_empty and subqueues.has_throttled(queue, priority, tenant)
+  local stride = fair_share.charge(turn, message and tag, is_empty and not has_throttled)
+  if has_throttled then
+    fair_share.remove(queue, priority, tenant, true)
+  end
+  return message, stride
 end
 
 -- Acquire each limit in `states` that has a rule, and add it to the reservation, which is not saved here. The caller
@@ -101,7 +113,7 @@ local function acquire_limits(reservation, states)
     if state.has_rule then
       limits.acquire(limit_id, reservation, state)
       reservation.limits = reservation.limits or {}
-      if ids.parse_limit(limit_id) ~= 'tenant' then -- pop_and_charge() has added that, with or without a rule.
+      if ids.parse_limit(limit_id) ~= 'tenant' then -- serve_tenant() has added that, with or without a rule.
         table.insert(reservation.limits, limit_id)
       end
     end
@@ -110,11 +122,14 @@ end
 
 -- Return the subqueue with the next job of the tenant whose turn it is, and the states of the limits that the job must
 -- acquire. If the job must wait, block its subqueue and return nil. Marks the limits that it checks as changed, unless
--- the job may run and the caller `only_looks`.
+-- the job may run and the caller `only_looks`. Sets `turn.has_only_backlog`.
 local function check_turn(turn, options, only_looks)
   local queue, priority, tenant = turn.queue, turn.priority, turn.tenant
   local subqueue, unblocked = turn.subqueue, turn.subqueue
-  if not subqueue then
+  turn.has_only_backlog = not subqueue and subqueues.has_only_backlog(queue, priority, tenant)
+  if turn.has_only_backlog then
+    subqueue = tenant
+  elseif not subqueue then
     subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
   end
   local _, throttled_by = ids.parse_subqueue(subqueue)
@@ -143,15 +158,27 @@ end
 local function serve_tenant(turn, options, tag)
   local queue, tenant = turn.queue, turn.tenant
   local subqueue, states = check_turn(turn, options)
-  if subqueue then
-    -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
-    local is_counted = options.tenant_header or (states[ids.tenant_limit(queue, tenant)] or {}).has_rule
-    local message, reservation = pop_and_charge(turn, subqueue, tag, is_counted)
-    if message then
-      reservation.share_by_time, reservation.has_header_limits = options.share_by_time, options.has_header_limits
-      reservation.overdue = turn.subqueue and true
-      return message, reservation, states
-    end
+  if not subqueue then
+    subqueues.remove_tenant_if_idle(queue, turn.priority, tenant)
+    return nil
+  end
+  local limit_id = ids.tenant_limit(queue, tenant)
+  -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
+  local is_counted = options.tenant_header or (states[limit_id] or {}).has_rule
+  local pop = turn.has_only_backlog and pop_backlog_and_charge or pop_and_charge
+  local message, stride, due = pop(turn, subqueue, is_counted and tag)
+  if message then
+    local reservation = {
+      subqueue = subqueue,
+      due = due,
+      stride = stride,
+      weight = turn.header,
+      limits = is_counted and { limit_id } or nil,
+      share_by_time = options.share_by_time,
+      has_header_limits = options.has_header_limits,
+      overdue = turn.subqueue and true,
+    }
+    return message, reservation, states
   end
 end
 
@@ -164,7 +191,6 @@ local function pop_eligible(queue, priority, options, tag)
       return nil
     end
     local message, reservation, states = serve_tenant(turn, options, tag)
-    subqueues.remove_tenant_if_idle(queue, priority, turn.tenant)
     if message then
       return message, reservation, states
     end
@@ -177,14 +203,20 @@ local function pop_eligible(queue, priority, options, tag)
   end
 end
 
--- Classify a bounded number of new messages, so that their tenants compete in this fetch.
-local function classify_new(queue, priorities, lists, options)
+-- Classify a bounded number of new messages, so that their tenants compete in this fetch. At most `count` of the
+-- lists have any.
+local function classify_new(queue, priorities, lists, options, count)
   local classifier, remaining = require('classifier'), SMALL_BACKLOG
   for i, list in ipairs(lists) do
     local length = commands.call_list('LLEN', list) or 0
-    local batch_size = length <= remaining and length or MIN_CLASSIFIED
-    remaining =
-      math.max(MIN_CLASSIFIED, remaining - classifier.classify(queue, priorities:sub(i, i), options, batch_size))
+    if length > 0 then
+      local batch_size = length <= remaining and length or MIN_CLASSIFIED
+      local moved = classifier.classify(queue, priorities:sub(i, i), options, batch_size)
+      remaining, count = math.max(MIN_CLASSIFIED, remaining - moved), count - 1
+      if count == 0 then
+        return
+      end
+    end
   end
 end
 
@@ -203,9 +235,10 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     limits.block_queue(exhausted, queue)
     return nil
   end
-  local has_new = commands.call_list('EXISTS', unpack(lists)) > 0
+  local list_count = redis.call('EXISTS', unpack(lists))
+  local has_new = list_count > 0
   if has_new and options.tenant_header then
-    classify_new(queue, priorities, lists, options)
+    classify_new(queue, priorities, lists, options, list_count)
   elseif not next(options) then
     queues.drop_options_if_unused(queue)
   end
@@ -227,6 +260,8 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
       acquire_limits(reservation, states or {})
       acquire_limits(reservation, queue_states)
       return message, reservation
+    elseif i == 1 and #lists > 2 and not has_new and not queues.has_subqueues(queue, priorities:sub(2)) then
+      return nil -- One command has ruled out the other priorities.
     end
   end
 end
@@ -249,7 +284,7 @@ function dequeue.peek(reservation, queue, priority)
   elseif needs_lock and not require('locks').check(queue, worker_id) then
     return nil
   elseif options.tenant_header then
-    classify_new(queue, priority, { list }, options)
+    classify_new(queue, priority, { list }, options, 1)
   end
   local turn = fair_share.peek(queue, priority)
   while turn and may_block() do

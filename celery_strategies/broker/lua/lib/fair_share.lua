@@ -378,6 +378,16 @@ function fair_share.remove(queue, priority, tenant, has_throttled)
   call('ZREM', keys.subqueues(queue, priority), tenant)
 end
 
+-- Do what remove() does for a tenant without throttled jobs, given its state.
+local function unlist(state)
+  local queue, priority, tenant = state.queue, state.priority, state.tenant
+  call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant), state.field)
+  if state.entry then
+    call('ZREM', keys.loads(queue, priority), state.entry)
+  end
+  call('ZREM', keys.subqueues(queue, priority), tenant)
+end
+
 -- Update a tenant's load in the other priorities of its queue.
 local function reposition_elsewhere(state)
   for i = 1, #state.priorities do
@@ -389,8 +399,9 @@ local function reposition_elsewhere(state)
 end
 
 -- Charge the turn from peek() for one job, and advance the virtual time. With a `tag`, count that job as running; the
--- caller must add the tenant's limit to the reservation. Returns the stride.
-function fair_share.charge(turn, tag)
+-- caller must add the tenant's limit to the reservation. If this `is_last` of the tenant's jobs in the priority, also
+-- remove the tenant. Returns the stride.
+function fair_share.charge(turn, tag, is_last)
   local queue, finish_time, stride = turn.queue, turn.finish_time, compute_stride(turn)
   if finish_time > turn.virtual_time and not turn.subqueue then -- An overdue job is served ahead of its time.
     call('HSET', keys.state(queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
@@ -398,7 +409,11 @@ function fair_share.charge(turn, tag)
     local credit = constants.CATCH_UP_TURNS * running.count_prefix(ids.tenant_limit(queue, '')) * stride
     finish_time = math.max(finish_time, turn.virtual_time - credit + finish_time % TIE_RANGE)
   end
-  place(turn, finish_time + stride, turn.count + (tag and 1 or 0))
+  if is_last then
+    unlist(turn)
+  else
+    place(turn, finish_time + stride, turn.count + (tag and 1 or 0))
+  end
   if tag then
     running.add(ids.tenant_limit(queue, turn.tenant), turn.tenant, tag)
     reposition_elsewhere(turn)

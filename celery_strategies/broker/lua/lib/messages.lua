@@ -7,15 +7,15 @@ local messages = {}
 -- Matches the characters that a tenant's name cannot contain.
 local INVALID_IN_TENANT = '[%z' .. constants.ID_SEPARATOR .. ']'
 
--- Return a message's JSON with an empty body, if the body comes first and has no escaped quotes, as Kombu writes it.
--- Otherwise return the message unchanged.
-local function strip_body(message)
+-- Matches what Kombu writes from the end of the body to the headers, and captures the position of those.
+local BEFORE_HEADERS = '^", "content%-encoding": "[^"\\]*", "content%-type": "[^"\\]*", "headers": (){'
+
+-- Return the position of the quote that ends a message's body, if the body comes first and has no escaped quotes, as
+-- Kombu writes it. Otherwise return nil.
+local function find_end_of_body(message)
   local _, opening = message:find('^{"body": ?"')
   local closing = opening and message:find('"', opening + 1, true)
-  if closing and message:sub(closing - 1, closing - 1) ~= '\\' then
-    return '{"body":"' .. message:sub(closing)
-  end
-  return message
+  return closing and message:sub(closing - 1, closing - 1) ~= '\\' and closing or nil
 end
 
 -- Return JSON with each unpaired UTF-16 surrogate replaced. Python writes those for half an emoji; cjson refuses them.
@@ -27,7 +27,8 @@ end
 -- Return a message without its body. If it is malformed, the result has only empty `headers`, and the slot that fetches
 -- the message reports the error.
 local function decode(message)
-  local json = strip_body(message)
+  local closing = find_end_of_body(message)
+  local json = closing and '{"body":"' .. message:sub(closing) or message
   local ok, envelope = pcall(cjson.decode, json)
   if not ok and tostring(envelope):find('unicode', 1, true) then
     ok, envelope = pcall(cjson.decode, replace_lone_surrogates(json))
@@ -35,9 +36,25 @@ local function decode(message)
   return ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope or { headers = {} }
 end
 
+-- Like decode(), but leave out the properties, which take a third of the time. The result then has the `message`
+-- instead. If the text that is cut out is valid JSON, it can only be the whole headers.
+local function decode_headers(message)
+  local closing = find_end_of_body(message)
+  local first = closing and message:match(BEFORE_HEADERS, closing)
+  local last = first and message:find('}, "properties": {', first, true)
+  if last then
+    local ok, headers = pcall(cjson.decode, message:sub(first, last))
+    if ok then
+      return { headers = headers, message = message }
+    end
+  end
+  return decode(message)
+end
+
 -- Return whether the headers of a decoded message were determined for an earlier attempt or job. A newer message of the
 -- tenant may have changed its weight or limit since.
 function messages.has_old_headers(envelope)
+  envelope = envelope.message and decode(envelope.message) or envelope
   local headers = envelope.headers
   local properties = type(envelope.properties) == 'table' and envelope.properties or {}
   local is_redelivered = type(properties.delivery_info) == 'table' and properties.delivery_info.redelivered == true
@@ -48,9 +65,10 @@ end
 -- Return a message's tenant, its weight (nil if absent), and for the retry of an ordered job, that job's sequence id.
 -- `options` name the headers. The tenant is always a string: NO_TENANT if the header is absent or invalid. The weight
 -- is a number, clamped to MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive. The fourth result is the decoded
--- message.
+-- message, which may lack its properties.
 function messages.read_headers(message, options)
-  local envelope = decode(message)
+  local needs_properties = options.has_weights or options.has_header_limits -- For has_old_headers().
+  local envelope = needs_properties and decode(message) or decode_headers(message)
   local headers = envelope.headers
   local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
   if type(tenant) == 'number' then
@@ -65,7 +83,7 @@ end
 
 -- Return a message's headers, which are empty if it is malformed.
 function messages.get_headers(message)
-  return decode(message).headers
+  return decode_headers(message).headers
 end
 
 -- Return the id in a message's properties, or nil. Task protocol 1 has none in the headers.
@@ -87,7 +105,7 @@ end
 
 -- Return the task name in a message's headers, or an empty string.
 function messages.read_task(message)
-  local task = decode(message).headers.task
+  local task = decode_headers(message).headers.task
   return type(task) == 'string' and task:sub(1, constants.MAX_TASK_NAME_BYTES) or ''
 end
 

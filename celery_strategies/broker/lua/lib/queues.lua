@@ -39,11 +39,12 @@ function queues.has_tenant_limits(options)
   return options.has_limits or options.has_header_limits or options.has_paused_tenants
 end
 
--- Return whether any priority of a queue has subqueues.
-function queues.has_subqueues(queue)
+-- Return whether a queue has subqueues in any of the `priorities`, a string of digits. The default is all of them.
+function queues.has_subqueues(queue, priorities)
+  priorities = priorities or constants.PRIORITY_DIGITS
   local indexes = {}
-  for priority = 0, constants.LAST_PRIORITY do
-    indexes[priority + 1] = keys.subqueues(queue, priority)
+  for i = 1, #priorities do
+    indexes[i] = keys.subqueues(queue, priorities:sub(i, i))
   end
   return call('EXISTS', unpack(indexes)) > 0
 end

@@ -32,6 +32,9 @@ end
 
 -- Return whether the queue's state hash has a tenant's field for any of the `priorities`, a string of digits.
 local function has_field(queue, build_field, priorities, tenant)
+  if #priorities == 1 then
+    return call('HEXISTS', keys.state(queue), build_field(priorities, tenant)) == 1
+  end
   local fields = {}
   for priority in priorities:gmatch('%d') do
     fields[#fields + 1] = build_field(priority, tenant)
@@ -182,6 +185,20 @@ function subqueues.pop(queue, priority, subqueue)
   local message = due_message or call('RPOP', scanned) or call('RPOP', jobs)
   subqueues.adjust_size(queue, message and '-1' or 0, priority, subqueue) -- Redis takes a string faster than a number.
   return message, due_message and true or nil
+end
+
+-- Return whether a tenant's next job can only be in the list `jobs` of its main subqueue, as it usually is.
+function subqueues.has_only_backlog(queue, priority, tenant)
+  local due, scanned = keys.due(queue, priority, tenant), keys.scanned(queue, priority, tenant)
+  return call('EXISTS', keys.unblocked(queue, priority, tenant), due, scanned) == 0
+end
+
+-- Like pop(), for a tenant that has only a backlog. The second result is whether the subqueue is now empty.
+function subqueues.pop_backlog(queue, priority, tenant)
+  local jobs = keys.jobs(queue, priority, tenant)
+  local message = call('RPOP', jobs)
+  subqueues.adjust_size(queue, message and '-1' or 0)
+  return message, call('EXISTS', jobs) == 0
 end
 
 -- Remove a tenant from the index if it has neither jobs in its main subqueue nor an unblocked throttled subqueue. If it
