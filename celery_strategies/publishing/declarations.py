@@ -72,6 +72,16 @@ def get_declaration(task: Task, attribute: str) -> Any:
 
 def get_signature(task: Task) -> inspect.Signature:
     """Return the signature that the arguments of a task's jobs must fit."""
+    # Computing a signature is slow. A test may replace ``run`` for a while, so the cache names the function.
+    run, signature = vars(task).get("strategies_signature", (None, None))
+    if run != task.run:
+        signature = _compute_signature(task)
+        vars(task)["strategies_signature"] = task.run, signature
+    return signature
+
+
+def _compute_signature(task: Task) -> inspect.Signature:
+    """Return the signature of a task's function, or that of the Django task that it runs."""
     if (django_task := _find_django_task(task)) is None:
         return inspect.signature(task.run)
     function = django_task.func

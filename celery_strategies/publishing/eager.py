@@ -18,7 +18,6 @@ from celery.app.amqp import task_message
 from celery.exceptions import QueueNotFound
 from kombu.utils.functional import maybe_list
 
-from celery_strategies.broker.constants import SENT_AT_HEADER
 from celery_strategies.publishing.sender import StrategiesSender, report_unused_block
 from celery_strategies.publishing.tenant import Headers, get_header_specs
 from celery_strategies.publishing.validation import load_producer_settings
@@ -139,7 +138,6 @@ def _add_headers(task: Task, settings: Settings, options: dict[str, Any]) -> Non
     message = task_message(fields, {}, (args, kwargs, embed), None)
     sender = StrategiesSender(task.app, settings, send=lambda: None)
     sender.prepare(task.name, message, routed)
-    del routed["headers"][SENT_AT_HEADER]
     options["headers"] = routed["headers"]
     for field, name in links.items():
         if embed[field]:

@@ -26,7 +26,8 @@ def add_errback_headers(embed: dict[str, Any], headers: Mapping[str, object]) ->
     """
     if not headers:
         return
-    if errbacks := maybe_list(embed.get("errbacks") or []):
+    if embed.get("errbacks"):
+        errbacks = maybe_list(embed["errbacks"]) or []
         embed["errbacks"] = [_copy_with_headers(errback, headers) for errback in errbacks]
     if embed.get("chord"):
         embed["chord"] = _copy_with_errback_headers(embed["chord"], headers)

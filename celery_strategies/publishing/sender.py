@@ -1,4 +1,8 @@
-"""Wrap Celery's task sender to set the priority, tenant and group of each message."""
+"""Wrap Celery's task sender to set the priority, tenant and group of each message.
+
+This code runs in every ``.delay()``. It adds fields to the message, and leaves the publishing to Celery and Kombu. Only
+a message that may reach a queue with priority levels needs more: see ``StrategiesSender.__call__``.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,12 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery
+from celery import Celery, signals
 from kombu import Producer, Queue
 from kombu.utils.functional import maybe_list
 
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY, UNRESOLVED_HEADER
-from celery_strategies.errors import FairShareError, truncate_line
+from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.errbacks import add_errback_headers, add_step_headers, copy_canvas
 from celery_strategies.publishing.tenant import (
@@ -23,7 +27,7 @@ from celery_strategies.publishing.tenant import (
     get_header_specs,
     resolve_headers,
 )
-from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
+from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings, read_settings
 from celery_strategies.upstream import TaskSender, override_priority_steps
 
@@ -47,10 +51,9 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
             caches only a successful result, so every later publish raises too.
     """
     settings = load_producer_settings(app.conf)
-    if not settings.fair_share:
-        send = partial(_send_without_tenant, settings, send)
     if settings != Settings(strict=settings.strict):
-        return StrategiesSender(app, settings, partial(_send_with_time, send))
+        return StrategiesSender(app, settings, send)
+    send = partial(_send_without_tenant, settings, send)
     is_listed = "celery_strategies" in (maybe_list(app.conf.imports) or ())
     return partial(_send_with_time, send) if is_listed else send
 
@@ -64,14 +67,14 @@ def _send_without_tenant(
     *args: Any,
     **options: Any,
 ) -> object:
-    """Publish a task message of an app without fair share."""
+    """Publish a task message of an app without ``strategies_*`` settings."""
     report_unused_block(settings, name, options)
     return send(producer, name, *args, **options)
 
 
 def report_unused_block(settings: Settings, name: str, options: dict[str, Any]) -> None:
     """Report a ``tenant()`` block, which has no effect without fair share, and mark the job in its *options*."""
-    with suppress_unless_strict(settings, "tenant"):
+    try:
         value, source = get_block_value()
         if value is not None and value is not NO_TENANT:
             # The mark keeps the unique jobs of different tenants apart.
@@ -80,11 +83,14 @@ def report_unused_block(settings: Settings, name: str, options: dict[str, Any]) 
                 f"{source} {truncate_line(repr(value))} for task {name}, but fair share is off. "
                 "Set strategies_fair_share = True"
             )
+    except Exception as error:
+        log_unless_strict(settings, "tenant", error)
 
 
 def _send_with_time(send: TaskSender, /, *args: Any, **options: Any) -> object:
     """Publish a task message with the current time among its properties."""
-    return send(*args, **{**options, SENT_AT_PROPERTY: round(time.time(), 3)})
+    options[SENT_AT_PROPERTY] = round(time.time(), 3)
+    return send(*args, **options)
 
 
 def get_used_priorities(app: Celery, queue: str, steps: Iterable[int] | None) -> tuple[int, ...]:
@@ -106,6 +112,13 @@ class StrategiesSender:
     ) -> object:
         """Publish a task message. The arguments are those of Celery's ``send_task_message``."""
         message, queue, levels = self.prepare(name, message, options)
+        options[SENT_AT_PROPERTY] = now = round(time.time(), 3)
+        if self._header_specs:
+            options["headers"][SENT_AT_HEADER] = now
+        if not self._settings.fair_share:
+            report_unused_block(self._settings, name, options)
+        if not levels and not _is_routed_with_priority(queue, options):
+            return self._send(producer, name, message, **options)
 
         def get_steps(destination: str) -> range | None:
             """Return one step for each level. Kombu's steps would put priorities 0, 1 and 2 in the same list."""
@@ -132,9 +145,11 @@ class StrategiesSender:
 
     def _get_levels(self, queue: Queue | None) -> int | None:
         """Return the number of priority levels of a queue. An invalid number is logged and ignored."""
-        with suppress_unless_strict(self._settings, "priority"):
+        try:
             return self._settings.get_priority_levels(queue) if queue else None
-        return None
+        except ImproperlyConfigured as error:
+            log_unless_strict(self._settings, "priority", error)
+            return None
 
     def _get_queue(self, options: Mapping[str, Any]) -> Queue | None:
         """Return the destination queue, or None if the message is routed by an exchange."""
@@ -159,6 +174,7 @@ class StrategiesSender:
             args, kwargs = fields["args"], fields["kwargs"]
         else:
             fields, (args, kwargs, embed) = message.headers, message.body
+        explicit = options.get("headers") or {}
         publication = Publication(
             task=name,
             id=fields["id"],
@@ -166,10 +182,10 @@ class StrategiesSender:
             kwargs=kwargs,
             queue=queue.name if queue else None,
             priority=options.get("priority"),
-            headers=MappingProxyType(options.get("headers") or {}),
+            headers=MappingProxyType(explicit),
             app=self._app,
         )
-        headers, is_retry = dict(publication.headers), bool(fields["retries"])
+        headers, is_retry = dict(explicit), bool(fields["retries"])
         for spec in self._header_specs:
             resolved, is_from_block = resolve_headers(
                 spec, publication, self._settings, is_retry=is_retry
@@ -187,8 +203,20 @@ class StrategiesSender:
             # Each partition of a cluster would allow the whole number. A percentage adds up correctly.
             if resolved and isinstance(headers.get(spec.concurrency_header or ""), int):
                 options[PARTITION_KEY_PROPERTY] = resolved.get(spec.name_header)
-        options["headers"] = {**headers, SENT_AT_HEADER: round(time.time(), 3)}
+        options["headers"] = headers
         return message
+
+
+def _is_routed_with_priority(queue: Queue | None, options: Mapping[str, Any]) -> bool:
+    """Return whether a message may have a priority, and an exchange may deliver it to other queues than *queue*."""
+    # A receiver of this signal can still set a priority.
+    if not options.get("priority") and not signals.before_task_publish.receivers:
+        return False
+    # With a direct exchange, Celery publishes straight to the queue.
+    exchange_type = options.get("exchange_type") or getattr(
+        queue and queue.exchange, "type", "direct"
+    )
+    return queue is None or exchange_type != "direct"
 
 
 def _add_chord_body_headers(

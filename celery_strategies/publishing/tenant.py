@@ -8,8 +8,7 @@ job. A retry keeps its headers.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
@@ -28,7 +27,7 @@ from celery_strategies.broker.constants import (
 from celery_strategies.errors import FairShareError, truncate_line
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.declarations import get_signature
-from celery_strategies.publishing.validation import suppress_unless_strict
+from celery_strategies.publishing.validation import log_unless_strict
 from celery_strategies.settings import Settings, parse_concurrency, validate_name
 from celery_strategies.upstream import task_stack
 
@@ -215,10 +214,12 @@ def resolve_headers(
     own: Resolution | None = None
     mark: Headers = {}
     if not is_retry:
-        omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
-        mark = {UNRESOLVED_HEADER: True}
-        with suppress_unless_strict(settings, omitted):
-            own, mark = _get_own_headers(spec, publication, settings), {}
+        try:
+            own = _get_own_headers(spec, publication, settings)
+        except Exception as error:
+            omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
+            log_unless_strict(settings, omitted, error)
+            mark = {UNRESOLVED_HEADER: True}
     elif spec.name_header in publication.headers:
         own = Resolution(spec.select_headers(publication.headers))
     if own is not None:
@@ -273,39 +274,45 @@ def _get_own_headers(
     is_from_block = value is not None
     if is_explicit:
         source = f"header {spec.name_header} is"
-        value = NO_TENANT if explicit[spec.name_header] is None else explicit[spec.name_header]
-        weight, concurrency = (
-            explicit.get(name or "") for name in (spec.weight_header, spec.concurrency_header)
-        )
-        if concurrency is not None:
-            value = value, weight, concurrency
-        elif weight is not None:
-            value = value, weight
+        value = _read_explicit_value(spec, explicit)
     elif spec.resolver is not None and not is_from_block:
         source = f"{spec.setting} returned"
         value = call_resolver(spec.setting, spec.resolver, publication, subject=subject)
 
-    @contextmanager
-    def describe_errors() -> Iterator[None]:
-        try:
-            yield
-        except ValueError as error:
-            message = f"{source} {truncate_line(repr(value))} for {subject}: a {spec.kind} {error}"
-            raise FairShareError(message) from None
+    def describe(error: ValueError) -> FairShareError:
+        return FairShareError(
+            f"{source} {truncate_line(repr(value))} for {subject}: a {spec.kind} {error}"
+        )
 
-    with describe_errors():
+    try:
         name, weight, concurrency = _unpack(value) if spec.weight_header else (value, None, None)
         if name is None or name is NO_TENANT:
             return None if name is None else Resolution({}, is_from_block)
         headers: Headers = {spec.name_header: validate_name(name)}
+    except ValueError as error:
+        raise describe(error) from None
     # The job keeps its tenant in any case. Otherwise it would escape the tenant's pause.
     if spec.weight_header and weight is not None and weight != 1:
-        with suppress_unless_strict(settings, "weight"), describe_errors():
+        try:
             headers[spec.weight_header] = _validate_weight(weight)
+        except ValueError as error:
+            log_unless_strict(settings, "weight", describe(error))
     if spec.concurrency_header and concurrency is not None:
-        with suppress_unless_strict(settings, "concurrency limit"), describe_errors():
+        try:
             headers[spec.concurrency_header] = _validate_concurrency(concurrency)
+        except ValueError as error:
+            log_unless_strict(settings, "concurrency limit", describe(error))
     return Resolution(headers, is_from_block)
+
+
+def _read_explicit_value(spec: HeaderSpec, headers: Mapping[str, object]) -> object:
+    """Return what a resolver would have returned for the headers that the caller has set."""
+    name = NO_TENANT if headers[spec.name_header] is None else headers[spec.name_header]
+    weight = headers.get(spec.weight_header or "")
+    concurrency = headers.get(spec.concurrency_header or "")
+    if concurrency is not None:
+        return name, weight, concurrency
+    return name if weight is None else (name, weight)
 
 
 def parse_tenant_name(value: object) -> str | None:

@@ -374,7 +374,7 @@ def _name_arguments(
     task: Task, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> dict[str, object]:
     """Return a call's arguments by name, without those that equal their defaults."""
-    signature = _get_signature(task)
+    signature = get_signature(task)
     return {
         name: value
         for name, value in signature.bind(*args, **kwargs).arguments.items()
@@ -382,13 +382,6 @@ def _name_arguments(
             type(value) is type(default := signature.parameters[name].default) and value == default
         )
     }
-
-
-def _get_signature(task: Task) -> inspect.Signature:
-    """Return the signature of a task's function, which takes longer to compute than a publish."""
-    if "strategies_signature" not in vars(task):
-        vars(task)["strategies_signature"] = get_signature(task)
-    return vars(task)["strategies_signature"]
 
 
 def _get_tenant_headers(app: Celery) -> tuple[str, str] | None:

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 
 from celery.exceptions import SoftTimeLimitExceeded
 
@@ -42,22 +41,18 @@ logger = logging.getLogger(__name__)
 logger.addFilter(throttle)
 
 
-@contextmanager
-def suppress_unless_strict(settings: Settings, omitted: str) -> Iterator[None]:
-    """Log and suppress an exception from the block, unless ``strategies_strict`` is enabled.
+def log_unless_strict(settings: Settings, omitted: str, error: Exception) -> None:
+    """Log an error of a publish that can go on without some value. With ``strategies_strict``, raise it.
 
     Args:
         settings: The producer's settings.
-        omitted: The value that the job lacks if the block fails, such as "tenant", for the log.
+        omitted: The value that the job lacks, such as "tenant", for the log.
+        error: The reason.
     """
-    try:
-        yield
-    except SoftTimeLimitExceeded:
-        raise  # The time limit belongs to the task that is publishing, which must see it.
-    except Exception as error:
-        if settings.strict:
-            raise
-        logger.error("Publishing a job without its %s: %s", omitted, error)
+    # A time limit belongs to the task that is publishing, which must see it.
+    if settings.strict or isinstance(error, SoftTimeLimitExceeded):
+        raise error
+    logger.error("Publishing a job without its %s: %s", omitted, error)
 
 
 def load_producer_settings(conf: Mapping[str, object]) -> Settings:

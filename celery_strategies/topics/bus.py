@@ -19,7 +19,7 @@ from celery_strategies.broker.subscriptions import Subscription, SubscriptionSto
 from celery_strategies.errors import invalid_setting
 from celery_strategies.publishing.blocks import get_block_value
 from celery_strategies.publishing.tenant import call_resolver
-from celery_strategies.publishing.validation import load_producer_settings, suppress_unless_strict
+from celery_strategies.publishing.validation import load_producer_settings, log_unless_strict
 from celery_strategies.settings import Settings
 from celery_strategies.upstream import has_queue_selection
 
@@ -179,12 +179,14 @@ class EventBus:
         settings, setting = self._settings, "strategies_event_fair_share"
         if not (resolver := settings.event_fair_share):
             return {}
-        with suppress_unless_strict(settings, "tenant"):
+        try:
             if get_block_value()[0] is not None:
                 return {}  # A header would override the block.
             tenant = call_resolver(setting, resolver, topic, payload, subject=f"topic {topic}")
             return {} if tenant is None else {settings.fair_key_header: tenant}
-        return {UNRESOLVED_HEADER: True}
+        except Exception as error:
+            log_unless_strict(settings, "tenant", error)
+            return {UNRESOLVED_HEADER: True}
 
 
 class DeclareSubscriptions(bootsteps.StartStopStep):
