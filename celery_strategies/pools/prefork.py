@@ -70,6 +70,8 @@ class ProcessPool(SlotPool[Child]):
     _startup_timeout = math.inf
     _restart_delay = 0.0
     _restart_at = 0.0
+    #: Whether garbage has been collected for the children that are being started together.
+    _has_collected = False
 
     def on_start(self) -> None:
         """Start the children, and a thread for time limits, which no call to Redis or to user code can delay."""
@@ -86,7 +88,10 @@ class ProcessPool(SlotPool[Child]):
     def start_slot(self, index: int) -> Child:
         """Start a child that runs the slot with this index, in the way of Celery's own pool."""
         signals.worker_before_create_process.send(sender=self)
-        gc.collect()  # Garbage that the child collected would close the main process's connections.
+        if not self._has_collected:
+            # A collection writes to every object, so children with one between their forks would share no memory.
+            gc.collect()  # The children would keep the garbage, with its sockets, for as long as they live.
+            self._has_collected = True
         config = ChildConfig(
             app=self.app,
             worker=self.context.config,
@@ -118,6 +123,7 @@ class ProcessPool(SlotPool[Child]):
     def start_missing_slots(self) -> None:
         """Fork children up to the target size, except during the delay after a crash at startup."""
         if time.monotonic() >= self._restart_at:
+            self._has_collected = False
             super().start_missing_slots()
 
     def register_with_event_loop(self, hub: Hub) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import signal
@@ -179,6 +180,10 @@ class SlotWorker(Worker):
 
     def after_fork(self) -> None:
         """Forget the main process's state, and initialize the child as Celery does."""
+        if not self._is_spawned:
+            # Collections skip the inherited objects from now on. Otherwise they would copy the memory that the
+            # processes share, and could finalize a connection of the main process.
+            gc.freeze()
         upstream.renew_property_locks()
         upstream.reset_terminating()
         set_event_loop(None)
