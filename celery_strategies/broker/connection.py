@@ -154,23 +154,22 @@ class RedisConnection:
     def _round_trip(self, commands: Sequence[Command]) -> list[Reply]:
         """Send commands, read all pending replies, and return the replies to these commands."""
         raw = self._send(commands)
-        replies = []
+        replies, is_demoted = [], False
         try:
             while self._pending_replies:
                 try:
                     replies.append(self._read_reply(raw))
                 except ResponseError as error:
                     replies.append(error.with_traceback(None))  # It would form a reference cycle.
+                    is_demoted |= bool(_DEMOTED.search(str(error)))
                 self._pending_replies -= 1
         except BaseException as error:
             if isinstance(error, Exception) and not isinstance(error, self.interruptions):
                 raise self._close_after(error) from error
             self.close()  # The next call would otherwise wait for a reply that redis-py has dropped.
             raise
-        if any(
-            isinstance(reply, ResponseError) and _DEMOTED.search(str(reply)) for reply in replies
-        ):
-            self.close()  # The server was demoted. Reconnecting finds the new primary.
+        if is_demoted:
+            self.close()  # Reconnecting finds the new primary.
         return replies[-len(commands) :]
 
     def _read_reply(self, raw: AbstractConnection) -> Reply:
@@ -179,7 +178,7 @@ class RedisConnection:
 
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""
-        data = b"".join([pack_command(command) for command in commands])  # type: ignore[arg-type]  # Wrong stub.
+        data = b"".join(map(pack_command, commands))  # type: ignore[arg-type]  # Wrong stub.
         if self._raw is None:
             self._server_index = self._connector.server_index
             try:

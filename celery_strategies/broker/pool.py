@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from queue import SimpleQueue
 from typing import Protocol
 
@@ -47,11 +46,20 @@ class StorePool:
         for _ in range(min(size, MAX_POOL_SIZE)):
             self._idle.put(broker.open_store(connection_class))
 
-    @contextmanager
-    def acquire(self) -> Iterator[Store]:
+    def acquire(self) -> AbstractContextManager[Store]:
         """Borrow a store for exclusive use, waiting until one is idle."""
-        store = self._idle.get()
-        try:
-            yield store
-        finally:
-            self._idle.put(store)
+        return _Loan(self._idle)
+
+
+class _Loan:
+    """One use of a store. Each job makes one or two, and ``@contextmanager`` would take several times as long."""
+
+    def __init__(self, idle: StoreQueue) -> None:
+        self._idle = idle
+
+    def __enter__(self) -> Store:
+        self._store = store = self._idle.get()
+        return store
+
+    def __exit__(self, *_: object) -> None:
+        self._idle.put(self._store)

@@ -254,6 +254,6 @@ def build_message(envelope: Envelope, owner: MessageOwner | None) -> Message:
     return Message(envelope, channel=cast("Any", OwnerChannel(owner)))
 
 
-def get_delivery(message: Message) -> Delivery:
+def get_delivery(message: Any) -> Delivery:
     """Return the delivery of a message that a slot is processing."""
-    return cast("Delivery", cast("OwnerChannel", message.channel).owner)
+    return message.channel.owner

@@ -23,7 +23,6 @@ from celery_strategies.broker.models import (
     LimitId,
     Placement,
     TaskLimit,
-    UniqueMarker,
 )
 from celery_strategies.consumer.outcomes import (
     DeadLettered,
@@ -112,7 +111,7 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
         except LimitError as error:
             return DeadLettered(str(error), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.limits]
-    marker = UniqueMarker.from_envelope(delivery.envelope)
+    marker = delivery.unique_marker
     if marker and marker.mode == "debounce":
         # A call during a run must not start before that run has ended.
         limits.append(TaskLimit(f"debounce of {call.task_name}[{marker.key}]", LimitRule(1)))
@@ -123,7 +122,7 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
 
 def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Free the key of a job that is unique until it starts, or debounced. A later call may make the latter wait."""
-    marker, slot = UniqueMarker.from_envelope(delivery.envelope), delivery.slot
+    marker, slot = delivery.unique_marker, delivery.slot
     if not marker or marker.mode == "end":
         return None
     if not slot.call_with_retry(lambda store: store.start_unique(delivery.reservation.tag)):
@@ -142,7 +141,7 @@ def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
 
 def await_own_result(delivery: TaskDelivery, call: Call) -> None:
     """Let the result of a job that is unique until its end free its key, unless the id has an older result."""
-    marker, task = UniqueMarker.from_envelope(delivery.envelope), call.task
+    marker, task = delivery.unique_marker, call.task
     if not (marker and marker.mode == "end" and task and has_readable_results(task)):
         return
     try:

@@ -28,7 +28,7 @@ from celery.utils.log import get_logger
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution import django, upstream
 from celery_strategies.execution.current import current_delivery
-from celery_strategies.publishing.blocks import without_blocks
+from celery_strategies.publishing.blocks import HiddenBlocks
 from celery_strategies.upstream import task_stack
 
 logger = get_logger(__name__)
@@ -336,7 +336,7 @@ class EventLoopThread:
         """Enter all lifespans, resolve *entered*, and exit them on stop. Libraries require one task for both."""
         current_delivery.set(None)  # The first job may have started the loop.
         async with AsyncExitStack() as stack:
-            stack.enter_context(without_blocks())
+            stack.enter_context(HiddenBlocks())
             for create_context in self.lifespans:
                 await stack.enter_async_context(create_context())
             entered.set_result(None)

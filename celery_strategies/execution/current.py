@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 from celery.utils.threads import get_ident
 
 from celery_strategies.broker.models import Reservation
-from celery_strategies.publishing.blocks import without_blocks
+from celery_strategies.publishing.blocks import HiddenBlocks
 
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ def call_as_current(delivery: CurrentDelivery, function: Callable[[], T]) -> T:
     ident, token = get_ident(), current_delivery.set(delivery)
     running_deliveries[ident] = delivery
     try:
-        with without_blocks():
+        with HiddenBlocks():
             return function()
     finally:
         del running_deliveries[ident]

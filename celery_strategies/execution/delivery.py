@@ -28,6 +28,7 @@ from celery_strategies.broker.models import (
     LimitId,
     RequeueReason,
     TaskLimit,
+    UniqueMarker,
     is_broadcast_queue,
 )
 from celery_strategies.broker.pool import StorePool
@@ -101,6 +102,8 @@ class TaskDelivery(Delivery):
     eta: float | None = None
     #: The limits that the task declares for this job. Set by admission.
     limits: Sequence[TaskLimit] = ()
+    #: None unless the job is unique or debounced.
+    unique_marker: UniqueMarker | None = None
     #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
     superseded_by: str | None = None
     #: Whether the job has published a retry.
@@ -119,13 +122,15 @@ class TaskDelivery(Delivery):
     _has_ended = False
 
     def open(self) -> Outcome | None:
-        """Also note whether the job resumes after a yield."""
-        outcome = super().open()
-        if outcome is None and CHECKPOINT_PROPERTY in self.envelope["properties"]:
+        """Also note whether the job is unique, and whether it resumes after a yield."""
+        if outcome := super().open():
+            return outcome
+        self.unique_marker = UniqueMarker.from_envelope(self.envelope)
+        if CHECKPOINT_PROPERTY in self.envelope["properties"]:
             saved = Checkpoint.from_envelope(self.envelope) or Checkpoint()
             self.resumes, self.earlier_run_time = saved.has_yielded, saved.run_time or 0
             self.has_soft_timed_out = saved.has_yielded and bool(saved.has_soft_timed_out)
-        return outcome
+        return None
 
     def get_checkpointer(self) -> Checkpointer:
         """Return the job's checkpointer. If several threads create one at once, they all get the same."""
@@ -393,8 +398,9 @@ class TaskDelivery(Delivery):
     def close(self) -> None:
         """Also free the task's exception, whose traceback refers to the task's variables and to this object."""
         super().close()
-        drop_tracebacks(self.raised, self._reported)
-        self.raised = self._reported = None
+        if self.raised is not None or self._reported is not None:
+            drop_tracebacks(self.raised, self._reported)
+            self.raised = self._reported = None
 
 
 def find_delivery(task_id: object) -> TaskDelivery | None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import cached_property, partial
 from types import MethodType
 from typing import Any, TypeAlias, cast
@@ -387,8 +387,10 @@ class TaskRunner(Consumer):
 
     def on_task_request(self, request: Request) -> None:
         """Run a request now, unless it is revoked."""
-        with suppress(TaskRevokedError):
+        try:
             request.execute_using_pool(self)
+        except TaskRevokedError:
+            return
 
     # Celery's pool interface
 
@@ -452,6 +454,6 @@ def keep_if_rejected(
     get_delivery(message).reject_as = DeadLettered(reason, cause)
 
 
-def get_task_delivery(message: Message) -> TaskDelivery:
+def get_task_delivery(message: Any) -> TaskDelivery:
     """Return the delivery of a message that a :class:`TaskConsumer` is processing."""
-    return cast("TaskDelivery", get_delivery(message))
+    return message.channel.owner

@@ -76,9 +76,10 @@ class RunLog:
             # First, so that the reader never finds a job in the table after it has read the job's end.
             state.running_job = 0
             record = b"%d %d %.6f %b\0" % (slot, job, monotonic(), state.run)
-            # Statistics must not fail a job if the machine has no space left.
-            with suppress(OSError):
+            try:
                 os.write(self._fds[self._table.worker.run_file], record)
+            except OSError:
+                return  # Statistics must not fail a job if the machine has no space left.
 
     def read(self) -> Iterator[RunPart]:
         """Yield what the slots have run since the last call, including the jobs that are still running."""

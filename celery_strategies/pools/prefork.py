@@ -70,7 +70,7 @@ class ProcessPool(SlotPool[Child]):
     _startup_timeout = math.inf
     _restart_delay = 0.0
     _restart_at = 0.0
-    #: Whether garbage has been collected for the children that are being started together.
+    #: Whether a full garbage collection has run for the children that are being started together.
     _has_collected = False
 
     def on_start(self) -> None:
@@ -88,10 +88,10 @@ class ProcessPool(SlotPool[Child]):
     def start_slot(self, index: int) -> Child:
         """Start a child that runs the slot with this index, in the way of Celery's own pool."""
         signals.worker_before_create_process.send(sender=self)
-        if not self._has_collected:
-            # A collection writes to every object, so children with one between their forks would share no memory.
-            gc.collect()  # The children would keep the garbage, with its sockets, for as long as they live.
-            self._has_collected = True
+        # Garbage that the child collected would close the main process's connections. A full collection writes to every
+        # object, so children with one between their forks would share no memory. Those need only the young generations.
+        gc.collect(1 if self._has_collected else 2)
+        self._has_collected = True
         config = ChildConfig(
             app=self.app,
             worker=self.context.config,

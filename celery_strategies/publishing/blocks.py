@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any, NamedTuple
@@ -100,14 +99,14 @@ def get_block_value() -> tuple[object, str]:
     return None, ""
 
 
-@contextmanager
-def without_blocks() -> Iterator[None]:
+class HiddenBlocks:
     """Hide the open blocks from a job or a request, and afterwards discard any that it has left open."""
-    token = _entries.set(())
-    try:
-        yield
-    finally:
-        _entries.reset(token)
+
+    def __enter__(self) -> None:
+        self._token = _entries.set(())
+
+    def __exit__(self, *_: object) -> None:
+        _entries.reset(self._token)
 
 
 def _get_running_job() -> object:

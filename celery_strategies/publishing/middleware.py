@@ -8,7 +8,7 @@ from importlib import import_module
 from inspect import iscoroutinefunction
 from typing import Any
 
-from celery_strategies.publishing.blocks import TenantBlock, without_blocks
+from celery_strategies.publishing.blocks import HiddenBlocks, TenantBlock
 from celery_strategies.publishing.tenant import call_resolver
 
 
@@ -44,7 +44,7 @@ def tenant_middleware(get_tenant: Callable[[Any], object]) -> Callable[[Any], An
 
         def call() -> object:
             # The function's queries may lead to current_tenant(), as in a database router or a logging filter.
-            with without_blocks():
+            with HiddenBlocks():
                 return call_resolver(label, get_tenant, request, subject="a job of a request")
 
         return TenantBlock((lambda: awaited) if is_async else call, f"{label} returned")
@@ -54,13 +54,13 @@ def tenant_middleware(get_tenant: Callable[[Any], object]) -> Callable[[Any], An
     def middleware(get_response: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def respond(request: Any) -> Any:
             block = build_block(request, is_async and sync.async_to_sync(get_tenant)(request))
-            with without_blocks(), block:
+            with HiddenBlocks(), block:
                 return _stream_in_block(get_response(request), block)
 
         async def respond_async(request: Any) -> Any:
             function: Any = get_tenant
             block = build_block(request, is_async and await function(request))
-            with without_blocks(), block:
+            with HiddenBlocks(), block:
                 return _stream_in_block(await get_response(request), block)
 
         return respond_async if sync.iscoroutinefunction(get_response) else respond

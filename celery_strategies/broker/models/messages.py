@@ -25,8 +25,9 @@ def decode_envelope(raw: bytes) -> Any:
     Raises:
         Exception: ValueError for invalid JSON, or whatever the decoder of a typed value raises.
     """
+    text = raw.decode(errors="surrogatepass")
     # Kombu's decoder takes twice as long, and few messages need it.
-    return kombu_json.loads(raw) if b'"__type__"' in raw else json.loads(raw)
+    return kombu_json.loads(raw) if '"__type__"' in text else json.loads(text)
 
 
 #: Until when a job holds its key. A debounced job holds it until it starts, and later calls replace its message.
