@@ -140,7 +140,8 @@ class FairQueue(Generic[Job]):
         candidates = [self._tenants[name] for _, name in self._idle[:1]]
         by_load: dict[float, _TenantState[Job]] = {}
         for each in sorted(self._busy.values(), key=lambda each: (each.finish_time, each.name)):
-            by_load.setdefault(each.running / each.weight * (1 + each.running * LOAD_SKEW), each)
+            skew = 0 if each.weight == 1 else each.running * LOAD_SKEW
+            by_load.setdefault(each.running / each.weight * (1 + skew), each)
         candidates += [by_load[load] for load in heapq.nsmallest(MAX_CANDIDATES, by_load)]
         tenant = _select_among(candidates)
         if tenant.running and len(self._idle) > 1:

@@ -81,6 +81,7 @@ CATCH_UP_TURNS = 4
 #: Makes loads that differ only by rounding, such as 3 / 0.3 and 1 / 0.1, count as equal.
 LOAD_TOLERANCE = 1 - 1e-9
 #: A load is stored higher by this fraction for each running job, so that 10 jobs at weight 10 sort after 1 at weight 1.
+#: A load at weight 1 is stored as it is.
 LOAD_SKEW = 2**-36
 #: A job's run time moves its tenant's mean by one part in this many of their difference.
 RUN_TIME_SMOOTHING = 8

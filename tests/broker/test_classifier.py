@@ -129,3 +129,44 @@ def test_a_malformed_message_does_not_cost_the_next_ones_their_tenant(fleet: Fle
     fleet.client.lpush("jobs", healthy[0].replace('"stamps": {}', '"stamps": }'), *healthy)
     classify_all(fleet)
     assert read_subqueue(fleet, "a") == healthy
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        {},
+        {"x": {"fair_key": "other"}, "properties": {"fair_key": "other"}},
+        {"argsrepr": '"fair_key": "other"}, "properties": {'},
+        {"argsrepr": "\ud83d"},
+    ],
+    ids=["plain", "nested", "quoted", "half an emoji"],
+)
+def test_the_tenant_is_found_among_any_headers_in_kombus_format(fleet, others):
+    fleet.store.set_queue_options("jobs", FAIR)
+    message = {
+        "body": "W10=",
+        "content-encoding": "utf-8",
+        "content-type": "application/json",
+        "headers": {"id": "job", **others, "fair_key": "acme"},
+        "properties": {"headers": {"fair_key": "other"}},
+    }
+    fleet.client.lpush("jobs", json.dumps(message))
+    slot = fleet.slot()
+    assert slot.fetch() == "job"
+    assert slot.held.tenant == "acme"
+
+
+def test_a_redelivered_message_in_kombus_format_does_not_replace_a_weight(fleet):
+    """The first weight of a queue is in a message of which only the headers have been decoded."""
+    fleet.store.set_queue_options("jobs", FAIR)
+    fleet.client.hset("strategies:{jobs}:state", "weight:0:acme", 2)
+    message = {
+        "body": "W10=",
+        "content-encoding": "utf-8",
+        "content-type": "application/json",
+        "headers": {"id": "job", "fair_key": "acme", "fair_weight": 5},
+        "properties": {"delivery_info": {"redelivered": True}},
+    }
+    fleet.client.lpush("jobs", json.dumps(message))
+    fleet.store.classify("worker", QueueSpec("jobs"))
+    assert fleet.client.hget("strategies:{jobs}:state", "weight:0:acme") == "2"

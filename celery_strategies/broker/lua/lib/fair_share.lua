@@ -115,6 +115,12 @@ local function get_finish_time(state)
   end
 end
 
+-- Return the score of an entry of `loads`. It is a whole number at the usual weight of 1, because Redis parses each
+-- fractional score of a small set anew whenever it searches the set.
+local function get_load_score(count, weight)
+  return weight == 1 and count or count / weight * (1 + count * constants.LOAD_SKEW)
+end
+
 -- List a tenant as eligible, with a finish time and `count` running jobs.
 local function place(state, finish_time, count)
   local queue, priority, tenant = state.queue, state.priority, state.tenant
@@ -124,7 +130,7 @@ local function place(state, finish_time, count)
   end
   if count > 0 then
     local entry = ENTRY_FORMAT:format(finish_time, count, state.weight, tenant)
-    call('ZADD', loads, count / state.weight * (1 + count * constants.LOAD_SKEW), entry)
+    call('ZADD', loads, get_load_score(count, tonumber(state.weight)), entry)
     call('HSET', keys.state(queue), state.field, entry)
   elseif state.entry then
     call('HDEL', keys.state(queue), state.field)
@@ -235,7 +241,7 @@ local function select_entry(loads, level)
     end
     -- This does not disqualify an earlier entry, whose load is no higher than this one's.
     level = math.min(level, (count + 1) / weight)
-    lowest = '' .. count / weight * (1 + (count + 0.5) * constants.LOAD_SKEW) -- Just above this entry's score.
+    lowest = '' .. get_load_score(tonumber(count), tonumber(weight)) * (1 + constants.LOAD_SKEW / 2) -- Just above it.
   end
   return best, best_time
 end
