@@ -99,9 +99,12 @@ class Sidecar:
         return os.getppid() == self.context.info.pid and not self._worker.stopped
 
     def _connect(self) -> None:
-        """Connect, enable tracking, and make a heartbeat and a check of the queues due at once."""
+        """Connect, enable tracking, wake a slot, and make a heartbeat and a check of the queues due at once."""
         self.heartbeat.on_connect()
         self.waker.on_connect()
+        # If Redis keeps refusing one of the duties, the sidecar connects again and again, but never checks the queues.
+        if self.context.table.has_idle_slot():
+            self.context.slot_wakeup.notify()
 
     def _apply(self, command: ControlCommand) -> None:
         """Announce and track a changed set of queues at once. Other commands do not concern the sidecar."""
@@ -239,7 +242,10 @@ class Sidecar:
         context.log_redis_error(error, lambda: nullcontext(context.store))
         self.waker.reset()
         context.store.close()
-        context.sidecar_wakeup.wait(RECONNECT_DELAY)
+        # Only the worker's end shortens the delay. The report of each woken slot would cause another attempt.
+        retry_at = time.monotonic() + RECONNECT_DELAY
+        while self._is_worker_running() and (delay := retry_at - time.monotonic()) > 0:
+            context.sidecar_wakeup.wait(delay)
 
 
 class ReportHandler(logging.Handler):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from redis import ResponseError
 
 from celery_strategies.broker.store.base import BaseStore
 from celery_strategies.consumer import slot
@@ -108,3 +110,46 @@ def test_only_one_of_the_slots_that_nothing_has_woken_fetches(start, clock, monk
             idle.step(index)
         assert idle.calls == ["fetch"]
         clock.advance(10)
+
+
+def test_a_rate_is_reached_if_a_failed_job_frees_the_concurrency(app, start, send, log, clock):
+    @app.task(name="fail_later", shared=False)
+    def fail_later(name):
+        app.tasks["work"](name, 60)
+        raise ValueError(name)
+
+    limits = {"tenants": {"a": {"rate": "5/s", "to": 1}}}
+    idle = start(strategies_fair_share=True, strategies_limits=limits)
+    send("a b c", "jobs", "fail_later", tenant="a")
+    idle.run()
+    idle.worker.finish(*idle.worker.busy_slots)
+    for _ in range(10):  # Less than the time until the sidecar polls for timers.
+        idle.run()
+        clock.advance(0.03)
+    assert log.read() == ["a", "b"]
+
+
+def test_jobs_start_while_redis_refuses_a_call_of_the_sidecar(start, send, log, clock, monkeypatch):
+    idle = start()
+    sidecar, waits = idle.sidecar, []
+    refuse = Mock(side_effect=ResponseError("NOPERM"))
+    monkeypatch.setattr(sidecar.context.store, "promote_scheduled", refuse)
+    monkeypatch.setattr(sidecar, "_is_worker_running", lambda: len(waits) < 4)
+    monkeypatch.setattr(sidecar.recoverer, "recover_own_worker", Mock())
+    send("later", countdown=3600)
+    idle.step(0)
+    idle.step(0)
+    send("now")
+
+    def wait_for_slot(timeout):
+        """Let a woken slot run and report, which takes three quarters of the reconnect delay."""
+        if idle.context.slot_wakeup.drain():
+            idle.step(0)
+            idle.step(0)
+        waits.append(refuse.call_count)
+        clock.advance(0.75 * main.RECONNECT_DELAY)
+
+    monkeypatch.setattr(sidecar.context.sidecar_wakeup, "wait", wait_for_slot)
+    sidecar.run()
+    assert log.read() == ["now"]
+    assert waits == [1, 1, 2, 2]  # A slot's report does not hasten the next attempt.

@@ -18,6 +18,8 @@ local settlement = require('settlement')
 -- The minimum time after a queue's last job for which its workers count toward a rate.
 local QUEUE_TTL_MS = 60000
 
+this_call.caller_promotes = true
+
 local reservation, requests, job_id = reservations.find(ARGV[2]), cjson.decode(ARGV[3]), ARGV[4]
 local resumes = ARGV[5] == '1'
 if not reservation then

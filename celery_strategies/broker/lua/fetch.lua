@@ -24,6 +24,8 @@ local FIRST_QUEUE_ARGUMENT = 10
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
+this_call.caller_promotes = true
+
 local order_queues = require('strategies')[strategy]
 if not order_queues then
   return redis.error_reply('INVALID strategy: ' .. strategy)

@@ -32,6 +32,8 @@ local limits = require('limits')
 local scheduled = require('scheduled')
 local wait_lists = require_lazily('wait_lists')
 
+this_call.caller_promotes = true
+
 local worker_time_ms = tonumber(ARGV[2])
 -- The delay after which to call again if the call had no budget left to read the next ETA.
 local RECHECK_MS = 500

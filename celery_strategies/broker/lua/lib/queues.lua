@@ -68,9 +68,14 @@ function queues.keeps_order(options, tenant)
 end
 
 -- Make promote_scheduled.lua re-evaluate a limit's waiters in a queue at a time, in Unix milliseconds. The earliest
--- such time of a call is `this_call.first_timer`.
+-- such time of a call is `this_call.first_timer`. A script sets `this_call.caller_promotes` if its caller will plan the
+-- promotion. Otherwise a new or earlier timer wakes the queue's idle workers, so that they plan it.
 function queues.set_timer(queue, limit_id, due_ms)
-  call('ZADD', keys.timers(queue), due_ms, limit_id)
+  local key = keys.timers(queue)
+  if not this_call.caller_promotes and due_ms < (tonumber(call('ZSCORE', key, limit_id)) or math.huge) then
+    queues.wake_workers(queue)
+  end
+  call('ZADD', key, due_ms, limit_id)
   this_call.first_timer = math.min(this_call.first_timer or due_ms, due_ms)
 end
 
