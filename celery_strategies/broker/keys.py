@@ -60,6 +60,7 @@ TEMPLATES = {
     "run_times": "{<queue>}:run_times",
     "header_limits": "{<queue>}:header_limits",
     "timers": "{<queue>}:timers",
+    "promoter": "{<queue>}:promoter",
     "declarations": "{<queue>}:declarations",
     "unreported": "{<queue>}:unreported",
     "evictable": "{<queue>}:evictable",

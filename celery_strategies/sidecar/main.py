@@ -147,7 +147,9 @@ class Sidecar:
         """Promote the scheduled and throttled jobs that are due, and plan the next run."""
         # In this order: a slot that sets a timer during the call must ask for another one.
         self._worker.promote_at, self._worker.needs_promotion = math.inf, False
-        delay_ms = self.context.store.promote_scheduled(self.context.queue_names)
+        context = self.context
+        delay_ms = context.store.promote_scheduled(context.queue_names, context.worker_id)
+        self.waker.on_promotion()
         if delay_ms is not None:
             self._worker.promote_at = now + delay_ms / 1000
 

@@ -6,6 +6,7 @@ import math
 import random
 import time
 from enum import Enum, auto
+from itertools import zip_longest
 
 from celery_strategies.broker.models import HeartbeatReply
 from celery_strategies.sidecar.context import SidecarContext
@@ -99,6 +100,11 @@ class Waker:
             else:
                 self._await_change()
 
+    def on_promotion(self) -> None:
+        """Check the queues now if Redis does not report that a job has come due."""
+        if not self._can_track and self.state is State.WAITING:
+            self._check_at = 0.0
+
     def run_if_due(self, now: float) -> None:
         """Check and track the queues, and wake a slot if they may have a job. Does nothing before ``next_run``."""
         if now < self.next_run:
@@ -109,14 +115,13 @@ class Waker:
             context.store.keys.kombu_lists(queues),
             [context.store.keys.wakeup(queue.name) for queue in queues],
         )
-        has_jobs = self._has_messages
-        if self._counters != previous:
-            # The counters don't tell whether the job is still there, or whether it is only scheduled.
-            work = context.store.find_pending_work(queues, ())
-            has_jobs |= work.has_classified_jobs
-            if work.has_timers:
-                self._worker.needs_promotion = True
-        if has_jobs:
+        has_eligible = has_timers = False
+        pairs = zip_longest(queues, previous, self._counters)
+        if woken := [queue for queue, old, new in pairs if old != new or not previous]:
+            has_eligible, has_timers = context.store.explain_wakeup(woken)
+        if has_timers and (self._is_leader or self._worker.promote_at > now + RECHECK_DELAY):
+            self._worker.needs_promotion = True
+        if self._has_messages or has_eligible:
             self._wake_slot()
         else:
             self._await_change()

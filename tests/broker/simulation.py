@@ -531,6 +531,13 @@ class Simulation:
         for job in self.model.select(State.SCHEDULED):
             assert delay_ms is not None, f"{job} will not be promoted"
             assert self.model.now + delay_ms <= job.due_at + 1, f"{job} will be promoted late"
+        if delay_ms:
+            plans = [
+                self.store.promote_scheduled(self.model.options, each.id) for each in self.workers
+            ]
+            assert all(plan is not None and plan <= delay_ms + 250 for plan in plans), (
+                f"late plans: {plans}"
+            )
 
     def reconcile(self) -> None:
         """Count running jobs toward new rules, and stop counting those that have exceeded a limit's duration."""

@@ -206,3 +206,32 @@ def test_a_heartbeat_asks_for_a_refresh_after_a_duration_and_after_a_new_limit(f
         WorkerInfo("new", started_at=1, queues=("jobs",)), replace(FAIR, queue_limit=LimitRule(1))
     )
     assert fleet.declare(info, FAIR).needs_refresh
+
+
+@pytest.mark.parametrize("cause", ["eta", "rate"])
+def test_only_one_worker_plans_to_promote_a_job_when_it_is_due(fleet: Fleet, clock, cause):
+    def plan(*workers: str) -> list[float]:
+        return [round(fleet.store.promote_scheduled(["jobs"], each) or 0, -1) for each in workers]
+
+    for worker in "abc":
+        fleet.heartbeat(worker)
+    fleet.publish("t*2")
+    slot = fleet.slot()
+    if cause == "eta":
+        slot.fetch()
+        slot.schedule(500)
+    else:
+        limit = TaskLimit("api", LimitRule(interval_ms=600))  # Less the tolerance of 100 ms.
+        assert [slot.start(limit), slot.start(limit)] == ["t1", None]
+    assert plan("b", "a", "c", "b") == [500, 750, 750, 500]
+
+    fleet.client.delete(KEYS.worker("b"))  # It has exited.
+    assert plan("c", "a") == [500, 750]
+
+    fleet.publish(
+        "u*1", queue="other"
+    )  # A queue of its own is not left to the promoter of another.
+    slot = fleet.slot("other")
+    slot.fetch()
+    slot.schedule(600)
+    assert round(fleet.store.promote_scheduled(["jobs", "other"], "a") or 0, -1) == 600

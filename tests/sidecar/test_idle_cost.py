@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from redis import ResponseError
 
+from celery_strategies.broker.connection import TrackingConnection
 from celery_strategies.broker.store.base import BaseStore
 from celery_strategies.consumer import slot
 from celery_strategies.ipc.table import Phase
@@ -153,3 +154,18 @@ def test_jobs_start_while_redis_refuses_a_call_of_the_sidecar(start, send, log, 
     sidecar.run()
     assert log.read() == ["now"]
     assert waits == [1, 1, 2, 2]  # A slot's report does not hasten the next attempt.
+
+
+def test_a_due_job_does_not_wait_for_the_next_poll_where_redis_refuses_tracking(
+    start, send, log, clock, monkeypatch
+):
+    monkeypatch.setattr(
+        TrackingConnection, "enable_tracking", lambda self: not self.execute("PING")
+    )
+    idle = start(strategies_polling_interval=1)
+    send("soon", countdown=0.1)
+    idle.step(0)
+    idle.run()
+    clock.advance(0.101)
+    idle.run()
+    assert log.read() == ["soon"]

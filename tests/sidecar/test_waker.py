@@ -21,7 +21,9 @@ class IdleWorker:
 
     def __init__(self, redis, competitors, locks):
         self.client = redis.client
-        self.state = SimpleNamespace(tracking=False, has_fetched_job=False, needs_promotion=False)
+        self.state = SimpleNamespace(
+            tracking=False, has_fetched_job=False, needs_promotion=False, promote_at=math.inf
+        )
         self.store = Broker([Connection(redis.url)]).open_store(TrackingConnection)
         self.notify = Mock()
         context = SimpleNamespace(
@@ -173,19 +175,33 @@ def test_another_slot_is_woken_if_the_first_never_reports(start):
     assert worker.notify.call_count == 2
 
 
-@pytest.mark.parametrize("left", [None, "subqueues", "scheduled"])
+@pytest.mark.parametrize("left", [None, "eligible", "blocked", "scheduled"])
 def test_a_changed_counter_makes_a_follower_act_only_on_what_is_left(start, left):
     worker = start()
     worker.lose_race()
     keys = worker.store.keys
     if left:
-        key = keys.subqueues("own", 0) if left == "subqueues" else keys.scheduled("own")
-        worker.client.zadd(key, {"job": 1})
+        key = keys.scheduled("own") if left == "scheduled" else keys.subqueues("own", 0)
+        worker.client.zadd(key, {"job": math.inf if left == "blocked" else 1})
     worker.client.incr(keys.wakeup("own"))
     assert worker.listen()
     worker.check()
-    assert worker.notify.called == (left == "subqueues")
+    assert worker.notify.called == (left == "eligible")
     assert worker.state.needs_promotion == (left == "scheduled")
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_a_follower_that_will_soon_promote_anyway_leaves_a_new_timer_to_the_leader(
+    start, is_leader
+):
+    worker = start()
+    worker.lose_race()
+    worker.state.promote_at, worker.state.has_fetched_job = RECHECK_DELAY, is_leader
+    worker.client.zadd(worker.store.keys.timers("own"), {"limit": 1})
+    worker.client.incr(worker.store.keys.wakeup("own"))
+    assert worker.listen()
+    worker.check()
+    assert worker.state.needs_promotion == is_leader
 
 
 def test_the_queues_are_tracked_again_after_a_flush(start):

@@ -1,6 +1,6 @@
 -- Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
--- ARGV: prefix, the worker's time (Unix ms), queue, ...
--- Returns: milliseconds until the next such time, or nil if nothing is scheduled
+-- ARGV: prefix, the worker's time (Unix ms), worker id (optional), queue, ...
+-- Returns: milliseconds until the worker must call again, or nil if nothing is scheduled
 -- Safe to repeat: each call promotes the next batch.
 local call = require('commands').call
 local keys = require('keys')
@@ -9,7 +9,7 @@ local keys = require('keys')
 local GROUP_SIZE = 16
 
 local candidates = {}
-for first = 3, #ARGV, GROUP_SIZE do
+for first = 4, #ARGV, GROUP_SIZE do
   local group, group_keys = { unpack(ARGV, first, math.min(first + GROUP_SIZE - 1, #ARGV)) }, {}
   for i, queue in ipairs(group) do
     group_keys[2 * i - 1], group_keys[2 * i] = keys.timers(queue), keys.scheduled(queue)
@@ -31,12 +31,19 @@ local limit_rules = require('limit_rules')
 local limits = require('limits')
 local scheduled = require('scheduled')
 local wait_lists = require_lazily('wait_lists')
+local workers = require_lazily('workers')
 
 this_call.caller_promotes = true
 
-local worker_time_ms = tonumber(ARGV[2])
+local worker_time_ms, worker_id = tonumber(ARGV[2]), ARGV[3]
 -- The delay after which to call again if the call had no budget left to read the next ETA.
 local RECHECK_MS = 500
+-- Plans of two workers that differ by no more than this are for the same time.
+local PLAN_TOLERANCE_MS = 10
+-- How much later than a queue's promoter its other workers call, in case the promoter has died.
+local FALLBACK_DELAY_MS = 250
+-- A time that is further ahead than this has no promoter. Such times are too rare to cost much.
+local MAX_PLAN_MS = 1000
 
 -- How many more messages and timers this call may handle.
 local remaining = 100
@@ -93,20 +100,42 @@ local function fire_timers(queue)
   return is_reviewing and 0 or (call('ZRANGE', key, 0, 0, 'WITHSCORES')[2] or math.huge) - clock.now_ms
 end
 
+-- Return when this worker must call for a queue whose next job or timer is due in `delay_ms`. The first worker to plan
+-- for a time is the queue's promoter, and the others call later. Otherwise all of them would call for every job.
+local function plan_call(queue, delay_ms)
+  if worker_id == '' or delay_ms <= 0 or delay_ms > MAX_PLAN_MS then
+    return delay_ms
+  end
+  local key, due_ms = keys.promoter(queue), clock.now_ms + math.ceil(delay_ms)
+  local planned_ms, promoter = (call('GET', key) or ''):match('^(%d+) (.*)$')
+  local is_planned = planned_ms and math.abs(planned_ms - due_ms) <= PLAN_TOLERANCE_MS
+  if is_planned and promoter == worker_id then
+    return delay_ms
+  elseif is_planned and workers.has_recent_heartbeat(promoter) then
+    return delay_ms + FALLBACK_DELAY_MS
+  end
+  call('SET', key, ('%.0f %s'):format(due_ms, worker_id), 'PX', MAX_PLAN_MS)
+  return delay_ms
+end
+
 -- Reading a queue's next ETA copies its message, so the queues that have due messages use the byte budget first.
-local delay_ms, not_due = math.huge, {}
+local delays_ms, not_due = {}, {}
 for _, queue in ipairs(candidates) do
   if call('EXISTS', keys.timers(queue), keys.scheduled(queue)) > 0 then
-    delay_ms = math.min(delay_ms, fire_timers(queue))
+    delays_ms[queue] = fire_timers(queue)
     if call('ZCOUNT', keys.scheduled(queue), '-inf', worker_time_ms) > 0 then
-      delay_ms = math.min(delay_ms, promote_messages(queue))
+      delays_ms[queue] = math.min(delays_ms[queue], promote_messages(queue))
     else
       not_due[#not_due + 1] = queue
     end
   end
 end
 for _, queue in ipairs(not_due) do
-  delay_ms = math.min(delay_ms, promote_messages(queue))
+  delays_ms[queue] = math.min(delays_ms[queue], promote_messages(queue))
+end
+local delay_ms = math.huge
+for queue, queue_delay_ms in pairs(delays_ms) do
+  delay_ms = math.min(delay_ms, plan_call(queue, queue_delay_ms))
 end
 limits.finish()
 delay_ms = remaining <= 0 and 0 or delay_ms

@@ -129,6 +129,17 @@ class QueueOperations(BaseStore):
                 raise count
         return PendingWork(*map(bool, counts))
 
+    def explain_wakeup(self, queues: Sequence[QueueSpec]) -> tuple[bool, bool]:
+        """Return whether these queues may have an eligible tenant, and whether they may have jobs to promote."""
+        keys = self.keys
+        timed = [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))]
+        indexes = [keys.subqueues(name, each) for name, priorities in queues for each in priorities]
+        # An error counts as yes. The script that follows repairs a damaged key.
+        has_timers, *counts = self.connection.pipeline(
+            ("EXISTS", *timed), *(("ZCOUNT", index, "-inf", "(inf") for index in indexes)
+        )
+        return any(counts), bool(has_timers)
+
     def find_queues_with_messages(self, queues: Sequence[QueueSpec]) -> list[QueueSpec]:
         """Return those queues that have messages in Kombu's lists."""
         commands = [("EXISTS", *self.keys.kombu_lists([queue])) for queue in queues]
@@ -141,13 +152,14 @@ class QueueOperations(BaseStore):
 
     # Periodic maintenance
 
-    def promote_scheduled(self, queues: Iterable[str]) -> int | None:
+    def promote_scheduled(self, queues: Iterable[str], worker_id: str | None = None) -> int | None:
         """Make jobs available whose ETA has passed, or whose rate limit or pause now allows them.
 
         Returns:
-            Milliseconds until the next such time, or None if nothing is scheduled.
+            Milliseconds until the next such time, or None if nothing is scheduled. With a *worker_id*, the result is
+            a little later if another worker will call at that time.
         """
-        return self.run_script("promote_scheduled", time.time() * 1000, *queues)
+        return self.run_script("promote_scheduled", time.time() * 1000, worker_id, *queues)
 
     def maintain_queues(self, queues: Sequence[QueueSpec]) -> dict[str, float]:
         """Take baselines of the counters, apply the retention of failed jobs, and observe each queue's next job.
