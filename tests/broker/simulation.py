@@ -531,13 +531,12 @@ class Simulation:
         for job in self.model.select(State.SCHEDULED):
             assert delay_ms is not None, f"{job} will not be promoted"
             assert self.model.now + delay_ms <= job.due_at + 1, f"{job} will be promoted late"
-        if delay_ms:
-            plans = [
-                self.store.promote_scheduled(self.model.options, each.id) for each in self.workers
-            ]
-            assert all(plan is not None and plan <= delay_ms + 250 for plan in plans), (
-                f"late plans: {plans}"
-            )
+        due_times = [due_ms for _, _, due_ms in self._read_timers()]
+        due_times += [job.due_at for job in self.model.select(State.SCHEDULED)]
+        for worker in self.workers if delay_ms and due_times else ():
+            plan_ms = self.store.promote_scheduled(self.model.options, worker.id)
+            assert plan_ms is not None, f"{worker.id} would not stand in for the promoter"
+            assert self.model.now + plan_ms <= min(due_times) + 251, f"{worker.id} plans too late"
 
     def reconcile(self) -> None:
         """Count running jobs toward new rules, and stop counting those that have exceeded a limit's duration."""
