@@ -10,7 +10,7 @@ redis-bound    32 slots empty a backlog, and Redis runs only when all of them wa
 
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures are medians over the
 rounds. The run fails unless every job runs exactly once. A missed bar doesn't fail it, because the figures are noisy.
-Everything takes about nine minutes, and needs Linux and a machine that does nothing else.
+Everything takes about ten minutes, and needs Linux and a machine that does nothing else.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate("benchmarks")
 
-from benchmarks.fleet import Figures, Fleet, Scenario  # noqa: E402
+from benchmarks.fleet import Figures, Fleet, Scenario, measure_idle_calls  # noqa: E402
 from benchmarks.tables import describe_machine, format_table, write_sections  # noqa: E402
 
 SYSTEMS = {
@@ -62,6 +62,7 @@ FIGURES = {
     "publish_us": ("of which while publishing, µs", 0),
     "script_us": ("time in scripts, µs a job", 0),
     "script_calls": ("script calls a job", 2),
+    "script_calls_above_idle": ("the same without the idle fleet's calls", 2),
     "worker_us": ("worker CPU, µs a job", 0),
     "producer_us": ("producer CPU, µs a job", 0),
     "worker_mb": ("memory of a worker, MB", 0),
@@ -132,6 +133,12 @@ def compare(scenario: Scenario, sources: Mapping[str, Path], rounds: int) -> Med
             # The order alternates, so that a drift of the machine's speed favours no system.
             for name in reversed(fleets) if number % 2 else fleets:
                 samples[name].append(fleets[name].measure(seed=number))
+        if scenario.rate:
+            for name, calls_per_second in measure_idle_calls(fleets).items():
+                for row in samples[name]:
+                    # Like every counter, the seconds of a round are divided by its jobs.
+                    idle_calls = calls_per_second * row["seconds"]
+                    row["script_calls_above_idle"] = row["script_calls"] - idle_calls
         for fleet in fleets.values():
             fleet.read_starts()  # A job may have run again after its round.
     return {

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import accumulate
 from pathlib import Path
@@ -25,6 +25,10 @@ HERE = Path(__file__).resolve().parent
 SCRIPT_COMMANDS = ("eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_ro")
 #: How long a round goes on after the start of its last job, so that it includes the last acks.
 SETTLE_SECONDS = 0.1
+#: How long a fleet is watched without jobs. A worker's slowest regular calls come once in this time.
+IDLE_SECONDS = 10
+#: How long after its last job a worker may still report the usage, which is a cost of the jobs.
+REPORT_SECONDS = 1.5
 TIMEOUT_SECONDS = 120
 
 Figures = dict[str, float]
@@ -205,10 +209,10 @@ class Fleet:
         """Run one round. A *seed* gives every system the same times of arrival."""
         count, rate = self.scenario.jobs, self.scenario.rate
         with self._show_output_on_failure():
-            before = self._read_counters()
+            before = self.read_counters()
             figures = self._run_trickle(count, rate, seed) if rate else self._run_backlog(count)
             time.sleep(SETTLE_SECONDS)
-            after = self._read_counters()
+            after = self.read_counters()
         figures |= {name: (after[name] - before[name]) / count for name in before}
         if not self.scenario.is_large:
             figures["worker_mb"] = sum(map(get_pss_mb, self._pids)) / self.scenario.workers
@@ -221,6 +225,18 @@ class Fleet:
         if sorted(each.number for each in starts) != list(range(self._published)):
             raise AssertionError(f"{self.system} has lost a job, or has run one twice")
         return sorted(starts, key=lambda each: each.started)
+
+    def read_counters(self) -> Figures:
+        """Return totals that only grow. The difference between two readings is the cost of the time between them."""
+        stats: Any = self._server.client.info("commandstats")
+        scripts = [stats[key] for name in SCRIPT_COMMANDS if (key := f"cmdstat_{name}") in stats]
+        return {
+            "seconds": time.monotonic(),
+            "redis_us": get_cpu_time(self._server.process.pid) * 1e6,
+            "script_calls": sum(each["calls"] for each in scripts),
+            "script_us": sum(each["usec"] for each in scripts),
+            "worker_us": sum(map(get_cpu_time, self._pids)) * 1e6,
+        }
 
     def _run_trickle(self, count: int, rate: float, seed: int) -> Figures:
         random = Random(seed)
@@ -291,16 +307,6 @@ class Fleet:
             self._have_jobs_started, f"{self.system} has started all jobs", TIMEOUT_SECONDS, 0.05
         )
 
-    def _read_counters(self) -> Figures:
-        stats: Any = self._server.client.info("commandstats")
-        scripts = [stats[key] for name in SCRIPT_COMMANDS if (key := f"cmdstat_{name}") in stats]
-        return {
-            "redis_us": get_cpu_time(self._server.process.pid) * 1e6,
-            "script_calls": sum(each["calls"] for each in scripts),
-            "script_us": sum(each["usec"] for each in scripts),
-            "worker_us": sum(map(get_cpu_time, self._pids)) * 1e6,
-        }
-
     def _get_redis_bytes(self) -> int:
         info: Any = self._server.client.info("memory")
         return info["used_memory"] - info["mem_clients_normal"]
@@ -321,3 +327,16 @@ class Fleet:
         except Exception:
             print(self._output.read_text()[-3000:], file=sys.stderr)
             raise
+
+
+def measure_idle_calls(fleets: Mapping[str, Fleet]) -> dict[str, float]:
+    """Return the script calls a second that each fleet makes while it has no jobs, such as its heartbeats."""
+    time.sleep(REPORT_SECONDS)
+    before = {name: fleet.read_counters() for name, fleet in fleets.items()}
+    time.sleep(IDLE_SECONDS)
+    rates = {}
+    for name, fleet in fleets.items():
+        old, new = before[name], fleet.read_counters()
+        calls, seconds = (new[counter] - old[counter] for counter in ("script_calls", "seconds"))
+        rates[name] = calls / seconds
+    return rates
