@@ -53,6 +53,7 @@ class Slot:
         self.last_ack: DeliveryTag | None = None
         #: The queue for which the last job has yielded. The next fetch tries it first.
         self.waiting_queue: str | None = None
+        #: Whether this slot must pass on a wakeup, and whether it leaves its next fetch to another slot.
         self._woken = self._skips_fetch = False
 
     @property
@@ -69,7 +70,10 @@ class Slot:
         self.table.phases[self.index] = phase
 
     def fetch(self, queues: Sequence[QueueSpec], strategy: Strategy) -> Reservation | None:
-        """Send the pending ack and reserve the next job, in one call. Record the result in the slot table."""
+        """Send the pending ack and reserve the next job, in one call. Record the result in the slot table.
+
+        Returns None without a call if :meth:`wait_for_work` has left this fetch to another slot.
+        """
         if self._skips_fetch:
             self._skips_fetch = False
             return None
@@ -85,7 +89,7 @@ class Slot:
                 ack=self.pending_ack,
                 call_number=self.state.call_number,
                 stats_entry=self.state.stats_entry,
-                look_for_more=self.table.count_idle() > is_idle,
+                look_for_more=self.table.count_idle() > is_idle,  # Is another slot idle?
                 on_timer=self.request_promotion,
             )
         if self.pending_ack:

@@ -11,8 +11,8 @@ from itertools import zip_longest
 from celery_strategies.broker.models import HeartbeatReply
 from celery_strategies.sidecar.context import SidecarContext
 
-#: The bounds of a follower's cooldown, and its limit for each consumer of a queue, in seconds.
-MIN_COOLDOWN, MAX_COOLDOWN, COOLDOWN_PER_CONSUMER = 0.05, 1.0, 0.02
+#: A follower's first cooldown, and how far it may double: for each consumer of a queue, and in all. In seconds.
+FIRST_COOLDOWN, COOLDOWN_PER_CONSUMER, MAX_COOLDOWN = 0.05, 0.02, 1.0
 #: The bounds of the time for which a follower leaves a new job to the leader, in seconds.
 MIN_DEFERRAL, MAX_DEFERRAL = 0.003, 0.008
 #: A standby adds this many seconds, so that active workers look first. If it is active on some queues, it adds half.
@@ -36,16 +36,16 @@ class Waker:
     """Track the worker's queues with ``CLIENT TRACKING``, or poll them where Redis refuses that.
 
     Redis reports a change to all idle workers, but only one gets the job. So only a *leader*, a worker that got a job
-    after the previous report, wakes a slot at once. A *follower* waits a moment, and wakes one only if the job is still
-    there. It looks at the same key at most once in a cooldown, which grows until the worker gets a job.
+    after the previous report, wakes a slot at once. A *follower* defers for a moment, and wakes one only if the job is
+    still there. It then ignores that key for a *cooldown*, which grows until the worker gets a job.
 
-    Redis reports a key only once. Each check therefore reads the queues and tracks them again, in one round trip.
+    Redis reports a key only once. Each *check* therefore reads the queues and tracks them again, in one round trip.
     """
 
     def __init__(self, context: SidecarContext) -> None:
         self._context, self._worker = context, context.table.worker
         self._can_track = self._has_messages = False
-        self._max_cooldown, self._standby_deferral = MIN_COOLDOWN, 0.0
+        self._max_cooldown, self._standby_deferral = FIRST_COOLDOWN, 0.0
         self.reset()
 
     @property
@@ -77,8 +77,8 @@ class Waker:
         queues, standby = set(self._context.queue_names), set(reply.locks.standby)
         consumers = 1 if reply.locks.held.keys() >= queues else reply.competitors + 1
         self._max_cooldown = min(consumers * COOLDOWN_PER_CONSUMER, MAX_COOLDOWN)
-        share = 0.0 if not standby else 1.0 if standby >= queues else 0.5
-        self._standby_deferral = share * STANDBY_DEFERRAL
+        fraction = 0.0 if not standby else 1.0 if standby >= queues else 0.5
+        self._standby_deferral = fraction * STANDBY_DEFERRAL
 
     def on_invalidation(self, keys: set[bytes]) -> None:
         """Wake a slot or plan a check, because tracked keys have changed. If a slot is fetching, wait for it first."""
@@ -91,7 +91,7 @@ class Waker:
             self._defer_check()
 
     def on_slot_report(self) -> None:
-        """Go on tracking the queues, or plan the check that tracks them again."""
+        """A slot has found no further job. Go on tracking the queues, or check those whose keys have changed."""
         if self._changed_keys and self._is_leader:
             self._enter(State.WAITING, 0.0)
         elif self.state is State.FETCHING:
@@ -116,9 +116,10 @@ class Waker:
             [context.store.keys.wakeup(queue.name) for queue in queues],
         )
         has_eligible = has_timers = False
-        pairs = zip_longest(queues, previous, self._counters)
-        if woken := [queue for queue, old, new in pairs if old != new or not previous]:
-            has_eligible, has_timers = context.store.explain_wakeup(woken)
+        counters = zip_longest(queues, previous, self._counters)
+        if changed := [queue for queue, old, new in counters if old != new or not previous]:
+            has_eligible, has_timers = context.store.explain_wakeup(changed)
+        # A follower that will soon promote anyway leaves a new timer to the leader.
         if has_timers and (self._is_leader or self._worker.promote_at > now + RECHECK_DELAY):
             self._worker.needs_promotion = True
         if self._has_messages or has_eligible:
@@ -131,18 +132,20 @@ class Waker:
         if self._worker.has_fetched_job:
             self._worker.has_fetched_job, self._cooldown, self._cooldown_ends = False, 0.0, {}
         elif self._changed_keys:
-            self._cooldown = min(max(2 * self._cooldown, MIN_COOLDOWN), self._max_cooldown)
-            end = now + self._cooldown * random.random()
+            self._cooldown = min(max(2 * self._cooldown, FIRST_COOLDOWN), self._max_cooldown)
+            end = now + self._cooldown * random.random()  # Followers must not all look at once.
             self._cooldown_ends.update(dict.fromkeys(self._changed_keys, end))
         self._changed_keys = set()
 
     def _defer_check(self) -> None:
+        """Plan a follower's check for when both the deferral and the cooldown of a changed key are over."""
         deferral = random.uniform(MIN_DEFERRAL, MAX_DEFERRAL) + self._standby_deferral
         end = min(self._cooldown_ends.get(key, 0) for key in self._changed_keys)
         planned = self._check_at if self.state is State.WAITING else math.inf
         self._enter(State.WAITING, min(planned, max(end, time.monotonic() + deferral)))
 
     def _await_change(self) -> None:
+        """Wait for Redis or the next poll. Messages that may not start yet are checked again in any case."""
         now = time.monotonic()
         if self._can_track:
             self._enter(State.TRACKING, now + RECHECK_DELAY if self._has_messages else math.inf)

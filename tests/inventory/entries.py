@@ -336,6 +336,9 @@ BEHAVIOUR = {
         "The job stays revoked in prefork children, and for workers that start later."
     ),
     "Callbacks in `consumer.on_task_message`": different("They are not called."),
+    "Garbage collection in a prefork child": different(
+        "The objects that it inherits are frozen. `gc.get_objects()` omits them, and a cycle among them is not freed."
+    ),
     "A pool without children": same("pool shrink to zero"),
     "Children that keep crashing at startup": different(
         "They are restarted after a delay of up to 30 s. billiard ends the worker after 100 restarts in a second."

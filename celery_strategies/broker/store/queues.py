@@ -130,7 +130,11 @@ class QueueOperations(BaseStore):
         return PendingWork(*map(bool, counts))
 
     def explain_wakeup(self, queues: Sequence[QueueSpec]) -> tuple[bool, bool]:
-        """Return whether these queues may have an eligible tenant, and whether they may have jobs to promote."""
+        """Return why the ``wakeup`` counters of these queues may have changed, without running a script.
+
+        Returns:
+            Whether a queue may have an eligible tenant, and whether one may have jobs to promote.
+        """
         keys = self.keys
         timed = [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))]
         indexes = [keys.subqueues(name, each) for name, priorities in queues for each in priorities]
