@@ -156,6 +156,14 @@ def test_the_tenant_is_found_among_any_headers_in_kombus_format(fleet, others):
     assert slot.held.tenant == "acme"
 
 
+@pytest.mark.parametrize("value", [{"text": "hello"}, 1, None], ids=repr)
+def test_a_further_field_in_a_foreign_message_stops_no_fetch(fleet, value):
+    fleet.store.set_queue_options("jobs", FAIR)
+    message = json.loads(build("job", {"fair_key": "acme", "fair_weight": 2}))
+    fleet.client.lpush("jobs", json.dumps({**message, "message": value}))
+    assert fleet.slot().fetch() == "job"
+
+
 def test_a_redelivered_message_in_kombus_format_does_not_replace_a_weight(fleet):
     """The first weight of a queue is in a message of which only the headers have been decoded."""
     fleet.store.set_queue_options("jobs", FAIR)

@@ -36,8 +36,8 @@ local function decode(message)
   return ok and type(envelope) == 'table' and type(envelope.headers) == 'table' and envelope or { headers = {} }
 end
 
--- Like decode(), but leave out the properties, which take a third of the time. The result then has the `message`
--- instead. If the text that is cut out is valid JSON, it can only be the whole headers.
+-- Like decode(), but leave out the properties, which take a third of the time. The result then has the message at
+-- index 1, where no field of a JSON object can be. If the text that is cut out is valid JSON, it is the whole headers.
 local function decode_headers(message)
   local closing = find_end_of_body(message)
   local first = closing and message:match(BEFORE_HEADERS, closing)
@@ -45,7 +45,7 @@ local function decode_headers(message)
   if last then
     local ok, headers = pcall(cjson.decode, message:sub(first, last))
     if ok then
-      return { headers = headers, message = message }
+      return { message, headers = headers }
     end
   end
   return decode(message)
@@ -54,7 +54,7 @@ end
 -- Return whether the headers of a decoded message were determined for an earlier attempt or job. A newer message of the
 -- tenant may have changed its weight or limit since.
 function messages.has_old_headers(envelope)
-  envelope = envelope.message and decode(envelope.message) or envelope
+  envelope = envelope[1] and decode(envelope[1]) or envelope
   local headers = envelope.headers
   local properties = type(envelope.properties) == 'table' and envelope.properties or {}
   local is_redelivered = type(properties.delivery_info) == 'table' and properties.delivery_info.redelivered == true
