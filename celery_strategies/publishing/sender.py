@@ -106,6 +106,9 @@ class StrategiesSender:
         self._settings = settings
         self._send = send
         self._header_specs = get_header_specs(settings)
+        steps = (app.conf.broker_transport_options or {}).get("priority_steps")
+        #: Without a step 0, Kombu puts even a message without a priority in the list of another step.
+        self._lacks_step_zero = 0 not in (steps or [0])
 
     def __call__(
         self, producer: Producer, name: str, message: task_message, **options: Any
@@ -117,7 +120,7 @@ class StrategiesSender:
             options["headers"][SENT_AT_HEADER] = now
         if not self._settings.fair_share:
             report_unused_block(self._settings, name, options)
-        if not levels and not _is_routed_with_priority(queue, options):
+        if not levels and not (self._may_have_priority(options) and _is_routed(queue, options)):
             return self._send(producer, name, message, **options)
 
         def get_steps(destination: str) -> range | None:
@@ -142,6 +145,12 @@ class StrategiesSender:
         if self._header_specs:
             message = self._add_headers(name, message, queue, options)
         return message, queue, levels
+
+    def _may_have_priority(self, options: Mapping[str, Any]) -> bool:
+        """Return whether Kombu may put a message in another list than that of priority 0."""
+        # A receiver of this signal can still set a priority.
+        receivers = signals.before_task_publish.receivers
+        return bool(options.get("priority") or receivers or self._lacks_step_zero)
 
     def _get_levels(self, queue: Queue | None) -> int | None:
         """Return the number of priority levels of a queue. An invalid number is logged and ignored."""
@@ -207,11 +216,8 @@ class StrategiesSender:
         return message
 
 
-def _is_routed_with_priority(queue: Queue | None, options: Mapping[str, Any]) -> bool:
-    """Return whether a message may have a priority, and an exchange may deliver it to other queues than *queue*."""
-    # A receiver of this signal can still set a priority.
-    if not options.get("priority") and not signals.before_task_publish.receivers:
-        return False
+def _is_routed(queue: Queue | None, options: Mapping[str, Any]) -> bool:
+    """Return whether an exchange may deliver a message to other queues than *queue*."""
     # With a direct exchange, Celery publishes straight to the queue.
     exchange_type = options.get("exchange_type") or getattr(
         queue and queue.exchange, "type", "direct"

@@ -80,6 +80,15 @@ def test_levels_apply_to_a_routed_message_whose_priority_a_receiver_sets(broker,
     assert broker.get_list_lengths() == {"own\x06\x161": 1, "plain": 1}
 
 
+def test_a_routed_message_without_a_priority_gets_a_level_although_the_steps_lack_0(
+    broker, make_app
+):
+    app = make_app(strategies_priority_levels={"own": 3}, task_queues=TOPIC_QUEUES)
+    app.conf.broker_transport_options = {"priority_steps": [1, 5]}
+    app.send_task("add", queue="plain", routing_key="sport.x", declare=TOPIC_QUEUES)
+    assert broker.client.llen("own") == 1
+
+
 @pytest.mark.parametrize("conf", [*CONFS.values(), {"strategies_priority_levels": 3}])
 def test_a_publish_sends_the_commands_of_stock_celery(broker, make_app, conf):
     def count_commands(app):
