@@ -214,15 +214,19 @@ class TrackingConnection(RedisConnection):
     def __init__(self, connector: Connector, timeout: float) -> None:
         super().__init__(connector, timeout)
         self._has_resp3 = False
+        #: The connection on which tracking was turned on.
+        self._tracked: AbstractConnection | None = None
         self._invalidated: set[bytes] = set()
 
     def enable_tracking(self) -> bool:
         """Turn on tracking until the next reconnect. Return False if that or RESP3 is refused, as by some proxies."""
+        self._tracked = None
         self.pipeline(("PING",))  # Connects.
         if not self._has_resp3:
             return False
         [reply] = self.pipeline(("CLIENT", "TRACKING", "ON", "OPTIN"))
-        return not isinstance(reply, ResponseError)
+        self._tracked = None if isinstance(reply, ResponseError) else self._raw
+        return self._tracked is not None
 
     def check_queues(
         self, lists: Sequence[str], counters: Sequence[str]
@@ -254,10 +258,10 @@ class TrackingConnection(RedisConnection):
             interrupt_fds: File descriptors that end the wait when they become readable.
 
         Raises:
-            ConnectionLost: The connection failed.
+            ConnectionLost: The connection failed, or has been replaced since tracking was turned on.
         """
         raw = self._raw
-        if raw is None:
+        if raw is None or self._tracked not in (None, raw):
             raise ConnectionLost("not connected")
         try:
             # An invalidation may have arrived with the last reply, and be in the parser's buffer.

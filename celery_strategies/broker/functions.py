@@ -15,7 +15,13 @@ import re
 import time
 from contextlib import suppress
 
-from celery_strategies.broker.connection import Argument, RedisConnection, Reply, ResponseError
+from celery_strategies.broker.connection import (
+    REDIS_ERRORS,
+    Argument,
+    RedisConnection,
+    Reply,
+    ResponseError,
+)
 from celery_strategies.broker.keys import Keys
 from celery_strategies.broker.scripts import Script
 
@@ -23,13 +29,17 @@ from celery_strategies.broker.scripts import Script
 NAME_PREFIX = "celery_strategies_"
 #: How many libraries a server keeps. A client whose library was deleted loads it again.
 MAX_LIBRARIES = 4
-#: The least time between two attempts of a client to load its library, in seconds. It also keeps more than
+#: The time between two attempts of a client to load its library, in seconds. It also keeps more than
 #: ``MAX_LIBRARIES`` versions from replacing each other's libraries in every call.
 RETRY_SECONDS = 300
+#: The same while the server refuses scripts too, for example because it cannot save to disk.
+OUTAGE_RETRY_SECONDS = 1
 
 #: Returns 1 if the server has functions and the user may use them. Unlike a refused command, it leaves no entry in the
 #: server's ACL log or error statistics. The check raises an error on Redis 6.2, and for a renamed command.
+#: The script itself fails where all scripts do, because it begins with the same write.
 _PROBE = """
+redis.call('DEL', KEYS[1])
 local ok, is_allowed = pcall(function()
   local check = redis.acl_check_cmd
   return check('FCALL', 'name', '0') and check('FUNCTION', 'LIST')
@@ -37,8 +47,8 @@ local ok, is_allowed = pcall(function()
 end)
 return ok and is_allowed
 """
-#: Matches the errors for a function that has not started, because the library, the ACL or the server has changed.
-_UNAVAILABLE = re.compile(r"function not found|fcall|unknown command|unsupported", re.IGNORECASE)
+#: Matches Redis's errors for a function that has not started, because the library, the ACL or the server has changed.
+_UNAVAILABLE = re.compile(r"^function not found|command ['`]fcall|'fcall' command", re.IGNORECASE)
 
 
 class FunctionUnavailableError(Exception):
@@ -67,29 +77,37 @@ class Functions:
     def call(self, library: Script, name: str, *arguments: Argument) -> Reply:
         """Run a function. *arguments* are those of ``EVALSHA`` after the digest.
 
+        After any other error than the one below, the next :meth:`is_ready` checks the server anew.
+
         Raises:
             FunctionUnavailableError: The server no longer has the library, or refuses functions.
         """
         try:
             return self._connection.execute("FCALL", _get_prefix(library) + name, *arguments)
-        except ResponseError as error:
+        except REDIS_ERRORS as error:
+            self._loaded = None
             if not _UNAVAILABLE.search(str(error)):
+                # A proxy may refuse functions in any words, or by disconnecting, and a restart may lose the library.
+                self._next_attempt = -math.inf
                 raise
-        self._loaded = None
         raise FunctionUnavailableError
 
     def _load(self, library: Script) -> None:
         """Load the library unless the server has it, and check that its functions can be called."""
-        is_allowed = _allows_functions(self._connection, self._keys)
-        # Set before the first command that a proxy may not know, because some answer that by disconnecting.
+        try:
+            is_allowed = _allows_functions(self._connection, self._keys)
+        except ResponseError:
+            self._next_attempt = time.monotonic() + OUTAGE_RETRY_SECONDS
+            return
         self._next_attempt = time.monotonic() + RETRY_SECONDS
         if not is_allowed:
             return
-        with suppress(ResponseError, FunctionUnavailableError):
+        with suppress(*REDIS_ERRORS):  # Some proxies disconnect when they get an unknown command.
             names = _list_libraries(self._connection)
             if not any(name.endswith(library.sha1) for name in names):
                 self._add(library, names)
-            self.call(library, "ping", 1, self._keys.nothing, self._keys.prefix)
+            ping = _get_prefix(library) + "ping"
+            self._connection.execute("FCALL", ping, 1, self._keys.nothing, self._keys.prefix)
             self._loaded = library
 
     def _add(self, library: Script, others: list[str]) -> None:
@@ -107,8 +125,8 @@ class Functions:
 
 def delete_libraries(connection: RedisConnection, keys: Keys) -> None:
     """Delete the libraries of all versions, if the server allows it. Workers that still run load theirs again."""
-    if _allows_functions(connection, keys):
-        with suppress(ResponseError):
+    with suppress(*REDIS_ERRORS):
+        if _allows_functions(connection, keys):
             for name in _list_libraries(connection):
                 connection.pipeline(("FUNCTION", "DELETE", name))
 
@@ -119,8 +137,12 @@ def _get_prefix(library: Script) -> str:
 
 
 def _allows_functions(connection: RedisConnection, keys: Keys) -> bool:
-    """Return whether the server has functions, and the user may load and call them."""
-    return bool(connection.pipeline(("EVAL", _PROBE, 1, keys.nothing))[0] == 1)
+    """Return whether the server has functions, and the user may load and call them.
+
+    Raises:
+        ResponseError: The server refuses scripts.
+    """
+    return bool(connection.execute("EVAL", _PROBE, 1, keys.nothing) == 1)
 
 
 def _list_libraries(connection: RedisConnection) -> list[str]:

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 from kombu import Connection
 
 from celery_strategies.broker import functions
-from celery_strategies.broker.connection import ConnectionLost, ResponseError
+from celery_strategies.broker.connect import Broker
+from celery_strategies.broker.connection import ConnectionLost, ResponseError, TrackingConnection
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.diagnostics import probe_worker_commands
 from celery_strategies.broker.operations.store import OperatorStore, open_store
 from tests.broker.fleet import build_message, get_name
 from tests.support.redis_server import RedisServer
+from tests.support.waiting import wait_until
 
 OpenStore = Callable[..., OperatorStore]
 
@@ -60,10 +63,26 @@ def count_libraries(server: RedisServer) -> int:
     return len(server.client.function_list())
 
 
-def skip_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the time between two attempts to load a library pass."""
+def skip_time(monkeypatch: pytest.MonkeyPatch, seconds: float = functions.RETRY_SECONDS) -> None:
+    """Let time pass, by default that between two attempts to load a library."""
     monotonic = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + functions.RETRY_SECONDS)
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + seconds)
+
+
+def refuse(
+    store: OperatorStore, name: str, error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> list[object]:
+    """Answer a command with an error, as a proxy might. Return a list that receives the refused commands."""
+    execute, attempts = store.connection.execute, list[object]()
+
+    def proxy(*command):
+        if command[0] == name:
+            attempts.append(command)
+            raise error.with_traceback(None)
+        return execute(*command)
+
+    monkeypatch.setattr(store.connection, "execute", proxy)
+    return attempts
 
 
 def test_key_prefixes_share_a_library_but_no_keys(server, connect):
@@ -96,20 +115,66 @@ def test_a_worker_goes_on_when_functions_are_forbidden_later(server, connect):
 @pytest.mark.parametrize("error", [ResponseError("not here"), ConnectionLost("closed")], ids=repr)
 @pytest.mark.parametrize("refused", ["FUNCTION", "FCALL"])
 def test_a_proxy_that_refuses_functions_is_asked_once(connect, monkeypatch, refused, error):
-    store, attempts = connect(), []
-    execute = store.connection.execute
-
-    def proxy(*command):
-        if command[0] == refused:
-            attempts.append(command)
-            raise error.with_traceback(None)
-        return execute(*command)
-
-    monkeypatch.setattr(store.connection, "execute", proxy)
-    with suppress(ConnectionLost):
-        run_job(store)
+    store = connect()
+    attempts = refuse(store, refused, error, monkeypatch)
+    run_job(store)  # A command has no second try.
     run_job(store)
     assert len(attempts) == 1
+
+
+@pytest.mark.parametrize("error", [ResponseError("not here"), ConnectionLost("closed")], ids=repr)
+def test_a_worker_goes_on_when_it_fails_over_to_such_a_proxy(connect, monkeypatch, error):
+    store = connect()
+    run_job(store)
+    refuse(store, "FCALL", error, monkeypatch)
+    with pytest.raises(type(error)):
+        run_job(store)
+    run_job(store)
+
+
+def test_an_error_of_a_function_is_not_taken_for_a_refusal_of_functions(server, connect):
+    store = connect()
+    run_job(store)
+    server.client.config_resetstat()
+    with pytest.raises(ResponseError, match="INVALID strategy"):
+        store.fetch("worker", 0, [], "unsupported")
+    assert "cmdstat_evalsha" not in server.client.info("commandstats")
+    assert get_commands(server, store) >= {"fcall"}
+    assert get_commands(server, store) == {"fcall"}
+
+
+def test_the_library_is_loaded_at_once_after_a_restart(server, connect):
+    store = connect()
+    run_job(store)
+    server.client.function_flush()
+    server.client.client_kill_filter(_id=store.connection.execute("CLIENT", "ID"))
+    with pytest.raises(ConnectionLost):
+        run_job(store)
+    run_job(store)
+    assert get_commands(server, store) == {"fcall"}
+
+
+def test_a_reconnect_during_the_load_does_not_end_tracking_unnoticed(server, monkeypatch):
+    broker = Broker([Connection(server.url)])
+    with closing(broker.open_store(TrackingConnection)) as store:
+        connection, execute = store.connection, store.connection.execute
+        assert connection.enable_tracking()
+
+        def demote_during_load(*command):
+            if command[:2] != ("FUNCTION", "LOAD"):
+                return execute(*command)
+            server.client.execute_command("REPLICAOF", "127.0.0.1", 1)
+            try:
+                return execute(*command)
+            finally:
+                server.client.execute_command("REPLICAOF", "NO", "ONE")
+
+        monkeypatch.setattr(connection, "execute", demote_during_load)
+        store.heartbeat("worker", WorkerInfo("worker"))
+        with pytest.raises(ConnectionLost):
+            connection.wait_for_invalidation(0)
+        assert connection.enable_tracking()
+        assert connection.wait_for_invalidation(0) == set()
 
 
 def test_a_deleted_library_is_loaded_again_after_a_while(server, connect, monkeypatch):
@@ -150,6 +215,32 @@ def test_a_function_does_not_start_where_writes_are_refused(server, connect, com
         store.fetch("worker", 0, [QueueSpec("jobs")])
     has_reconnected = store.connection.execute("CLIENT", "ID") != client_id
     assert has_reconnected == (error == "replica")
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("error", ["MISCONF", "NOREPLICAS"])
+def test_functions_are_used_soon_after_the_server_has_refused_writes(
+    server, connect, monkeypatch, error, is_loaded
+):
+    store, client = connect(), server.client
+    store.ping()
+    if is_loaded:
+        run_job(store)
+    if error == "MISCONF":
+        dump = Path(client.config_get("dir")["dir"], client.config_get("dbfilename")["dbfilename"])
+        dump.mkdir()
+        client.config_set("save", "3600 1000000")
+        client.bgsave()
+        wait_until(lambda: client.info("persistence")["rdb_last_bgsave_status"] == "err")
+    else:
+        client.config_set("min-replicas-to-write", 1)
+    for _ in range(2):
+        with pytest.raises(ResponseError, match=error):
+            store.heartbeat("worker", WorkerInfo("worker"))
+    client.config_set("save", "", "min-replicas-to-write", 0)
+    skip_time(monkeypatch, functions.OUTAGE_RETRY_SECONDS)
+    run_job(store)
+    assert get_commands(server, store) == {"fcall"}
 
 
 def test_only_the_newest_versions_keep_their_libraries(server, connect, monkeypatch):
