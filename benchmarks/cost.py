@@ -2,15 +2,16 @@
 
     python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds 7] [--against COMMIT] [--write]
 
-near-empty     3 idle workers of 4 slots get 100 jobs a second, at random times
-near-empty-50  the same with 50 workers of 2 slots, one system after the other, and without --against
-saturated      a worker of 4 slots empties a backlog, and is the bottleneck
-production     the same with stored results, task events, late acks and INFO logging
-redis-bound    32 slots empty a backlog, and Redis runs only when all of them wait for it
+near-empty       3 idle workers of 4 slots get 100 jobs a second, at random times
+near-empty-50    the same with 50 workers of 2 slots, one system after the other, and without --against
+rare-heartbeats  the same with a heartbeat every 5 seconds
+saturated        a worker of 4 slots empties a backlog, and is the bottleneck
+production       the same with stored results, task events, late acks and INFO logging
+redis-bound      32 slots empty a backlog, and Redis runs only when all of them wait for it
 
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures are medians over the
 rounds. The run fails unless every job runs exactly once. A missed bar doesn't fail it, because the figures are noisy.
-Everything takes about ten minutes, and needs Linux and a machine that does nothing else.
+Everything takes about eleven minutes, and needs Linux and a machine that does nothing else.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ OURS, PEERS = ("plain", "fair"), ("huey", "dramatiq", "bullmq")
 SCENARIOS = {
     "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
     "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
+    "rare-heartbeats": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100, heartbeat_interval=5),
     "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=900),
     "production": Scenario(1, 4, ("celery", *OURS), jobs=500, production=True),
     "redis-bound": Scenario(1, 32, OURS, jobs=640, redis_bound=True),
@@ -138,7 +140,7 @@ def compare(scenario: Scenario, sources: Mapping[str, Path], rounds: int) -> Med
                 for row in samples[name]:
                     # Like every counter, the seconds of a round are divided by its jobs.
                     idle_calls = calls_per_second * row["seconds"]
-                    row["script_calls_above_idle"] = row["script_calls"] - idle_calls
+                    row["script_calls_above_idle"] = max(0, row["script_calls"] - idle_calls)
         for fleet in fleets.values():
             fleet.read_starts()  # A job may have run again after its round.
     return {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from celery_strategies.broker.models.queues import (
@@ -50,7 +50,7 @@ class WorkerInfo:
 
     def encode(self) -> str:
         """Return the description as JSON."""
-        return json.dumps(asdict(self))
+        return json.dumps(vars(self))
 
     @classmethod
     def parse(cls, text: str | bytes) -> WorkerInfo:
