@@ -109,6 +109,7 @@ class Waker:
         """Check and track the queues, and wake a slot if they may have a job. Does nothing before ``next_run``."""
         if now < self.next_run:
             return
+        was_leader = self._is_leader  # A wakeup for a timer brings no job, which ends the lead.
         self._update_cooldown(now)
         context, queues, previous = self._context, self._context.control_log.queues, self._counters
         self._has_messages, self._counters = context.connection.check_queues(
@@ -120,7 +121,7 @@ class Waker:
         if changed := [queue for queue, old, new in counters if old != new or not previous]:
             has_eligible, has_timers = context.store.explain_wakeup(changed)
         # A follower that will soon promote anyway leaves a new timer to the leader.
-        if has_timers and (self._is_leader or self._worker.promote_at > now + RECHECK_DELAY):
+        if has_timers and (was_leader or self._worker.promote_at > now + RECHECK_DELAY):
             self._worker.needs_promotion = True
         if self._has_messages or has_eligible:
             self._wake_slot()

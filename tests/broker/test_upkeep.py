@@ -235,3 +235,16 @@ def test_only_one_worker_plans_to_promote_a_job_when_it_is_due(fleet: Fleet, clo
     slot.fetch()
     slot.schedule(600)
     assert round(fleet.store.promote_scheduled(["jobs", "other"], "a") or 0, -1) == 600
+
+
+def test_a_promoter_that_has_called_is_not_expected_to_call_for_the_next_start(fleet: Fleet, clock):
+    for worker in "ab":
+        fleet.heartbeat(worker)
+    fleet.publish("t*30")
+    slot, limit = fleet.slot(), TaskLimit("api", LimitRule(interval_ms=8))
+    while slot.start(limit):
+        pass
+    clock.advance(fleet.store.promote_scheduled(["jobs"], "a") / 1000)
+    assert fleet.store.promote_scheduled(["jobs"], "a") is None
+    assert slot.start(limit)  # A slot of "b", whose fetch sets the next timer.
+    assert fleet.store.promote_scheduled(["jobs"], "b") <= 8

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from redis import ResponseError
 
+from celery_strategies import debounce
 from celery_strategies.broker.connection import TrackingConnection
 from celery_strategies.broker.store.base import BaseStore
 from celery_strategies.consumer import slot
@@ -168,4 +169,20 @@ def test_a_due_job_does_not_wait_for_the_next_poll_where_redis_refuses_tracking(
     idle.run()
     clock.advance(0.101)
     idle.run()
+    assert log.read() == ["soon"]
+
+
+def test_a_debounced_job_does_not_wait_for_a_later_eta(app, start, send, log, clock):
+    @app.task(name="save", shared=False)
+    @debounce(0.05)
+    def save(name):
+        app.tasks["work"](name)
+
+    idle = start()
+    send("later", countdown=0.4)
+    idle.run()
+    send("soon", task="save")
+    for _ in range(5):
+        idle.run()
+        clock.advance(0.03)
     assert log.read() == ["soon"]

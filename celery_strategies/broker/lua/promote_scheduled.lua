@@ -108,7 +108,9 @@ local function plan_call(queue, delay_ms)
   end
   local key, due_ms = keys.promoter(queue), clock.now_ms + math.ceil(delay_ms)
   local planned_ms, promoter = (call('GET', key) or ''):match('^(%d+) (.*)$')
-  local is_planned = planned_ms and math.abs(planned_ms - due_ms) <= PLAN_TOLERANCE_MS
+  planned_ms = tonumber(planned_ms) or 0
+  -- A plan for a time that has passed is void. Its worker may have called already, and found nothing more to plan.
+  local is_planned = planned_ms > clock.now_ms and math.abs(planned_ms - due_ms) <= PLAN_TOLERANCE_MS
   if is_planned and promoter == worker_id then
     return delay_ms
   elseif is_planned and workers.has_recent_heartbeat(promoter) then
