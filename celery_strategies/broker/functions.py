@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import re
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 
 from celery_strategies.broker.connection import (
@@ -62,6 +63,7 @@ class Functions:
         self._connection = connection
         self._keys = keys
         self._loaded: Script | None = None
+        self._prefix = ""
         self._next_attempt = -math.inf
 
     def is_ready(self, library: Script) -> bool:
@@ -74,8 +76,8 @@ class Functions:
             self._load(library)
         return self._loaded is library
 
-    def call(self, library: Script, name: str, *arguments: Argument) -> Reply:
-        """Run a function. *arguments* are those of ``EVALSHA`` after the digest.
+    def call(self, name: str, arguments: Sequence[Argument]) -> Reply:
+        """Run a function of the library that is ready. *arguments* are those of ``EVALSHA`` after the digest.
 
         After any other error than the one below, the next :meth:`is_ready` checks the server anew.
 
@@ -83,7 +85,7 @@ class Functions:
             FunctionUnavailableError: The server no longer has the library, or refuses functions.
         """
         try:
-            return self._connection.execute("FCALL", _get_prefix(library) + name, *arguments)
+            return self._connection.execute("FCALL", self._prefix + name, *arguments)
         except REDIS_ERRORS as error:
             self._loaded = None
             if not _UNAVAILABLE.search(str(error)):
@@ -108,7 +110,7 @@ class Functions:
                 self._add(library, names)
             ping = _get_prefix(library) + "ping"
             self._connection.execute("FCALL", ping, 1, self._keys.nothing, self._keys.prefix)
-            self._loaded = library
+            self._loaded, self._prefix = library, _get_prefix(library)
 
     def _add(self, library: Script, others: list[str]) -> None:
         """Load the library, and delete the oldest of the *others* that are too many."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Protocol
 
@@ -42,24 +43,16 @@ class StorePool:
         idle: StoreQueue | None = None,
     ) -> None:
         """Create all stores now. Each connects on first use."""
-        self._idle: StoreQueue = idle or SimpleQueue[Store]()
+        #: The calls that each job makes take their store from here, because a context manager is slower.
+        self.idle: StoreQueue = idle or SimpleQueue[Store]()
         for _ in range(min(size, MAX_POOL_SIZE)):
-            self._idle.put(broker.open_store(connection_class))
+            self.idle.put(broker.open_store(connection_class))
 
-    def acquire(self) -> AbstractContextManager[Store]:
+    @contextmanager
+    def acquire(self) -> Iterator[Store]:
         """Borrow a store for exclusive use, waiting until one is idle."""
-        return _Loan(self._idle)
-
-
-class _Loan:
-    """One use of a store. Each job makes one or two, and ``@contextmanager`` would take several times as long."""
-
-    def __init__(self, idle: StoreQueue) -> None:
-        self._idle = idle
-
-    def __enter__(self) -> Store:
-        self._store = store = self._idle.get()
-        return store
-
-    def __exit__(self, *_: object) -> None:
-        self._idle.put(self._store)
+        store = self.idle.get()
+        try:
+            yield store
+        finally:
+            self.idle.put(store)

@@ -25,10 +25,12 @@ def store_first_state(backend: Any, key: bytes, state: bytes | str, ttl: int) ->
         redis.RedisError: As the client does.
     """
     client = backend.client
+    # redis-py is slow to encode numbers.
+    arguments = (1, key, state, b"%d" % ttl, b"%d" % MAX_SCRIPT_BYTES)
     try:
-        return client.execute_command("EVALSHA", _SHA1, 1, key, state, ttl, MAX_SCRIPT_BYTES)
+        return client.execute_command("EVALSHA", _SHA1, *arguments)
     except NoScriptError:
-        return client.execute_command("EVAL", _SOURCE, 1, key, state, ttl, MAX_SCRIPT_BYTES)
+        return client.execute_command("EVAL", _SOURCE, *arguments)
 
 
 def forbids_scripts(error: ResponseError) -> bool:

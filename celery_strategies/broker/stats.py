@@ -35,8 +35,14 @@ COUNTERS: tuple[str, ...] = (*get_args(OutcomeKind), "merged", "yielded")
 
 def encode_stats_entry(kind: OutcomeKind, task: str, runtime: float) -> bytes:
     """Return the entry that counts an attempt of *runtime* seconds. *task* is empty for a plain message."""
-    prefix = f"{max(0, int(runtime * 1e6))} {kind}:{bisect_left(RUNTIME_BOUNDS, runtime)}:"
-    return prefix.encode() + task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
+    microseconds = int(runtime * 1e6) if runtime > 0 else 0
+    name = task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
+    return b"%d %b:%d:%b" % (
+        microseconds,
+        kind.encode(),
+        bisect_left(RUNTIME_BOUNDS, runtime),
+        name,
+    )
 
 
 def encode_yield_entry(task: str) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from base64 import b64decode
+from binascii import a2b_base64
 from typing import Any, Protocol, cast
 
 from kombu.transport.virtual.base import Message
@@ -74,7 +74,7 @@ class Delivery:
         self.slot = slot
         self.context = slot.context
         self.reservation = reservation
-        self._channel = OwnerChannel(self)
+        self._channel: Any = OwnerChannel(self)
 
     def open(self) -> Outcome | None:
         """Decode the envelope. Return an outcome if the job must not be processed now."""
@@ -88,7 +88,7 @@ class Delivery:
             has_headers = envelope.get("headers") not in (None, [])
             if not has_headers:
                 envelope["headers"] = {}
-            self.message = Message(envelope, channel=cast("Any", self._channel))
+            self.message = Message(envelope, channel=self._channel)
         except Exception as error:  # Whatever the error, every other slot would raise it too.
             return DeadLettered(f"not a Kombu message: {error!r}", FailureCause.INVALID)
         if not has_headers:  # Kombu's own recovery would delete such a message.
@@ -98,10 +98,9 @@ class Delivery:
 
     def _must_run_alone(self) -> bool:
         """Return whether the job is suspected of crashing workers, and this worker already runs such a job."""
-        max_deliveries = self.context.settings.max_deliveries
         info: object = self.message.delivery_info
         is_first_delivery = isinstance(info, dict) and info and not info.get("redelivered")
-        if is_first_delivery or not max_deliveries:
+        if is_first_delivery or not (max_deliveries := self.context.settings.max_deliveries):
             return False
         return not self.slot.call_with_retry(
             lambda store: store.admit_suspect(self.reservation.tag, max_deliveries)
@@ -133,11 +132,11 @@ class Delivery:
                 # The time since its publication includes an earlier run. A stock worker does not record this field.
                 not_before = max(not_before, info[REDELIVERED_AT_FIELD] / 1000)
             sent_at = properties.get(SENT_AT_PROPERTY) or self.envelope["headers"][SENT_AT_HEADER]
-            due_at = max(float(sent_at), float(properties.get(DUE_AT_PROPERTY, 0)), not_before)
+            due_at = max(float(sent_at), float(properties.get(DUE_AT_PROPERTY, 0.0)), not_before)
         except (KeyError, TypeError, ValueError, OverflowError):
             return None
         # The producer's clock may be ahead of this one.
-        return max(0, time.time() - due_at) if 0 < due_at < math.inf else None
+        return max(0.0, time.time() - due_at) if 0.0 < due_at < math.inf else None
 
     @property
     def run_time(self) -> float:
@@ -236,7 +235,7 @@ class OwnerChannel:
 
     def decode_body(self, body: str, encoding: str | None = None) -> str | bytes:
         """Undo the transport encoding of a message body."""
-        return b64decode(body) if encoding == "base64" else body
+        return a2b_base64(body) if encoding == "base64" else body
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Forward an ack to the owner."""

@@ -77,21 +77,24 @@ class Slot:
         if self._skips_fetch:
             self._skips_fetch = False
             return None
-        self.state.call_number += 1
-        is_idle = self.table.phases[self.index] == Phase.IDLE
-        with self.stores.acquire() as store:
+        context, table, state = self.context, self.table, self.state
+        state.call_number += 1
+        store = self.stores.idle.get()
+        try:
             reservation = store.fetch(
-                self.context.worker_id,
+                context.worker_id,
                 self.index,
                 queues,
                 strategy,
-                priority_across_queues=self.context.info.priority_across_queues,
+                priority_across_queues=context.info.priority_across_queues,
                 ack=self.pending_ack,
-                call_number=self.state.call_number,
-                stats_entry=self.state.stats_entry,
-                look_for_more=self.table.count_idle() > is_idle,  # Is another slot idle?
+                call_number=state.call_number,
+                stats_entry=state.stats_entry,
+                look_for_more=table.has_other_idle_slot(self.index),
                 on_timer=self.request_promotion,
             )
+        finally:
+            self.stores.idle.put(store)
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if reservation is None:
@@ -99,9 +102,9 @@ class Slot:
             return None
         # In this order: if the process dies between the two lines, the job counts as not started.
         self.set_phase(Phase.FETCHED)
-        self.state.job = reservation.tag.fetched_at_us
-        self.state.label = self.state.stats_entry = b""
-        self.table.worker.has_fetched_job = True
+        state.job = reservation.tag.fetched_at_us
+        state.label = state.stats_entry = b""
+        table.worker.has_fetched_job = True
         self._pass_on_wakeup(reservation.has_more)
         return reservation
 
@@ -117,8 +120,11 @@ class Slot:
         deadline = math.inf
         while True:
             try:
-                with self.stores.acquire() as store:
+                store = self.stores.idle.get()
+                try:
                     return operation(store)
+                finally:
+                    self.stores.idle.put(store)
             except REDIS_ERRORS as error:
                 if self.table.worker.stopping and deadline == math.inf:
                     has_started |= self.table.phases[self.index] >= Phase.RUNNING

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, TypeAlias
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
 
 from celery import Task
 from celery.exceptions import InvalidTaskError
@@ -48,7 +49,8 @@ LimitFunction: TypeAlias = Callable[
 ]
 
 
-class Call(NamedTuple):
+@dataclass(slots=True)
+class Call:
     """What a message asks for."""
 
     task_name: str
@@ -77,9 +79,8 @@ def admit(delivery: TaskDelivery, call: Call, gates: Iterable[Gate]) -> Outcome 
 
 def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Stop a job that Celery will discard, so that it waits for nothing. Celery itself checks revoked stamps."""
-    expires_at = None if delivery.resumes else _parse_time(call.fields, "expires")
-    has_expired = expires_at is not None and expires_at < time.time()
-    task_id = call.fields.get("id")
+    task_id, expires = call.fields.get("id"), call.fields.get("expires")
+    has_expired = expires and not delivery.resumes and _parse_time(expires, "expires") < time.time()
     # This process may have missed the command, or have forgotten it while the job was waiting.
     if delivery.reservation.has_revokes and delivery.slot.call_with_retry(
         lambda store: store.is_revoked(str(task_id))
@@ -91,8 +92,10 @@ def discard_if_expired_or_revoked(delivery: TaskDelivery, call: Call) -> Outcome
 def wait_for_eta(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Schedule a job whose ETA is in the future. The retry of an ordered job keeps its position meanwhile."""
     fields = call.fields
-    delivery.eta = due_at = _parse_time(fields, "eta")
-    if due_at is None or due_at <= time.time():
+    if not (eta := fields.get("eta")):
+        return None
+    delivery.eta = due_at = _parse_time(eta, "ETA")
+    if due_at <= time.time():
         return None
     if fields.get("retries") and fields.get(SEQUENCE_HEADER) == delivery.reservation.sequence_id:
         return Scheduled(due_at, Placement.KEEP_POSITION)
@@ -217,27 +220,18 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
     return None if is_acquired else Throttled()
 
 
-def _parse_time(fields: Mapping[str, Any], name: Literal["eta", "expires"]) -> float | None:
-    """Return an ISO 8601 field of a task message as a Unix time in seconds, or None if it is not set."""
-    value = fields.get(name)
-    if not value:
-        return None
+def _parse_time(value: Any, name: Literal["ETA", "expires"]) -> float:
+    """Return an ISO 8601 field of a task message as a Unix time in seconds."""
     try:
         moment: Any = maybe_iso8601(value)
         return maybe_make_aware(moment).timestamp()
     except (AttributeError, TypeError, ValueError) as error:
-        raise InvalidTaskError(
-            f"invalid {'ETA' if name == 'eta' else name} value {value!r}: {error}"
-        ) from error
+        raise InvalidTaskError(f"invalid {name} value {value!r}: {error}") from error
 
 
 #: The gates of a job, in order. Those that use something up come last, so that a job which is stopped has used nothing.
-GATES = (
-    discard_if_expired_or_revoked,
-    wait_for_eta,
-    wait_for_pause_and_limits,
-    free_unique_key,
-    await_own_result,
-)
+GATES = (discard_if_expired_or_revoked, wait_for_eta, wait_for_pause_and_limits)
+#: The gates of a job that is unique or debounced.
+UNIQUE_JOB_GATES = (*GATES, free_unique_key, await_own_result)
 #: The gates of a job whose task this worker does not know. Celery rejects a job that passes them.
 UNKNOWN_TASK_GATES = (wait_for_eta, wait_for_pause, wait_for_other_worker)

@@ -118,6 +118,8 @@ class TaskDelivery(Delivery):
     resumes = False
     #: The ``expires`` of such a job, which its request does not have.
     expires: str | None = None
+    #: When the hard time limit ends the job, in ``time.monotonic()`` seconds.
+    _hard_deadline = math.inf
     #: Whether the task has stopped running.
     _has_ended = False
 
@@ -211,18 +213,18 @@ class TaskDelivery(Delivery):
     def _start(self) -> Outcome | None:
         """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
         request, slot, state = self.request, self.slot, self.slot.state
-        slot.table.set_label(slot.index, f"{request.type}[{request.id}]")
-        if not request.task.acks_late and not self.ack_early():
+        task, task_name = request.task, request.type
+        slot.table.set_label(slot.index, f"{task_name}[{request.id}]")
+        if not task.acks_late and not self.ack_early():
             return Lost()
         state.started_at = time.time()
-        # Time limits apply to the whole job, without the time for which it has waited after a yield.
-        started_at = time.monotonic() - self.earlier_run_time
-        soft_limit = None if self.has_soft_timed_out else self.time_limits.soft
-        state.soft_deadline = started_at + (soft_limit or math.inf)
-        self._hard_deadline = started_at + (self.time_limits.hard or math.inf)
-        self._checkpoint_timeout = get_checkpoint_timeout(request.task)
-        self._set_hard_deadline()
-        slot.table.record_start(slot.index, request.type)
+        self._checkpoint_timeout = get_checkpoint_timeout(task)
+        soft, hard = self.time_limits
+        if soft or hard or self._checkpoint_timeout < math.inf:
+            self._start_time_limits()
+        else:
+            state.time_limit = state.soft_deadline = state.hard_deadline = math.inf
+        slot.table.record_start(slot.index, task_name)
         self.mark_started()
         # Only now, because a cold shutdown first sets this flag and then cancels the jobs that are running.
         if slot.table.worker.stopping:
@@ -233,11 +235,19 @@ class TaskDelivery(Delivery):
             self.get_checkpointer().note_start()
         self.start_run(self.eta or 0)
         request.on_accepted(self.pid, time.monotonic())
-        if self.is_acked and request.task.acks_late and not self.ack_early():
+        if self.is_acked and task.acks_late and not self.ack_early():
             self.settle(
                 Lost()
             )  # A custom request class has acked. The job has been announced, and runs.
         return None
+
+    def _start_time_limits(self) -> None:
+        """Set the slot's deadlines. Limits apply to the whole job, without its waits after a yield."""
+        started_at = time.monotonic() - self.earlier_run_time
+        soft_limit = None if self.has_soft_timed_out else self.time_limits.soft
+        self.slot.state.soft_deadline = started_at + (soft_limit or math.inf)
+        self._hard_deadline = started_at + (self.time_limits.hard or math.inf)
+        self._set_hard_deadline()
 
     def _set_hard_deadline(self) -> None:
         """Make the job end at its time limit, or if it does not reach a checkpoint within its timeout from now."""
@@ -274,6 +284,10 @@ class TaskDelivery(Delivery):
                 self._preserve_retry_order()
             return
         request, (failed, value, _) = self.request, result
+        if not failed and not self.has_retried:
+            request.on_success(result)
+            self.count_as("succeeded", request.type)
+            return
         self._reported = error = unwrap_exception(value) if failed else None
         if isinstance(error, Backoff) and isinstance(error, Retry) and not self.has_retried:
             # First, because the request acks a retried job, which would lose it if reporting raised.
@@ -390,8 +404,11 @@ class TaskDelivery(Delivery):
 
     def settle(self, outcome: Outcome) -> None:
         """Also save the last checkpoint of a job that may run again."""
-        may_run_again = isinstance(outcome, (Requeued, Failed, DeadLettered))
-        if self.checkpointer is not None and may_run_again and self.outcome is None:
+        if (
+            self.checkpointer is not None
+            and self.outcome is None
+            and isinstance(outcome, (Requeued, Failed, DeadLettered))
+        ):
             self.checkpointer.flush()
         super().settle(outcome)
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import sys
 from functools import partial
+from operator import attrgetter
+from types import MethodType
 from typing import Any
 
 from celery import states
@@ -23,6 +25,7 @@ logger = get_logger(__name__)
 
 #: The methods that the script replaces. If a subclass or a patch has changed any of them, Celery's way is used.
 BYPASSED_METHODS = ("_get_task_meta_for", "_set_with_state", "get", "set", "_set")
+_get_bypassed_methods = attrgetter(*BYPASSED_METHODS)
 
 
 def patch_store_result(backend: Any) -> Any:
@@ -45,6 +48,8 @@ def unpatch_store_result(backend: Any) -> None:
 
 def _is_stock(method: object) -> bool:
     """Return whether a method is Celery's own."""
+    if type(method) is MethodType:  # It forwards attributes, but is slow to miss one.
+        method = method.__func__
     # A wrapper may copy __module__, but not the globals. The proxies of wrapt forward everything, and add this.
     if hasattr(method, "__wrapped__"):
         return False
@@ -68,7 +73,7 @@ def _store_result(
     """Store a state as the backend's own method does: unless the job has already succeeded."""
     method = type(backend)._store_result
     store_as_usual = partial(method, backend, task_id, result, state, traceback, request, **options)
-    methods = (method, *(getattr(backend, name) for name in BYPASSED_METHODS))
+    methods = (method, *_get_bypassed_methods(backend))
     # A failure may have an expiry of its own, and a subclass may keep a timedelta.
     has_plain_expiry = state != states.FAILURE and isinstance(backend.expires, int | None)
     if not has_plain_expiry or not all(map(_is_stock, methods)):

@@ -54,6 +54,7 @@ from celery_strategies.errors import LimitError
 from celery_strategies.execution import coroutines, upstream
 from celery_strategies.execution.admission import (
     GATES,
+    UNIQUE_JOB_GATES,
     UNKNOWN_TASK_GATES,
     Call,
     LimitFunction,
@@ -257,7 +258,8 @@ class TaskRunner(Consumer):
         delivery, fields = get_task_delivery(message), get_task_fields(message)
         if self._required_header:
             self._check_producer(message.headers, fields)
-        outcome = admit(delivery, Call(task.name, fields, get_limits, task), GATES)
+        gates = UNIQUE_JOB_GATES if delivery.unique_marker else GATES
+        outcome = admit(delivery, Call(task.name, fields, get_limits, task), gates)
         # Celery's strategy discards an expired or revoked job itself, and records why.
         if outcome and not isinstance(outcome, Discarded):
             delivery.settle(outcome)
@@ -406,16 +408,18 @@ class TaskRunner(Consumer):
         """Run Celery's tracer *target* now, in the slot that holds the message of *accept_callback*'s request."""
         request: Request = accept_callback.__self__
         name, task_id, fields, body, content_type, encoding = args
+        message = request.message
         if content_type:
             # The strategy has already decoded the body, so the tracer need not.
-            body, content_type = request.message.payload, None
-        delivery = get_task_delivery(request.message)
+            body, content_type = message.payload, None
+        delivery = get_task_delivery(message)
         delivery.request = request
         if delivery.expires:
             cast("dict[str, object]", fields)["expires"] = delivery.expires
-        delivery.time_limits = TimeLimits(
-            soft_timeout or self.time_limits.soft, timeout or self.time_limits.hard
-        )
+        limits = self.time_limits
+        if soft_timeout or timeout:
+            limits = TimeLimits(soft_timeout or limits.soft, timeout or limits.hard)
+        delivery.time_limits = limits
         if delivery.superseded_by is None:
             trace = partial(target, name, task_id, fields, body, content_type, encoding)
             delivery.run(trace, self.flush_events)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 from time import monotonic
 from typing import NamedTuple
 
@@ -90,10 +89,13 @@ class RunLog:
             if (job := state.running_job) and (run := state.run) and state.running_job == job:
                 running[slot, job] = run
         for record in self._take_records():
-            with suppress(ValueError, IndexError):  # A write may have been cut short.
+            try:
                 index, number, ended_at, run = record.split(b" ", 3)
-                running.pop((int(index), int(number)), None)
-                yield self._measure(int(index), int(number), run, float(ended_at), now)
+                slot, job = int(index), int(number)
+                running.pop((slot, job), None)
+                yield self._measure(slot, job, run, float(ended_at), now)
+            except (ValueError, IndexError):  # A write may have been cut short.
+                continue
         for (slot, job), run in running.items():
             part, state = self._measure(slot, job, run, now, now), self._table.slots[slot]
             state.reported_until, state.reported_job = now - part.age + part.seconds, job
@@ -106,8 +108,8 @@ class RunLog:
         state = self._table.slots[slot]
         is_start = state.reported_job != job
         since = float(started_at) if is_start else state.reported_until
-        known_wait = float(wait) if float(wait) >= 0 else None
-        seconds = max(0, until - since)
+        known_wait = waited if (waited := float(wait)) >= 0 else None
+        seconds = until - since if until > since else 0.0
         return RunPart(queue, tenant or None, seconds, is_start, known_wait, now - since)
 
     def _take_records(self) -> list[bytes]:

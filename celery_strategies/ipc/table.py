@@ -34,6 +34,10 @@ class Phase(IntEnum):
     FINISHED = 5
 
 
+#: Each fetch searches for this value, and looking up a member of an enum takes longer than the search.
+_IDLE = Phase.IDLE.value
+
+
 class SharedStruct(ctypes.Structure):
     """A C structure whose fields are declared by annotations: ``bool``, ``int``, ``float`` or ``bytes``."""
 
@@ -178,11 +182,12 @@ class SlotTable:
 
     def has_idle_slot(self) -> bool:
         """Return whether any slot is waiting for a job."""
-        return Phase.IDLE in self.phases.tobytes()
+        return _IDLE in self.phases.tobytes()
 
-    def count_idle(self) -> int:
-        """Return the number of slots that are waiting for a job."""
-        return self.phases.tobytes().count(Phase.IDLE)
+    def has_other_idle_slot(self, slot: int) -> bool:
+        """Return whether any slot but this one is waiting for a job."""
+        phases = self.phases.tobytes()
+        return phases.count(_IDLE) > (phases[slot] == _IDLE)
 
     def count_slots(self) -> int:
         """Return the number of slots that exist."""

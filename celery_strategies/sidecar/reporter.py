@@ -76,12 +76,13 @@ class UsageReporter:
         """Read the run log, and return the reports by queue."""
         tenants = defaultdict[str, dict[str | None, Usage]](lambda: defaultdict(Usage))
         ages = defaultdict[str, float](float)
-        for part in self._worker.runs.read():
-            usage = tenants[part.queue][part.tenant]
-            usage.slot_seconds += part.seconds
-            if part.is_start:
-                usage.add_start(part.wait)
-            ages[part.queue] = max(ages[part.queue], part.age)
+        for queue, tenant, seconds, is_start, wait, age in self._worker.runs.read():
+            usage = tenants[queue][tenant]
+            usage.slot_seconds += seconds
+            if is_start:
+                usage.add_start(wait)
+            if age > ages[queue]:
+                ages[queue] = age
         reports = {}
         if time.monotonic() >= self._next_idle_report:
             self._next_idle_report = time.monotonic() + IDLE_REPORT_INTERVAL

@@ -126,7 +126,7 @@ MUTATIONS = {
     ),
     "slot-skips-early-ack": Mutation(
         "execution/delivery.py",
-        "if not request.task.acks_late and not self.ack_early():",
+        "if not task.acks_late and not self.ack_early():",
         "if False:",
         lambda config: config.acks == "early" and "kill_container" in config.faults,
     ),

@@ -18,6 +18,8 @@ from celery_strategies.broker.constants import (
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
 Envelope: TypeAlias = dict[str, Any]
 
+_DECODER = json.JSONDecoder()
+
 
 def decode_envelope(raw: bytes) -> Any:
     """Decode a stored message as Kombu does, which restores UUIDs, dates and other typed values in its headers.
@@ -26,8 +28,13 @@ def decode_envelope(raw: bytes) -> Any:
         Exception: ValueError for invalid JSON, or whatever the decoder of a typed value raises.
     """
     text = raw.decode(errors="surrogatepass")
-    # Kombu's decoder takes twice as long, and few messages need it.
-    return kombu_json.loads(raw) if '"__type__"' in text else json.loads(text)
+    if '"__type__"' in text:  # Kombu's decoder takes twice as long, and few messages need it.
+        return kombu_json.loads(raw)
+    if text[:1] == "{":  # json.loads() would also search for whitespace at both ends.
+        envelope, end = _DECODER.raw_decode(text)
+        if end == len(text):
+            return envelope
+    return json.loads(text)
 
 
 #: Until when a job holds its key. A debounced job holds it until it starts, and later calls replace its message.

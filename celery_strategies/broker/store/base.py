@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import Literal
+from typing import Any, Literal
 
 from redis.exceptions import NoScriptError
 
@@ -41,13 +41,14 @@ class BaseStore:
 
     def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
         """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
-        argv = ["" if argument is None else argument for argument in arguments]
-        rest = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *argv)
+        if None in arguments:
+            arguments = tuple("" if argument is None else argument for argument in arguments)
+        rest: Any = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *arguments)
         if name in FUNCTION_SCRIPTS and self.functions:
             library = load_library(self.keys.names)
             if self.functions.is_ready(library):
                 try:
-                    return self.functions.call(library, name, *rest)
+                    return self.functions.call(name, rest)
                 except FunctionUnavailableError:
                     pass
         script = load_script(name, self.keys.names)

@@ -6,6 +6,7 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import Any
 
 from kombu.utils import json as kombu_json
@@ -32,6 +33,12 @@ from celery_strategies.broker.store.base import BaseStore, encode_queues
 from celery_strategies.strategies import Strategy
 
 logger = logging.getLogger(__name__)
+
+
+@lru_cache(maxsize=256)
+def _parse_subqueue(encoded: bytes | None) -> SubqueueId:
+    """Return the subqueue that a fetch names. A tenant from a foreign producer need not be valid UTF-8."""
+    return SubqueueId.parse(encoded.decode(errors="replace")) if encoded else SubqueueId()
 
 
 class ReservationOperations(BaseStore):
@@ -69,27 +76,34 @@ class ReservationOperations(BaseStore):
             The slot's reservation, or None if no job may run.
         """
         lists, queue_arguments = encode_queues(self.keys.names, tuple(queues))
-        acked = ack.encode() if ack else None
-        arguments = (worker_id, slot, acked, strategy, call_number, stats_entry)
-        flags = int(priority_across_queues), int(look_for_more)
         job, has_more, timer_ms = self.run_script(
-            "fetch", *arguments, *flags, *queue_arguments, keys=lists
+            "fetch",
+            worker_id,
+            slot,
+            ack.encode() if ack else "",
+            strategy,
+            call_number,
+            stats_entry,
+            "1" if priority_across_queues else "0",
+            "1" if look_for_more else "0",
+            *queue_arguments,
+            keys=lists,
         )
         if timer_ms is not None and on_timer:
             on_timer(timer_ms / 1000)
         if not job:
             return None
         tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes = job
-        source = SubqueueId.parse(subqueue.decode(errors="replace")) if subqueue else SubqueueId()
+        tenant, limit = _parse_subqueue(subqueue)
         return Reservation(
             DeliveryTag.parse(tag.decode()),
             queue.decode(),
             message,
             int(fencing_token) if fencing_token else None,
-            source.limit,
+            limit,
             sequence_id.decode(errors="replace") if sequence_id else None,
             paused_tasks,
-            source.tenant,
+            tenant,
             bool(has_revokes),
             bool(has_more),
         )
