@@ -53,8 +53,8 @@ class Slot:
         self.last_ack: DeliveryTag | None = None
         #: The queue for which the last job has yielded. The next fetch tries it first.
         self.waiting_queue: str | None = None
-        #: Whether this slot must pass on a wakeup, and whether it leaves its next fetch to another slot.
-        self._woken = self._skips_fetch = False
+        #: Whether this slot must pass on a wakeup.
+        self._woken = False
 
     @property
     def should_stop(self) -> bool:
@@ -70,13 +70,7 @@ class Slot:
         self.table.phases[self.index] = phase
 
     def fetch(self, queues: Sequence[QueueSpec], strategy: Strategy) -> Reservation | None:
-        """Send the pending ack and reserve the next job, in one call. Record the result in the slot table.
-
-        Returns None without a call if :meth:`wait_for_work` has left this fetch to another slot.
-        """
-        if self._skips_fetch:
-            self._skips_fetch = False
-            return None
+        """Send the pending ack and reserve the next job, in one call. Record the result in the slot table."""
         context, table, state = self.context, self.table, self.state
         state.call_number += 1
         store = self.stores.idle.get()
@@ -164,12 +158,10 @@ class Slot:
     def wait_for_work(self, timeout: float) -> None:
         """Sleep until a job may be available, for up to *timeout* seconds.
 
-        A fetch after the timeout is only a safeguard. So one slot of the worker makes it, and the others skip theirs.
+        Each slot must also fetch after the timeout. That keeps its connection open, and ends a reservation whose ack
+        Redis has lost in a failover.
         """
         self._woken = self.context.slot_wakeup.wait(timeout)
-        if not self._woken and (now := time.monotonic()) >= self.table.worker.next_idle_fetch_at:
-            self._woken, self.table.worker.next_idle_fetch_at = True, now + timeout
-        self._skips_fetch = not self._woken
 
     def consume_wakeup(self) -> None:
         """Consume one notification. For event loops that poll the wakeup pipe instead of :meth:`wait_for_work`."""

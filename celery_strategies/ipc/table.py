@@ -88,8 +88,6 @@ class WorkerState(SharedStruct):
     tracking: bool
     #: Whether a slot has fetched a job since the sidecar last checked the queues.
     has_fetched_job: bool
-    #: When a slot may next fetch although nothing has woken it.
-    next_idle_fetch_at: float
     #: When the sidecar will next promote scheduled and throttled jobs, and whether it must do so at once.
     promote_at: float
     needs_promotion: bool
