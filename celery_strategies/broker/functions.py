@@ -94,6 +94,11 @@ class Functions:
                 raise
         raise FunctionUnavailableError
 
+    def on_disconnect(self) -> None:
+        """Make the next :meth:`is_ready` check that the server still has the library. It may have restarted."""
+        if self._loaded:
+            self._loaded, self._next_attempt = None, -math.inf
+
     def _load(self, library: Script) -> None:
         """Load the library unless the server has it, and check that its functions can be called."""
         try:

@@ -154,6 +154,15 @@ def test_the_library_is_loaded_at_once_after_a_restart(server, connect):
     assert get_commands(server, store) == {"fcall"}
 
 
+def test_the_library_is_loaded_at_once_after_the_caller_has_noticed_the_restart(server, connect):
+    store = connect()
+    run_job(store)
+    server.client.function_flush()
+    store.close()  # As the sidecar does, which is usually waiting for a notification.
+    run_job(store)
+    assert get_commands(server, store) == {"fcall"}
+
+
 def test_a_reconnect_during_the_load_does_not_end_tracking_unnoticed(server, monkeypatch):
     broker = Broker([Connection(server.url)])
     with closing(broker.open_store(TrackingConnection)) as store:

@@ -60,6 +60,8 @@ class BaseStore:
     def close(self) -> None:
         """Disconnect. The next call reconnects."""
         self.connection.close()
+        if self.functions:
+            self.functions.on_disconnect()
 
     def ping(self) -> None:
         """Raise ConnectionLost if the server does not answer, or ResponseError if it refuses to."""
