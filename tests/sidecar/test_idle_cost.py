@@ -102,16 +102,29 @@ def test_a_rate_is_reached_while_the_jobs_keep_their_slots(start, send, clock):
         clock.advance(0.201)
 
 
-def test_only_one_of_the_slots_that_nothing_has_woken_fetches(start, clock, monkeypatch):
+def test_every_slot_that_nothing_has_woken_fetches(start, monkeypatch):
+    # Only its own fetch keeps a slot's connection open, and repeats an ack that a failover has lost.
     idle = start()
     monkeypatch.setattr(idle.context.slot_wakeup, "wait", lambda timeout: False)
-    for _ in range(2):
-        idle.calls.clear()
-        for index, consumer in enumerate(idle.worker.slots):
-            consumer.slot.wait_for_work(10)
-            idle.step(index)
-        assert idle.calls == ["fetch"]
-        clock.advance(10)
+    idle.calls.clear()
+    for index, consumer in enumerate(idle.worker.slots):
+        consumer.slot.wait_for_work(10)
+        idle.step(index)
+    assert idle.calls == ["fetch"] * 4
+
+
+def test_an_idle_worker_promotes_the_job_of_a_worker_that_has_left(
+    start, make_worker, send, log, clock
+):
+    idle, leaving = start(), make_worker()
+    send("soon", countdown=0.2)
+    leaving.drain()
+    idle.run()
+    leaving.stop()
+    for _ in range(10):  # Less than the time until the sidecar polls for timers.
+        idle.run()
+        clock.advance(0.03)
+    assert log.read() == ["soon"]
 
 
 def test_a_rate_is_reached_if_a_failed_job_frees_the_concurrency(app, start, send, log, clock):

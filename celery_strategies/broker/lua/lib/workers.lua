@@ -43,6 +43,9 @@ local function leave_queue(worker_id, queue)
   call('ZREM', keys.consumers(queue), worker_id)
   call('ZREM', keys.declarations(queue), worker_id)
   require('slots').recount(queue)
+  if call('EXISTS', keys.scheduled(queue), keys.timers(queue)) > 0 then
+    require('queues').wake_workers(queue) -- The others may not have planned to promote these jobs.
+  end
   if had_precedence and call('EXISTS', keys.consumers(queue)) == 1 then
     commands.increment_revision()
   end
