@@ -4,7 +4,6 @@
 
 near-empty       3 idle workers of 4 slots get 100 jobs a second, at random times
 near-empty-50    the same with 50 workers of 2 slots, one system after the other, and without --against
-rare-heartbeats  the same with a heartbeat every 5 seconds
 saturated        a worker of 4 slots empties a backlog, and is the bottleneck
 production       the same with stored results, task events, late acks and INFO logging
 redis-bound      32 slots empty a backlog, and Redis runs only when all of them wait for it
@@ -53,7 +52,6 @@ OURS, PEERS = ("plain", "fair"), ("huey", "dramatiq", "bullmq")
 SCENARIOS = {
     "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
     "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
-    "rare-heartbeats": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100, heartbeat_interval=5),
     "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=900),
     "production": Scenario(1, 4, ("celery", *OURS), jobs=500, production=True),
     "redis-bound": Scenario(1, 32, OURS, jobs=640, redis_bound=True),

@@ -49,8 +49,6 @@ class Scenario(NamedTuple):
     #: Let requests pile up before Redis runs, as they do on a server that is the bottleneck.
     redis_bound: bool = False
     pool: str = "prefork"
-    #: In seconds, with a lease four times as long. None leaves both at their defaults.
-    heartbeat_interval: float | None = None
 
     @property
     def is_large(self) -> bool:
@@ -99,8 +97,6 @@ def build_settings(system: str, scenario: Scenario, url: str) -> dict[str, Any]:
         settings.update(result_backend=url, task_acks_late=True, worker_send_task_events=True)
     if system != "celery" and scenario.pool != "prefork":
         settings["strategies_pool"] = scenario.pool
-    if system != "celery" and (interval := scenario.heartbeat_interval):
-        settings.update(strategies_heartbeat_interval=interval, strategies_stale_after=4 * interval)
     return settings
 
 
