@@ -9,13 +9,14 @@ from celery.exceptions import WorkerShutdown, WorkerTerminate
 from celery.platforms import EX_FAILURE
 from celery.worker import state
 from kombu.asynchronous import Hub
+from kombu.asynchronous.timer import Entry
 
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import RequeueReason
 from celery_strategies.consumer.outcomes import Finished, Outcome, Requeued
 from celery_strategies.consumer.slot import RETRY_DELAY, Slot
 from celery_strategies.execution.delivery import TaskDelivery, Trace, TraceResult
-from celery_strategies.execution.runner import TaskConsumer
+from celery_strategies.execution.runner import MAX_IDLE_WAIT, TaskConsumer
 from celery_strategies.pools.base import SlotPool
 
 #: Seconds after which the slot returns to the event loop, for remote control and heartbeat events.
@@ -58,6 +59,8 @@ class SoloDelivery(TaskDelivery):
 class SoloPool(SlotPool[TaskConsumer]):
     """The pool for ``strategies_pool = "solo"``."""
 
+    _idle_timer: Entry | None = None
+
     def on_start(self) -> None:
         """Start one slot regardless of the concurrency."""
         self.limit = 1
@@ -73,10 +76,17 @@ class SoloPool(SlotPool[TaskConsumer]):
         return self.consumer
 
     def register_with_event_loop(self, hub: Hub) -> None:
-        """Run the slot whenever it is woken. Celery calls this after each reconnect, which resets the hub."""
+        """Run the slot whenever it is woken, and at least once in ``MAX_IDLE_WAIT`` seconds like any other slot.
+
+        Celery calls this after each reconnect, which resets the hub.
+        """
         self.hub = hub
         hub.add_reader(self.context.slot_wakeup.reader, self.run_jobs)
         self.context.slot_wakeup.notify()  # The reset may have dropped a retry timer.
+        # Some versions of Celery clear their timers at a reconnect, and others do not.
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = hub.call_repeatedly(MAX_IDLE_WAIT, self.context.slot_wakeup.notify)
 
     def run_jobs(self) -> None:
         """Run jobs until there are none, the event loop is due again, or a shutdown begins.

@@ -120,6 +120,15 @@ def test_unresponsive_connections_are_replaced(broker, proxy, start_worker, jobs
     worker.wait_for_ping()
 
 
+def test_an_idle_solo_worker_fetches_without_a_wakeup(broker, start_worker):
+    """That keeps a firewall from dropping its connection. The other pools share the mixin's loop, which does the same."""
+    start_worker(pool="solo", slots=1)
+    [key] = broker.client.keys("strategies:worker:*")
+    time.sleep(2)  # The wakeups of the start are over.
+    last_call = broker.client.hget(key, "0:call_number")
+    wait_until(lambda: broker.client.hget(key, "0:call_number") != last_call, "a fetch", 20)
+
+
 def test_closed_connections_are_replaced_without_leaking(broker, start_worker, jobs):
     worker = start_worker(slots=3)
 
