@@ -251,7 +251,10 @@ def check_pidbox_health(node: Any, context: WorkerContext) -> None:
     """
     if len(context.broker.servers) == 1 and _is_unreachable(context.table.worker):
         return
-    if node.channel is not None and node.channel.connection is not None:
-        cycle = node.channel.connection.cycle
+    channel = node.channel
+    if channel is None or channel.connection is None:
+        return
+    if channel.subclient.connection is not None:  # Until Kombu has connected, redis-py would raise.
+        cycle = channel.connection.cycle
         cycle.maybe_check_subclient_health()
         upstream.forget_closed_sockets(cycle)

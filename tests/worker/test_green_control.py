@@ -26,6 +26,16 @@ def test_the_connection_outlasts_a_stall_of_the_only_server(monkeypatch, servers
     assert node.channel.connection.cycle.maybe_check_subclient_health.called == is_checked
 
 
+def test_a_connection_that_is_still_being_opened_is_not_checked(app):
+    """The timer's greenlet can run while Kombu waits for the connection, for example during a failover."""
+    with app.connection_for_read() as connection:
+        node = app.control.mailbox.Node("worker", channel=connection.channel())
+        node.listen()
+        subscriber = node.channel.subclient
+        check_pidbox_health(node, build_context())
+        assert subscriber.connection is None
+
+
 def test_a_dropped_socket_is_not_polled_any_more(start_redis, monkeypatch):
     """Another greenlet may get its descriptor, and eventlet raises if two greenlets wait for the same one."""
     app = Celery(broker=start_redis().url, set_as_current=False)
