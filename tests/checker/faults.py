@@ -184,8 +184,10 @@ class Injector:
             workload.require(sentinel.is_watched, "a sidecar listens to the Sentinel")
             # The Sentinel would discard what a producer writes to the old primary, so nothing is offered.
             with self._record(kind):
-                sentinel.fail_over()
-                workload.require(sentinel.has_failed_over, "the replica is promoted")
+                # A Sentinel that has stalled for five seconds, such as on a busy disk, aborts the failover.
+                while not sentinel.has_failed_over():
+                    sentinel.fail_over()
+                    workload.require(sentinel.has_ended_failover, "the failover ends")
                 workload.sleep(2)
                 sentinel.primary.stop(signal.SIGKILL)
         else:

@@ -88,6 +88,13 @@ class Sentinel:
         self.primary.stop(signal.SIGKILL)
         self._sentinel.sentinel_set(MASTER_NAME, "down-after-milliseconds", 1500)
 
+    def has_ended_failover(self) -> bool:
+        """Return whether the Sentinel has promoted the replica, or has aborted and seen the replica again since."""
+        if "failover_in_progress" in self._sentinel.sentinel_master(MASTER_NAME)["flags"]:
+            return False
+        replicas = self._sentinel.sentinel_slaves(MASTER_NAME)
+        return self.has_failed_over() or all(each["last-ok-ping-reply"] < 1000 for each in replicas)
+
     def has_failed_over(self) -> bool:
         """Return whether the Sentinel names the replica as the primary."""
         return bool(self._sentinel.sentinel_master(MASTER_NAME)["port"] == self.replica.port)
