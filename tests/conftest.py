@@ -148,11 +148,20 @@ def app(redis: RedisServer) -> Iterator[Celery]:
     """A new app of the test project. Workers started afterwards inherit its settings."""
     app = make_app(redis.url, {"broker_url": redis.url, "result_backend": redis.url})
     app.finalize()  # Needed before ``conf.changes`` lists the settings.
+    backends, create_backend = [], app._get_backend
+
+    def create_and_record_backend() -> Any:
+        """Each thread has its own backend."""
+        backends.append(backend := create_backend())
+        return backend
+
+    app._get_backend = create_and_record_backend
     yield app
-    if results := getattr(app._backend, "result_consumer", None):
-        # With Celery 5.6, a result that is collected during a later test would connect again to unsubscribe.
-        results.stop()
-        results._pubsub = None
+    for backend in backends:
+        if results := getattr(backend, "result_consumer", None):
+            # A result that is collected during a later test would connect again to unsubscribe.
+            results.stop()
+            results._pubsub = None
     app.close()
 
 
