@@ -121,7 +121,7 @@ def test_unresponsive_connections_are_replaced(broker, proxy, start_worker, jobs
 
 
 def test_an_idle_solo_worker_fetches_without_a_wakeup(broker, start_worker):
-    """That keeps a firewall from dropping its connection. The other pools share the mixin's loop, which does the same."""
+    """That keeps a firewall from dropping its connection. In the other pools, the mixin's loop does the same."""
     start_worker(pool="solo", slots=1)
     [key] = broker.client.keys("strategies:worker:*")
     time.sleep(2)  # The wakeups of the start are over.
