@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from celery.backends.redis import RedisBackend
 from click.testing import CliRunner
 from kombu import pools
 
@@ -158,10 +159,10 @@ def app(redis: RedisServer) -> Iterator[Celery]:
     app._get_backend = create_and_record_backend
     yield app
     for backend in backends:
-        if results := getattr(backend, "result_consumer", None):
+        if isinstance(backend, RedisBackend):
             # A result that is collected during a later test would connect again to unsubscribe.
-            results.stop()
-            results._pubsub = None
+            backend.result_consumer.stop()
+            backend.result_consumer._pubsub = None
     app.close()
 
 
