@@ -95,6 +95,14 @@ def test_no_job_of_a_group_runs_between_two_slices(group):
     expect(history, "G4 slices", unless=group == "b")
 
 
+@pytest.mark.parametrize("acks", ["early", "late"])
+def test_a_lost_lease_costs_a_job_its_position_only_if_it_is_not_requeued(acks):
+    history = Slices({"tenant": "a", "acks": acks}, sharing="groups", lost_job_grace=12)
+    history.slice(0, [1], "yield").cut(0.11, 5).slice(5.2, [2, 3], "end", "w2")
+    history.publish("next", tenant="a").run("next", 4, 4.1, "w2")
+    expect(history, "G4 order", unless=acks == "early")
+
+
 def test_a_job_keeps_its_unique_key_between_two_slices():
     fields = {"task": "exclusive", "has_errback": False}
     history = Slices(fields).slice(0, [1], "yield").slice(0.4, [2, 3], "end")

@@ -80,6 +80,11 @@ def find_governed_runs(history: History) -> list[Run]:
 def check_order(history: History) -> Iterator[Violation]:
     """The jobs of a group or a single-active queue run one at a time, and each sequence in the order of publishing."""
     position = {job_id: index for index, job_id in enumerate(history.jobs)}
+    # A lost lease requeues only the jobs with late acks. Any other may still run, so its sequence goes on without it.
+    # If its worker then reports a yield, it resumes after the jobs that have started meanwhile.
+    passed = {
+        run.job.id for run in history.resumptions if run.lost_lease and run.job.acks == "early"
+    }
     for runs in group_runs(
         find_governed_runs(history), lambda run: history.get_exclusion_key(run.job)
     ).values():
@@ -98,6 +103,7 @@ def check_order(history: History) -> Iterator[Violation]:
                 )
                 and not (first.job.operation in REORDERING or second.job.operation in REORDERING)
                 and not history.unconfirmed.intersection(ids)
+                and second.job.id not in passed
                 and not (history.may_be_duplicate(first) or history.may_be_duplicate(second))
             ):
                 yield Violation("G4 order", "{} overtook {}".format(*ids), ids)
