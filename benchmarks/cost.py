@@ -1,6 +1,6 @@
 """Measure what a job costs Redis, the workers and the producer, beside other libraries or another commit.
 
-    python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds 7] [--against COMMIT] [--write]
+    python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds N] [--against COMMIT] [--write]
 
 near-empty       3 idle workers of 4 slots get 100 jobs a second, at random times
 near-empty-50    the same with 50 workers of 2 slots, one system after the other, and without --against
@@ -8,9 +8,9 @@ saturated        a worker of 4 slots empties a backlog, and is the bottleneck
 production       the same with stored results, task events, late acks and INFO logging
 redis-bound      32 slots empty a backlog, and Redis runs only when all of them wait for it
 
-Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures are medians over the
-rounds. The run fails unless every job runs exactly once. A missed bar doesn't fail it, because the figures are noisy.
-Everything takes about eleven minutes, and needs Linux and a machine that does nothing else.
+Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures and ratios are
+medians over the rounds. The run fails unless every job runs exactly once. A missed bar doesn't fail it, because the
+figures are noisy. Everything takes about 15 minutes, and needs Linux and a machine that does nothing else.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ OURS, PEERS = ("plain", "fair"), ("huey", "dramatiq", "bullmq")
 SCENARIOS = {
     "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
     "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
-    "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=900),
-    "production": Scenario(1, 4, ("celery", *OURS), jobs=500, production=True),
+    "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=300, rounds=31),
+    "production": Scenario(1, 4, ("celery", *OURS), jobs=200, rounds=31, production=True),
     "redis-bound": Scenario(1, 32, OURS, jobs=640, redis_bound=True),
 }
 #: The label and the number of decimals of each figure.
@@ -77,8 +77,8 @@ BASELINE = "29bed99"
 #: The share of a core up to which the sizing table loads Redis.
 REDIS_LOAD = 0.6
 
-#: The medians of each system in one scenario. A system at the commit of ``--against`` has an "@" after its name.
-Medians = dict[str, Figures]
+#: The rounds of each system in one scenario. A system at the commit of ``--against`` has an "@" after its name.
+Samples = dict[str, list[Figures]]
 
 
 class Bar(NamedTuple):
@@ -116,12 +116,12 @@ def export_package(commit: str, folder: Path) -> Path:
     return folder
 
 
-def compare(scenario: Scenario, sources: Mapping[str, Path], rounds: int) -> Medians:
-    """Run each system with the package in its directory, and return the medians."""
+def compare(scenario: Scenario, sources: Mapping[str, Path]) -> Samples:
+    """Run each system with the package in its directory."""
     if scenario.is_large and len(sources) > 1:
         # The idle workers of one large fleet would take the cores from another.
-        return {name: compare(scenario, {name: sources[name]}, rounds)[name] for name in sources}
-    samples: dict[str, list[Figures]] = {name: [] for name in sources}
+        return {name: compare(scenario, {name: sources[name]})[name] for name in sources}
+    samples: Samples = {name: [] for name in sources}
     with ExitStack() as stack:
         fleets = {
             name: Fleet(stack, name.removesuffix("@"), scenario, source)
@@ -129,7 +129,7 @@ def compare(scenario: Scenario, sources: Mapping[str, Path], rounds: int) -> Med
         }
         for fleet in fleets.values():
             fleet.warm_up()
-        for number in range(rounds):
+        for number in range(scenario.rounds):
             # The order alternates, so that a drift of the machine's speed favours no system.
             for name in reversed(fleets) if number % 2 else fleets:
                 samples[name].append(fleets[name].measure(seed=number))
@@ -141,32 +141,40 @@ def compare(scenario: Scenario, sources: Mapping[str, Path], rounds: int) -> Med
                     row["script_calls_above_idle"] = max(0, row["script_calls"] - idle_calls)
         for fleet in fleets.values():
             fleet.read_starts()  # A job may have run again after its round.
-    return {
-        name: {figure: median(row[figure] for row in rows) for figure in rows[0]}
-        for name, rows in samples.items()
-    }
+    return samples
 
 
-def format_scenario(medians: Medians) -> str:
+def summarize(samples: Samples, system: str, figure: str, reference: str | None = None) -> float:
+    """Return the median of a figure, or of its ratios to the figure of the system *reference* in the same rounds.
+
+    The speed of a shared machine changes within seconds. Two medians may thus come from a fast and a slow moment, so
+    their ratio would vary more.
+    """
+    if reference is None:
+        return median(row[figure] for row in samples[system])
+    pairs = zip(samples[system], samples[reference], strict=True)
+    return median(row[figure] / other[figure] for row, other in pairs)
+
+
+def format_scenario(samples: Samples) -> str:
     """Return the figures of each system, and in brackets their ratios to stock Celery's."""
-    systems, stock = [name for name in SYSTEMS if name in medians], medians.get("celery", {})
+    systems = [name for name in SYSTEMS if name in samples]
 
     def format_cell(system: str, figure: str) -> str:
-        value = medians[system][figure]
-        text = f"{value:,.{FIGURES[figure][1]}f}"
-        if not stock or system == "celery" or figure.startswith("script"):
+        text = f"{summarize(samples, system, figure):,.{FIGURES[figure][1]}f}"
+        if "celery" not in samples or system == "celery" or figure.startswith("script"):
             return text
-        return f"{text} ({value / stock[figure]:.2f})"
+        return f"{text} ({summarize(samples, system, figure, 'celery'):.2f})"
 
     rows = [
         (label, *(format_cell(system, figure) for system in systems))
         for figure, (label, _) in FIGURES.items()
-        if figure in medians[systems[0]]
+        if figure in samples[systems[0]][0]
     ]
     return format_table(("", *map(SYSTEMS.get, systems)), rows)
 
 
-def format_changes(results: Mapping[str, Medians], commit: str) -> str:
+def format_changes(results: Mapping[str, Samples], commit: str) -> str:
     """Return the ratio of each figure to that of the other commit."""
     figures = ("redis_us", "script_us", "worker_us", "producer_us", "worker_mb", "queued_bytes")
     figures += ("p50_ms", "jobs_per_second")
@@ -176,26 +184,26 @@ def format_changes(results: Mapping[str, Medians], commit: str) -> str:
         (
             f"{scenario}, {system}",
             *(
-                f"{medians[system][name] / old[name]:.2f}" if name in old else ""
+                f"{summarize(samples, system, name, old):.2f}" if name in samples[old][0] else ""
                 for name in figures
             ),
         )
-        for scenario, medians in results.items()
+        for scenario, samples in results.items()
         for system in OURS
-        if (old := medians.get(f"{system}@"))
+        if (old := f"{system}@") in samples
     ]
     return format_table((f"ratio to {commit}", *header), rows)
 
 
-def format_bars(results: Mapping[str, Medians], commit: str) -> str:
+def format_bars(results: Mapping[str, Samples], commit: str) -> str:
     """Return each bar that the run has measured, and whether it is met."""
     rows = []
     for scenario, system, figure, limit, reference in build_bars(commit):
-        medians = results.get(scenario, {})
-        if system not in medians or (reference and reference not in medians):
+        samples = results.get(scenario, {})
+        if system not in samples or (reference and reference not in samples):
             continue
-        value = medians[system][figure] / (medians[reference][figure] if reference else 1)
-        value, is_minimum = round(value, 2), figure == "jobs_per_second"
+        value = round(summarize(samples, system, figure, reference), 2)
+        is_minimum = figure == "jobs_per_second"
         bar = f"at {'least' if is_minimum else 'most'} {limit:g}"
         if reference:
             bar += f" times {'stock' if reference == 'celery' else commit}"
@@ -204,39 +212,35 @@ def format_bars(results: Mapping[str, Medians], commit: str) -> str:
     return format_table(("scenario", "figure", "bar", "result", ""), rows)
 
 
-def format_sizing(results: Mapping[str, Medians]) -> str:
+def format_sizing(results: Mapping[str, Samples]) -> str:
     """Return the shards and the worker cores for some rates, from the CPU time for each job."""
     cases = {
-        "near-empty": results["near-empty"]["plain"],
-        "near-empty, fair share": results["near-empty"]["fair"],
-        "saturated": results["saturated"]["plain"],
-        "saturated, fair share": results["saturated"]["fair"],
-        "production, fair share": results["production"]["fair"],
+        "near-empty": ("near-empty", "plain"),
+        "near-empty, fair share": ("near-empty", "fair"),
+        "saturated": ("saturated", "plain"),
+        "saturated, fair share": ("saturated", "fair"),
+        "production, fair share": ("production", "fair"),
     }
-    rates = (1000, 5000, 20_000)
-    rows = [
-        (
-            label,
-            f"{round(REDIS_LOAD * 1e6 / each['redis_us'], -2):,.0f}",
-            *(
-                f"shards: {math.ceil(rate * each['redis_us'] / 1e6 / REDIS_LOAD)}, "
-                f"worker cores: {math.ceil(rate * each['worker_us'] / 1e6)}"
-                for rate in rates
-            ),
+    rates, rows = (1000, 5000, 20_000), []
+    for label, (scenario, system) in cases.items():
+        shard_rate = REDIS_LOAD * 1e6 / summarize(results[scenario], system, "redis_us")
+        core_rate = 1e6 / summarize(results[scenario], system, "worker_us")
+        sizes = (
+            f"shards: {math.ceil(rate / shard_rate)}, worker cores: {math.ceil(rate / core_rate)}"
+            for rate in rates
         )
-        for label, each in cases.items()
-    ]
+        rows.append((label, f"{round(shard_rate, -2):,.0f}", *sizes))
     header = ("", "jobs a second for one shard", *(f"{rate:,} jobs a second" for rate in rates))
     return format_table(header, rows)
 
 
-def write_page(results: Mapping[str, Medians], commit: str, rounds: int) -> None:
+def write_page(results: Mapping[str, Samples], commit: str) -> None:
     """Rewrite the tables on cost in docs/performance.md."""
     peers = ", ".join(f"{SYSTEMS[name]} {version(name)}" for name in PEERS)
     write_sections(
         {
-            "cost-machine": f"{describe_machine()} The other libraries are {peers}. Medians of {rounds} rounds.",
-            **{name: format_scenario(medians) for name, medians in results.items()},
+            "cost-machine": f"{describe_machine()} The other libraries are {peers}.",
+            **{name: format_scenario(samples) for name, samples in results.items()},
             "sizing": format_sizing(results),
             "changes": format_changes(results, commit),
             "bars": format_bars(results, commit),
@@ -251,8 +255,8 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="default: all")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--jobs", type=int, help="in each round; default: enough for some seconds")
+    parser.add_argument("--rounds", type=int, help="default: 7 to 31, by scenario")
+    parser.add_argument("--jobs", type=int, help="in each round; default: a few hundred")
     parser.add_argument("--pool", choices=("prefork", "threads"), default="prefork")
     parser.add_argument("--against", metavar="COMMIT", default="", help="also run its package")
     parser.add_argument("--write", action="store_true", help="rewrite docs/performance.md")
@@ -276,20 +280,24 @@ def main() -> None:
             compileall.compile_dir(source / "celery_strategies", quiet=1)
         for name in args.scenarios or SCENARIOS:
             scenario = SCENARIOS[name]
-            scenario = scenario._replace(jobs=args.jobs or scenario.jobs, pool=args.pool)
+            scenario = scenario._replace(
+                jobs=args.jobs or scenario.jobs,
+                rounds=args.rounds or scenario.rounds,
+                pool=args.pool,
+            )
             sources = {}
             for system in (each for each in scenario.systems if each in args.systems):
                 sources[system] = ROOT
                 if other and system in OURS and not scenario.is_large:
                     sources[f"{system}@"] = other
             if sources:
-                results[name] = compare(scenario, sources, args.rounds)
+                results[name] = compare(scenario, sources)
                 print(f"{name}\n\n{format_scenario(results[name])}\n", flush=True)
     if args.against:
         print(f"{format_changes(results, args.against)}\n")
     print(format_bars(results, args.against))
     if args.write:
-        write_page(results, args.against, args.rounds)
+        write_page(results, args.against)
 
 
 if __name__ == "__main__":

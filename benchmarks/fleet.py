@@ -42,6 +42,7 @@ class Scenario(NamedTuple):
     systems: tuple[str, ...]
     #: The jobs of one round.
     jobs: int
+    rounds: int = 7
     #: Jobs a second, at random times. Without a rate, the jobs are a backlog.
     rate: float | None = None
     #: Store results, send task events, ack late and log at INFO.
