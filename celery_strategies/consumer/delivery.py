@@ -31,6 +31,7 @@ from celery_strategies.consumer.outcomes import (
     Failed,
     Finished,
     Outcome,
+    Postponed,
     Requeued,
     Scheduled,
     Throttled,
@@ -94,7 +95,7 @@ class Delivery:
         if not has_headers:  # Kombu's own recovery would delete such a message.
             with self.slot.stores.acquire() as store:
                 store.replace_reserved_message(reservation.tag, reservation.queue, envelope)
-        return Scheduled.postpone(SUSPECT_DELAY) if self._must_run_alone() else None
+        return Postponed.by(SUSPECT_DELAY) if self._must_run_alone() else None
 
     def _must_run_alone(self) -> bool:
         """Return whether the job is suspected of crashing workers, and this worker already runs such a job."""
@@ -147,6 +148,7 @@ class Delivery:
     def count_as(self, kind: OutcomeKind, task_name: str = "") -> None:
         """Note under which figure of the statistics Redis counts this attempt when it is settled."""
         self.slot.state.stats_entry = encode_stats_entry(kind, task_name, self.run_time)
+        self.slot.table.worker.has_had_setback = kind not in ("succeeded", "expected")
 
     def ack(self) -> None:
         """Handle ``message.ack()``."""
@@ -179,6 +181,8 @@ class Delivery:
         if isinstance(outcome, Finished):
             self.slot.pending_ack = self.reservation.tag
         else:
+            if isinstance(outcome, (Requeued, Postponed, DeadLettered)):
+                self.slot.table.worker.has_had_setback = True
             self.slot.call_with_retry(
                 lambda store: self._write(store, outcome), has_started=isinstance(outcome, Yielded)
             )

@@ -50,8 +50,12 @@ class Scheduled(Outcome):
     due_at: float
     placement: Placement
 
+
+class Postponed(Scheduled):
+    """This worker cannot run the job now, but another may."""
+
     @classmethod
-    def postpone(cls, delay: float) -> Scheduled:
+    def by(cls, delay: float) -> Postponed:
         """Offer the job to all workers again after about *delay* seconds, without losing its order."""
         return cls(time.time() + delay * random.uniform(0.5, 1.5), Placement.KEEP_POSITION)
 

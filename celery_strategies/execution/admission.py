@@ -29,6 +29,7 @@ from celery_strategies.consumer.outcomes import (
     DeadLettered,
     Discarded,
     Outcome,
+    Postponed,
     Scheduled,
     Throttled,
 )
@@ -183,7 +184,7 @@ def wait_for_other_worker(delivery: TaskDelivery, call: Call) -> Outcome | None:
     if delivery.reservation.fencing_token:  # No other worker could fetch the job.
         slot.call_with_retry(lambda store: store.release_locks(context.worker_id, [queue]))
     delay = min(MIN_UNKNOWN_TASK_DELAY + waited_ms / 10_000, MAX_UNKNOWN_TASK_DELAY)
-    return Scheduled.postpone(delay)
+    return Postponed.by(delay)
 
 
 def _get_pause(delivery: TaskDelivery, call: Call) -> list[TaskLimit]:

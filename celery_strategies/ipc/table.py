@@ -88,6 +88,8 @@ class WorkerState(SharedStruct):
     tracking: bool
     #: Whether a slot has fetched a job since the sidecar last checked the queues.
     has_fetched_job: bool
+    #: Whether a job has failed here, or was handed back, since the last one succeeded. Another worker may do better.
+    has_had_setback: bool
     #: When the sidecar will next promote scheduled and throttled jobs, and whether it must do so at once.
     promote_at: float
     needs_promotion: bool

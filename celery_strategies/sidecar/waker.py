@@ -15,7 +15,7 @@ from celery_strategies.sidecar.context import SidecarContext
 FIRST_COOLDOWN, COOLDOWN_PER_CONSUMER, MAX_COOLDOWN = 0.05, 0.02, 1.0
 #: The bounds of the time for which a follower leaves a new job to the leader, in seconds.
 MIN_DEFERRAL, MAX_DEFERRAL = 0.003, 0.008
-#: A standby adds this many seconds, so that active workers look first. If it is active on some queues, it adds half.
+#: A standby adds this many seconds, so that others look first. A partial standby adds half, as does a setback.
 STANDBY_DEFERRAL = 2 * MAX_DEFERRAL
 #: Seconds until the next check if no key may change: the woken slot may die, or another worker's lock may expire.
 RECHECK_DELAY = 0.5
@@ -38,6 +38,7 @@ class Waker:
     Redis reports a change to all idle workers, but only one gets the job. So only a *leader*, a worker that got a job
     after the previous report, wakes a slot at once. A *follower* defers for a moment, and wakes one only if the job is
     still there. It then ignores that key for a *cooldown*, which grows until the worker gets a job.
+    A worker that has had a *setback* looks after the others. As the leader, it would fail every job of an idle fleet.
 
     Redis reports a key only once. Each *check* therefore reads the queues and tracks them again, in one round trip.
     """
@@ -55,8 +56,12 @@ class Waker:
         return self._check_at if is_needed else math.inf
 
     @property
+    def _extra_deferral(self) -> float:
+        return self._standby_deferral or (MAX_DEFERRAL if self._worker.has_had_setback else 0.0)
+
+    @property
     def _is_leader(self) -> bool:
-        return not self._standby_deferral and (self._cooldown == 0 or self._worker.has_fetched_job)
+        return not self._extra_deferral and (self._cooldown == 0 or self._worker.has_fetched_job)
 
     def reset(self) -> None:
         """Start anew as a leader, with a check as soon as a slot is idle. For a new connection, or other queues."""
@@ -102,7 +107,7 @@ class Waker:
 
     def on_promotion(self) -> None:
         """Check the queues now if Redis does not report that a job has come due."""
-        if not self._can_track and self.state is State.WAITING:
+        if not self._can_track and self.state is State.WAITING and not self._worker.has_had_setback:
             self._check_at = 0.0
 
     def run_if_due(self, now: float) -> None:
@@ -140,7 +145,7 @@ class Waker:
 
     def _defer_check(self) -> None:
         """Plan a follower's check for when both the deferral and the cooldown of a changed key are over."""
-        deferral = random.uniform(MIN_DEFERRAL, MAX_DEFERRAL) + self._standby_deferral
+        deferral = random.uniform(MIN_DEFERRAL, MAX_DEFERRAL) + self._extra_deferral
         end = min(self._cooldown_ends.get(key, 0) for key in self._changed_keys)
         planned = self._check_at if self.state is State.WAITING else math.inf
         self._enter(State.WAITING, min(planned, max(end, time.monotonic() + deferral)))

@@ -22,7 +22,11 @@ class IdleWorker:
     def __init__(self, redis, competitors, locks):
         self.client = redis.client
         self.state = SimpleNamespace(
-            tracking=False, has_fetched_job=False, needs_promotion=False, promote_at=math.inf
+            tracking=False,
+            has_fetched_job=False,
+            has_had_setback=False,
+            needs_promotion=False,
+            promote_at=math.inf,
         )
         self.store = Broker([Connection(redis.url)]).open_store(TrackingConnection)
         self.notify = Mock()
@@ -32,6 +36,7 @@ class IdleWorker:
             connection=self.store.connection,
             control_log=SimpleNamespace(queues=[QueueSpec("shared"), QueueSpec("own")]),
             queue_names=("shared", "own"),
+            info=SimpleNamespace(polling_interval=1),
             slot_wakeup=SimpleNamespace(notify=self.notify),
         )
         self.waker = Waker(context)
@@ -234,3 +239,31 @@ def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_ru
     worker.notify.assert_not_called()
     assert len(queues) < worker.check() / MAX_DEFERRAL <= len(queues) + 1
     worker.notify.assert_called_once()
+
+
+def test_a_worker_looks_after_the_followers_and_before_a_standby_until_its_setback_is_over(start):
+    worker = start()
+    worker.state.has_had_setback = True
+    for _ in range(2):
+        worker.publish()
+        worker.notify.assert_not_called()
+        assert 1 < worker.check() / MAX_DEFERRAL <= 2
+        worker.fetch()
+        worker.check()
+    worker.state.has_fetched_job, worker.state.has_had_setback = True, False
+    worker.publish()
+    worker.notify.assert_called_once()
+
+
+@pytest.mark.parametrize("has_had_setback", [False, True])
+def test_without_tracking_a_worker_looks_for_a_job_that_it_promotes_unless_it_has_had_a_setback(
+    start, has_had_setback
+):
+    worker = start()
+    worker.client.execute_command("ACL SETUSER default -client")
+    worker.waker.on_connect()
+    worker.client.execute_command("ACL SETUSER default +client")
+    worker.check()
+    worker.state.has_had_setback = has_had_setback
+    worker.waker.on_promotion()
+    assert worker.waker.next_run == (1 if has_had_setback else 0)
