@@ -237,9 +237,12 @@ def format_sizing(results: Mapping[str, Samples]) -> str:
 def write_page(results: Mapping[str, Samples], commit: str) -> None:
     """Rewrite the tables on cost in docs/performance.md."""
     peers = ", ".join(f"{SYSTEMS[name]} {version(name)}" for name in PEERS)
+    method = (
+        "Figures are medians over the rounds. Ratios are taken in each round, and are medians too."
+    )
     write_sections(
         {
-            "cost-machine": f"{describe_machine()} The other libraries are {peers}.",
+            "cost-machine": f"{describe_machine()} The other libraries are {peers}. {method}",
             **{name: format_scenario(samples) for name, samples in results.items()},
             "sizing": format_sizing(results),
             "changes": format_changes(results, commit),
