@@ -38,7 +38,7 @@ class Waker:
     Redis reports a change to all idle workers, but only one gets the job. So only a *leader*, a worker that got a job
     after the previous report, wakes a slot at once. A *follower* defers for a moment, and wakes one only if the job is
     still there. It then ignores that key for a *cooldown*, which grows until the worker gets a job.
-    A worker that has had a *setback* looks after the others. As the leader, it would fail every job of an idle fleet.
+    After a *setback*, such as a failed job, a worker defers for longer. As the leader, it might fail every job.
 
     Redis reports a key only once. Each *check* therefore reads the queues and tracks them again, in one round trip.
     """

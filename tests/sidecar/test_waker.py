@@ -241,7 +241,7 @@ def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_ru
     worker.notify.assert_called_once()
 
 
-def test_a_worker_looks_after_the_followers_and_before_a_standby_until_its_setback_is_over(start):
+def test_a_worker_defers_for_longer_than_a_follower_until_its_setback_is_over(start):
     worker = start()
     worker.state.has_had_setback = True
     for _ in range(2):
