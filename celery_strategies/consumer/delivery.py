@@ -188,6 +188,8 @@ class Delivery:
             )
             if isinstance(outcome, (Scheduled, Throttled, BackedOff, Yielded)):
                 self.slot.request_promotion()
+            elif isinstance(outcome, Requeued):
+                self.slot.start_hold_off()
         self.outcome = outcome
 
     def _write(self, store: Store, outcome: Outcome) -> None:

@@ -210,10 +210,14 @@ class StrategyConsumerMixin(ConsumerMixin):
         return has_worked
 
     def _deliver_next(self) -> bool:
-        """Fetch a job, which acks the previous one, and settle it. Return whether there was one."""
+        """Fetch a job, which acks the previous one, and settle it. Return False if the slot has to wait for work."""
         slot = self._slot
         previous_ack = slot.last_ack
-        reservation = slot.fetch(*self._order_queues())
+        if (delay := slot.table.worker.hold_off_ends_at - time.monotonic()) <= 0:
+            reservation = slot.fetch(*self._order_queues())
+        elif (reservation := slot.fetch((), "priority")) is None:  # Without queues, it only acks.
+            slot.sleep(delay)
+            return True
         if reservation is None:
             return False
         delivery = self._create_delivery(slot, reservation)

@@ -170,9 +170,11 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         if delivery is None:
             return send_task_persistently(name, *args, **_annotate_lost_job(options))
         options = _annotate_retry(delivery, name, options)
-        publish = partial(send_task_persistently, name, *args, **options)
-        if defer_retry(partial(delivery.publish_retry, publish)):
+        send = partial(send_task_persistently, name, *args, **options)
+        has_eta = bool(options.get("countdown") or options.get("eta"))
+        publish = partial(delivery.publish_retry, send, has_eta=has_eta)
+        if defer_retry(publish):
             return None  # Task.retry() ignores the result.
-        return delivery.publish_retry(publish)
+        return publish()
 
     return send_task_and_record_retry

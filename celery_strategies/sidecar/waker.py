@@ -81,6 +81,7 @@ class Waker:
         """Adapt the cooldown to the number of consumers, so that a few of them take over from each other quickly."""
         queues, standby = set(self._context.queue_names), set(reply.locks.standby)
         consumers = 1 if reply.locks.held.keys() >= queues else reply.competitors + 1
+        self._worker.has_competitors = consumers > 1
         self._max_cooldown = min(consumers * COOLDOWN_PER_CONSUMER, MAX_COOLDOWN)
         fraction = 0.0 if not standby else 1.0 if standby >= queues else 0.5
         self._standby_deferral = fraction * STANDBY_DEFERRAL

@@ -48,7 +48,9 @@ WEIGHTS = {"whale": 1, "minnow": 1, "premium": 3}
 SLOTS = 2
 MAX_DELIVERIES = 2
 #: In seconds.
-TIME_LIMIT, RETRY_DELAY, UNKNOWN_TASK_GRACE = 0.7, 0.2, 2
+TIME_LIMIT, UNKNOWN_TASK_GRACE = 0.7, 2
+#: The countdown after each attempt of a job that retries. A retry without one makes its worker hold off.
+RETRY_DELAYS = (0.2, 0.0)
 DEBOUNCE_WAIT, BACKOFF_DELAY, TIME_SLICE = 0.4, 2, 0.05
 #: So few that each checkpoint may call Redis, however short the steps are.
 MAX_STEPS = 8

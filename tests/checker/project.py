@@ -27,7 +27,7 @@ from celery_strategies.execution.current import get_current_delivery
 from tests.checker.configuration import (
     BACKOFF_DELAY,
     JOBS,
-    RETRY_DELAY,
+    RETRY_DELAYS,
     TERMINATE_POOLS,
     TIME_LIMIT_POOLS,
     Acks,
@@ -154,7 +154,7 @@ def perform(task: Task, job: Job) -> Iterator[float | Callable[[], None] | Await
         record("backoff", **run)
         raise Backoff(BACKOFF_DELAY)
     if task.request.retries < job.retries:
-        raise task.retry(countdown=RETRY_DELAY)
+        raise task.retry(countdown=RETRY_DELAYS[task.request.retries])
     if job.behavior == "fail":
         raise ExpectedError if job.is_expected else PlannedError
 

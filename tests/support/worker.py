@@ -176,7 +176,7 @@ class Worker:
         would meet the startup at a random point. The wait also ends at an error of Redis, after which that point may
         never come, and at the first job, which the test may have to catch while it runs.
         """
-        if (table := self._open_table()) is None:
+        if (table := self.open_table()) is None:
             return True
         worker = table.worker
         if worker.next_error_log_at or worker.next_connect_log_at:
@@ -185,7 +185,7 @@ class Worker:
             return True
         return bool(worker.heartbeat_at) and Phase.STARTING not in table.phases.tobytes()
 
-    def _open_table(self) -> SlotTable | None:
+    def open_table(self) -> SlotTable | None:
         """Map the worker's shared memory. None for a stock worker, for another project, and after the worker's exit."""
         with suppress(OSError):
             path, capacity = json.loads(self._table_file.read_text())
@@ -195,7 +195,7 @@ class Worker:
 
     def begin_shutdown(self, signum: int = signal.SIGTERM) -> None:
         """Signal the main process, and wait until the slots have stopped fetching. Celery logs a shutdown earlier."""
-        table = self._open_table()
+        table = self.open_table()
         assert table is not None
         self.process.send_signal(signum)
         wait_until(lambda: table.worker.stopping, f"{self.name} has begun to shut down")

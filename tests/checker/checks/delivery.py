@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAY, TIME_LIMIT, UNKNOWN_TASK_GRACE
+from tests.checker.configuration import MAX_DELIVERIES, RETRY_DELAYS, TIME_LIMIT, UNKNOWN_TASK_GRACE
 from tests.checker.events import Job
 from tests.checker.history import (
     LOG_DELAY,
@@ -311,7 +311,7 @@ def check_start_conditions(history: History) -> Iterator[Violation]:
                 for each in history.select("end", job.id)
                 if each.attempt == run.attempt - 1
             ]
-            earliest.append(min(ends) + RETRY_DELAY)
+            earliest.append(min(ends) + RETRY_DELAYS[run.attempt - 1])
         for member in job.members:
             ends = [each.time for each in history.select("end", member)]
             earliest.append(min(ends, default=history.span.end))

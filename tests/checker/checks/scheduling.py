@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import NamedTuple
 
-from tests.checker.configuration import JOBS, LEDGER, RETRY_DELAY
+from tests.checker.configuration import JOBS, LEDGER, RETRY_DELAYS
 from tests.checker.events import KEYED_TASKS, Job
 from tests.checker.history import HANDOVER, HEARTBEAT, History, Loss, Run, Violation, get_span
 from tests.checker.spans import Span, advance, find_overlaps, measure, subtract
@@ -248,7 +248,12 @@ def find_waits(history: History) -> Iterator[Wait]:
         for run in history.runs_by_job[job.id]:
             if run.start > due_at + HANDOVER:
                 yield Wait(run, Span(due_at, run.start))
-            due_at = (run.postrun or run.end) + RETRY_DELAY
+            due_at = (run.postrun or run.end) + _get_retry_delay(run)
+
+
+def _get_retry_delay(run: Run) -> float:
+    """Return the countdown of the retry that a run publishes, or 0 if it publishes none."""
+    return RETRY_DELAYS[run.attempt] if run.attempt < run.job.retries else 0.0
 
 
 def find_queued_spans(history: History) -> Iterator[Wait]:
@@ -341,9 +346,7 @@ def _find_blocked_spans(history: History, waiting: Run, occupied: dict[Run, Span
         sequence = [run for run in history.runs if history.get_exclusion_key(run.job) == exclusion]
         for run in sequence:
             start = history.published[run.job.id].start if run.job.task == "new" else run.start
-            blocked.append(
-                Span(start, occupied[run].end + RETRY_DELAY * (run.attempt < run.job.retries))
-            )
+            blocked.append(Span(start, occupied[run].end + _get_retry_delay(run)))
     if limit := history.config.limit:
         limited = group_runs(history.runs, lambda run: get_limit_key(history, run.job))
         deployed = any(span.start < waiting.start for span in history.find_faults("deploy"))

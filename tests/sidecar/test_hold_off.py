@@ -1,0 +1,142 @@
+"""A worker that hands a job back leaves it to the other idle workers for a moment."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from celery.exceptions import Reject
+
+from celery_strategies.consumer import mixin, slot
+from celery_strategies.consumer.slot import HOLD_OFF_TIME
+from tests.support.project import LOG
+from tests.support.waiting import wait_until
+
+ENDINGS = ["retry", "reject"]
+
+
+@pytest.fixture
+def hand_back(app, redis):
+    """Return a task that logs its attempts, and hands its job back on the first."""
+
+    @app.task(bind=True, acks_late=True, shared=False)
+    def hand_back(self, ending, **options):
+        is_first = not (self.request.retries or self.request.delivery_info["redelivered"])
+        redis.client.rpush(LOG, "first" if is_first else "second")
+        if is_first:
+            raise (
+                self.retry(**{"countdown": 0, **options})
+                if ending == "retry"
+                else Reject(requeue=True)
+            )
+
+    return hand_back
+
+
+@pytest.fixture
+def start_idle(make_worker, clock, monkeypatch):
+    """Start an in-process worker whose two slots have found nothing to do. Their sleeps are only recorded."""
+    for module in (mixin, slot):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=clock.time, sleep=Mock()))
+
+    def start(**settings):
+        worker = make_worker(slots=2, **settings)
+        worker.drain()
+        return worker
+
+    return start
+
+
+@pytest.mark.parametrize("fair_share", [None, True])
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_no_slot_takes_the_job_back_before_another_worker(
+    hand_back, start_idle, log, ending, fair_share
+):
+    other, worker = (start_idle(strategies_fair_share=fair_share) for _ in range(2))
+    hand_back.delay(ending)
+    for index in (0, 0, 1):
+        assert worker.step(index)
+    assert log.read() == ["first"]
+    assert [call.args for call in slot.time.sleep.mock_calls] == [
+        pytest.approx((HOLD_OFF_TIME,), abs=1e-4)
+    ] * 2
+    other.drain()
+    assert log.read() == ["first", "second"]
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_the_worker_runs_the_job_if_no_other_has_taken_it(
+    hand_back, start_idle, clock, log, ending
+):
+    _, worker = start_idle(), start_idle()
+    hand_back.delay(ending)
+    worker.step()
+    assert worker.step()  # Otherwise the slot would wait for a wakeup, which has passed.
+    clock.advance(2 * HOLD_OFF_TIME)
+    worker.step()
+    assert log.read() == ["first", "second"]
+
+
+def test_the_ack_is_not_delayed_and_frees_the_group_for_the_retry(hand_back, start_idle, log):
+    other, worker = (start_idle(strategies_group_mode="fifo") for _ in range(2))
+    hand_back.apply_async(("retry",), headers={"group_key": "a"})
+    worker.step()
+    worker.step()
+    assert log.read() == ["first"]
+    other.step()
+    assert log.read() == ["first", "second"]
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_slot_does_not_hold_off_in_a_backlog(hand_back, start_idle, send, log, ending):
+    _, worker = start_idle(), start_idle()
+    send("a")
+    hand_back.delay(ending)
+    send("b")
+    for _ in range(4):
+        worker.step()
+    assert log.read() == ["a", "first", "b", "second"]
+
+
+@pytest.mark.parametrize("single_active", [False, True])
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_worker_does_not_hold_off_if_no_other_could_run_the_job(
+    hand_back, start_idle, send, log, ending, single_active
+):
+    if single_active:
+        start_idle(strategies_single_active_consumer=["jobs"])
+    worker = start_idle()
+    send("a")
+    worker.step()
+    worker.step()
+    worker.run_sidecar()  # The heartbeat reports the lock.
+    hand_back.delay(ending)
+    worker.step()
+    worker.step()
+    assert log.read() == ["a", "first", "second"]
+
+
+def test_a_retry_with_a_countdown_starts_no_hold_off(hand_back, start_idle, send, log):
+    _, worker = start_idle(), start_idle()
+    hand_back.delay("retry", countdown=60)
+    worker.step()
+    send("a")
+    worker.step()
+    worker.step()
+    assert log.read() == ["first", "a"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pool", "ending"), [("prefork", "retry"), ("asyncio", "retry"), ("gevent", "reject")]
+)
+def test_a_job_that_is_handed_back_runs_on_the_other_worker(app, start_worker, log, pool, ending):
+    options = {"project": "tests.sidecar.hold_off_project", "pool": pool}
+    workers = [start_worker(**options) for _ in range(2)]
+    wait_until(
+        lambda: all(worker.open_table().worker.has_competitors for worker in workers),
+        "the workers know of each other",
+    )
+    app.send_task("picky", (ending,))
+    assert sorted(log.wait(2)) == sorted(worker.name for worker in workers)
