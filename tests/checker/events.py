@@ -16,6 +16,8 @@ EventKind: TypeAlias = Literal[
     "start", "alive", "end", "postrun", "errback", "ready", "revoke", "log",
     # "success" follows the publishing of a job's callbacks. "request" is the id that a coroutine sees after its job.
     "success", "request",
+    # A slot has fetched a job, and has not acked it yet.
+    "received",
     # A call that may fail, and its exception. If it returns, "publish" follows.
     "offer", "refused",
     # A message without a valid signature, and anything that it has caused.

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery, Task, signals
+from celery.worker.request import Request
 
 from celery_strategies import Backoff, checkpoint, last_checkpoint, limit
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Checkpoint, DeliveryTag
@@ -240,6 +241,11 @@ class HistoryHandler(logging.Handler):
 @signals.after_setup_logger.connect
 def add_history_handler(logger: logging.Logger, **_: object) -> None:
     logger.addHandler(HistoryHandler())
+
+
+@signals.task_received.connect
+def record_receipt(request: Request, **_: object) -> None:
+    record("received", job=request.id)
 
 
 @signals.task_success.connect

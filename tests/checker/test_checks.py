@@ -530,3 +530,14 @@ def test_a_call_is_dropped_only_within_its_tenant_and_without_an_errback(tenant,
     call = Job("b", tenant=tenant, has_errback=has_errback)
     history.add(0.1, "merged", "a", fields=call._asdict())
     expect(history, "merged call", unless=tenant == "acme" and not has_errback)
+
+
+@pytest.mark.parametrize("acks", ["early", "late"])
+@pytest.mark.parametrize("receiver", ["w1", "w2"])
+def test_a_job_loses_its_position_only_if_a_lost_lease_may_have_followed_its_early_ack(
+    acks, receiver
+):
+    history = Builder(sharing="groups", lost_job_grace=12).publish("a", tenant="a", acks=acks)
+    history.publish("b", tenant="a").add(0.1, "received", job="a", worker=receiver).cut(0.11, 5)
+    history.run("b", 4, 4.1, "w2").run("a", 5.2, 5.3, "w2")
+    expect(history, "G4 order", unless=(acks, receiver) == ("early", "w1"))

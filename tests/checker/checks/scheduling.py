@@ -80,11 +80,7 @@ def find_governed_runs(history: History) -> list[Run]:
 def check_order(history: History) -> Iterator[Violation]:
     """The jobs of a group or a single-active queue run one at a time, and each sequence in the order of publishing."""
     position = {job_id: index for index, job_id in enumerate(history.jobs)}
-    # A lost lease requeues only the jobs with late acks. Any other may still run, so its sequence goes on without it.
-    # If its worker then reports a yield, it resumes after the jobs that have started meanwhile.
-    passed = {
-        run.job.id for run in history.resumptions if run.lost_lease and run.job.acks == "early"
-    }
+    passed = _find_passed_jobs(history)
     for runs in group_runs(
         find_governed_runs(history), lambda run: history.get_exclusion_key(run.job)
     ).values():
@@ -107,6 +103,26 @@ def check_order(history: History) -> Iterator[Violation]:
                 and not (history.may_be_duplicate(first) or history.may_be_duplicate(second))
             ):
                 yield Violation("G4 order", "{} overtook {}".format(*ids), ids)
+
+
+def _find_passed_jobs(history: History) -> set[str]:
+    """Return the jobs that have returned to their sequence after it went on without them.
+
+    A lost lease does not requeue a job whose early ack has reached Redis, because that job may be running. Its worker
+    may then report that it has yielded, or that it never started because the reply to the ack was lost.
+    """
+    yielded = {run.job.id for run in history.resumptions if run.lost_lease}
+    unstarted = {
+        receipt.job
+        for loss in history.losses
+        if loss.part == "lease"
+        for receipt in history.select("received", loss.worker)
+        if receipt.time <= loss.span.end
+        and not any(
+            receipt.time <= run.start <= loss.span.start for run in history.runs_by_job[receipt.job]
+        )
+    }
+    return {job.id for job in history.jobs.values() if job.acks == "early"} & (yielded | unstarted)
 
 
 def check_standby(history: History) -> Iterator[Violation]:
