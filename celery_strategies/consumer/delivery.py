@@ -146,7 +146,7 @@ class Delivery:
         return self.earlier_run_time + time.monotonic() - self.started_at
 
     def count_as(self, kind: OutcomeKind, task_name: str = "") -> None:
-        """Note under which figure of the statistics Redis counts this attempt when it is settled."""
+        """Note under which figure of the statistics Redis counts this attempt, and whether it is a setback."""
         self.slot.state.stats_entry = encode_stats_entry(kind, task_name, self.run_time)
         self.slot.table.worker.has_had_setback = kind not in ("succeeded", "expected")
 

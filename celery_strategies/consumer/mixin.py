@@ -192,7 +192,7 @@ class StrategyConsumerMixin(ConsumerMixin):
                 yield
 
     def consume_one(self) -> bool:
-        """Fetch, process and settle one job. Return False if there was nothing to do, or if the slot must stop."""
+        """Fetch, process and settle one job. Return False if the slot has to wait for work, or must stop."""
         slot = self._slot
         slot.context.control_log.replay(self._apply_command)
         if slot.should_stop:
@@ -213,13 +213,14 @@ class StrategyConsumerMixin(ConsumerMixin):
         """Fetch a job, which acks the previous one, and settle it. Return False if the slot has to wait for work."""
         slot = self._slot
         previous_ack = slot.last_ack
-        if (delay := slot.table.worker.hold_off_ends_at - time.monotonic()) <= 0:
-            reservation = slot.fetch(*self._order_queues())
-        elif (reservation := slot.fetch((), "priority")) is None:  # Without queues, it only acks.
-            slot.sleep(delay)
-            return True
+        hold_off = slot.table.worker.hold_off_ends_at - time.monotonic()
+        # A fetch without queues only acks, which frees the last job's limits and group for the other workers.
+        queues, strategy = ((), "priority") if hold_off > 0 else self._order_queues()
+        reservation = slot.fetch(queues, strategy)
         if reservation is None:
-            return False
+            if hold_off > 0:
+                slot.sleep(hold_off)
+            return hold_off > 0
         delivery = self._create_delivery(slot, reservation)
         try:
             if reservation.message is None or reservation.tag == previous_ack:

@@ -24,6 +24,8 @@ RETRY_DELAY = 0.1
 FINAL_ACK_TIMEOUT = 5
 #: Seconds for which a hold-off keeps a worker from fetching. Another idle worker usually looks within that time.
 HOLD_OFF_TIME = 0.05
+#: The least seconds between two hold-offs, so that many retries do not keep a worker from its other jobs.
+HOLD_OFF_INTERVAL = 1
 
 
 class Slot:
@@ -57,8 +59,6 @@ class Slot:
         self.waiting_queue: str | None = None
         #: Whether this slot must pass on a wakeup.
         self._woken = False
-        #: How many jobs this slot has fetched since it last found its queues empty.
-        self._jobs_since_idle = 0
 
     @property
     def should_stop(self) -> bool:
@@ -97,10 +97,7 @@ class Slot:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if reservation is None:
             self.set_phase(Phase.IDLE)
-            if queues:
-                self._jobs_since_idle = 0
             return None
-        self._jobs_since_idle += 1
         # In this order: if the process dies between the two lines, the job counts as not started.
         self.set_phase(Phase.FETCHED)
         state.job = reservation.tag.fetched_at_us
@@ -112,11 +109,11 @@ class Slot:
     def start_hold_off(self) -> None:
         """Keep the worker from fetching for a moment, so that another gets the job that this slot has handed back.
 
-        Otherwise this slot would fetch the job again at once. A slot that works through a backlog must not wait, and
-        need not, because the job goes to the back of the queue.
+        Otherwise this slot would fetch the job again at once. Does nothing soon after another hold-off.
         """
-        if self._jobs_since_idle == 1 and self.table.worker.has_competitors:
-            self.table.worker.hold_off_ends_at = time.monotonic() + HOLD_OFF_TIME
+        worker, now = self.table.worker, time.monotonic()
+        if worker.has_competitors and now > worker.hold_off_ends_at + HOLD_OFF_INTERVAL:
+            worker.hold_off_ends_at = now + HOLD_OFF_TIME
 
     def call_with_retry(self, operation: Callable[[Store], T], *, has_started: bool = False) -> T:
         """Repeat an operation until Redis has confirmed it.

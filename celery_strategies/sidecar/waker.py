@@ -15,8 +15,8 @@ from celery_strategies.sidecar.context import SidecarContext
 FIRST_COOLDOWN, COOLDOWN_PER_CONSUMER, MAX_COOLDOWN = 0.05, 0.02, 1.0
 #: The bounds of the time for which a follower leaves a new job to the leader, in seconds.
 MIN_DEFERRAL, MAX_DEFERRAL = 0.003, 0.008
-#: A standby adds this many seconds, so that others look first. A partial standby adds half, as does a setback.
-STANDBY_DEFERRAL = 2 * MAX_DEFERRAL
+#: The seconds that a standby adds, or else a setback, so that others look first. A partial standby adds half.
+STANDBY_DEFERRAL, SETBACK_DEFERRAL = 2 * MAX_DEFERRAL, MAX_DEFERRAL
 #: Seconds until the next check if no key may change: the woken slot may die, or another worker's lock may expire.
 RECHECK_DELAY = 0.5
 
@@ -57,7 +57,7 @@ class Waker:
 
     @property
     def _extra_deferral(self) -> float:
-        return self._standby_deferral or (MAX_DEFERRAL if self._worker.has_had_setback else 0.0)
+        return self._standby_deferral or (SETBACK_DEFERRAL if self._worker.has_had_setback else 0.0)
 
     @property
     def _is_leader(self) -> bool:
@@ -108,7 +108,8 @@ class Waker:
 
     def on_promotion(self) -> None:
         """Check the queues now if Redis does not report that a job has come due."""
-        if not self._can_track and self.state is State.WAITING and not self._worker.has_had_setback:
+        is_left_to_others = self._worker.has_had_setback and self._worker.has_competitors
+        if not self._can_track and self.state is State.WAITING and not is_left_to_others:
             self._check_at = 0.0
 
     def run_if_due(self, now: float) -> None:

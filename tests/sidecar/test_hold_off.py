@@ -9,7 +9,7 @@ import pytest
 from celery.exceptions import Reject
 
 from celery_strategies.consumer import mixin, slot
-from celery_strategies.consumer.slot import HOLD_OFF_TIME
+from celery_strategies.consumer.slot import HOLD_OFF_INTERVAL, HOLD_OFF_TIME
 from tests.support.project import LOG
 from tests.support.waiting import wait_until
 
@@ -88,15 +88,16 @@ def test_the_ack_is_not_delayed_and_frees_the_group_for_the_retry(hand_back, sta
     assert log.read() == ["first", "second"]
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
-def test_a_slot_does_not_hold_off_in_a_backlog(hand_back, start_idle, send, log, ending):
+def test_jobs_that_are_handed_back_during_or_soon_after_a_hold_off_start_no_other(
+    start_idle, clock
+):
     _, worker = start_idle(), start_idle()
-    send("a")
-    hand_back.delay(ending)
-    send("b")
-    for _ in range(4):
-        worker.step()
-    assert log.read() == ["a", "first", "b", "second"]
+    state, ends = worker.context.table.worker, set()
+    for step in range(100):  # Two and a half intervals.
+        worker.slots[step % 2].slot.start_hold_off()
+        ends.add(state.hold_off_ends_at)
+        clock.advance(HOLD_OFF_INTERVAL / 40)
+    assert len(ends) == 3
 
 
 @pytest.mark.parametrize("single_active", [False, True])
@@ -127,7 +128,6 @@ def test_a_retry_with_a_countdown_starts_no_hold_off(hand_back, start_idle, send
     assert log.read() == ["first", "a"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pool", "ending"), [("prefork", "retry"), ("asyncio", "retry"), ("gevent", "reject")]
 )

@@ -255,15 +255,16 @@ def test_a_worker_defers_for_longer_than_a_follower_until_its_setback_is_over(st
     worker.notify.assert_called_once()
 
 
+@pytest.mark.parametrize("competitors", [0, 1])
 @pytest.mark.parametrize("has_had_setback", [False, True])
-def test_without_tracking_a_worker_looks_for_a_job_that_it_promotes_unless_it_has_had_a_setback(
-    start, has_had_setback
+def test_without_tracking_a_worker_leaves_a_job_that_it_promotes_to_others_only_after_a_setback(
+    start, has_had_setback, competitors
 ):
-    worker = start()
+    worker = start(competitors=competitors)
     worker.client.execute_command("ACL SETUSER default -client")
     worker.waker.on_connect()
     worker.client.execute_command("ACL SETUSER default +client")
     worker.check()
     worker.state.has_had_setback = has_had_setback
     worker.waker.on_promotion()
-    assert worker.waker.next_run == (1 if has_had_setback else 0)
+    assert worker.waker.next_run == (1 if has_had_setback and competitors else 0)
