@@ -541,3 +541,10 @@ def test_a_job_loses_its_position_only_if_a_lost_lease_may_have_followed_its_ear
     history.publish("b", tenant="a").add(0.1, "received", job="a", worker=receiver).cut(0.11, 5)
     history.run("b", 4, 4.1, "w2").run("a", 5.2, 5.3, "w2")
     expect(history, "G4 order", unless=(acks, receiver) == ("early", "w1"))
+
+
+def test_a_lost_lease_does_not_excuse_an_earlier_change_of_order():
+    history = Builder(sharing="groups", lost_job_grace=12).publish("a", tenant="a", acks="early")
+    history.publish("b", tenant="a").run("b", 0.2, 0.3, "w2")
+    history.add(1, "received", job="a", worker="w1").cut(1.01, 6).run("a", 6.2, 6.3, "w2")
+    assert history.check() == {"G4 order"}

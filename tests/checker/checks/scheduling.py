@@ -99,21 +99,21 @@ def check_order(history: History) -> Iterator[Violation]:
                 )
                 and not (first.job.operation in REORDERING or second.job.operation in REORDERING)
                 and not history.unconfirmed.intersection(ids)
-                and second.job.id not in passed
+                and first.start < passed.get(second.job.id, math.inf)
                 and not (history.may_be_duplicate(first) or history.may_be_duplicate(second))
             ):
                 yield Violation("G4 order", "{} overtook {}".format(*ids), ids)
 
 
-def _find_passed_jobs(history: History) -> set[str]:
-    """Return the jobs that have returned to their sequence after it went on without them.
+def _find_passed_jobs(history: History) -> dict[str, float]:
+    """Return the jobs that have returned to their sequence after it went on without them, and from when it could.
 
     A lost lease does not requeue a job whose early ack has reached Redis, because that job may be running. Its worker
     may then report that it has yielded, or that it never started because the reply to the ack was lost.
     """
-    yielded = {run.job.id for run in history.resumptions if run.lost_lease}
+    yielded = {(run.start, run.job.id) for run in history.resumptions if run.lost_lease}
     unstarted = {
-        receipt.job
+        (receipt.time, receipt.job)
         for loss in history.losses
         if loss.part == "lease"
         for receipt in history.select("received", loss.worker)
@@ -122,7 +122,8 @@ def _find_passed_jobs(history: History) -> set[str]:
             receipt.time <= run.start <= loss.span.start for run in history.runs_by_job[receipt.job]
         )
     }
-    return {job.id for job in history.jobs.values() if job.acks == "early"} & (yielded | unstarted)
+    latest_first = sorted(yielded | unstarted, reverse=True)
+    return {job_id: time for time, job_id in latest_first if history.jobs[job_id].acks == "early"}
 
 
 def check_standby(history: History) -> Iterator[Violation]:
