@@ -219,6 +219,7 @@ class StrategyConsumerMixin(ConsumerMixin):
         reservation = slot.fetch(queues, strategy)
         if reservation is None:
             if hold_off > 0:
+                self._on_slot_idle()
                 slot.sleep(hold_off)
             return hold_off > 0
         delivery = self._create_delivery(slot, reservation)

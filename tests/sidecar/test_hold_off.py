@@ -88,6 +88,18 @@ def test_the_ack_is_not_delayed_and_frees_the_group_for_the_retry(hand_back, sta
     assert log.read() == ["first", "second"]
 
 
+def test_the_events_of_a_job_are_sent_before_its_slot_sleeps(hand_back, start_idle, monkeypatch):
+    """Otherwise ``task-retried`` would follow the other worker's ``task-succeeded``, and monitors would show RETRY."""
+    _, worker = start_idle(), start_idle()
+    hand_back.delay("retry")
+    worker.step()
+    calls = Mock()
+    monkeypatch.setattr(worker.runner, "flush_events", calls.flush_events)
+    monkeypatch.setattr(worker.slots[0].slot, "sleep", calls.sleep)
+    worker.step()
+    assert [call[0] for call in calls.mock_calls] == ["flush_events", "sleep"]
+
+
 def test_jobs_that_are_handed_back_during_or_soon_after_a_hold_off_start_no_other(
     start_idle, clock
 ):
