@@ -90,8 +90,9 @@ class WorkerState(SharedStruct):
     has_fetched_job: bool
     #: Whether a job has failed here, or was handed back, since the last one succeeded. Another worker may do better.
     has_had_setback: bool
-    #: Whether other workers could run this one's jobs, and until when its slots leave all jobs to them.
+    #: Whether another worker may fetch from one of this worker's queues.
     has_competitors: bool
+    #: Until then, the slots fetch no new jobs: see ``Slot.start_hold_off``.
     hold_off_ends_at: float
     #: When the sidecar will next promote scheduled and throttled jobs, and whether it must do so at once.
     promote_at: float

@@ -151,4 +151,8 @@ def test_a_job_that_is_handed_back_runs_on_the_other_worker(app, start_worker, l
         "the workers know of each other",
     )
     app.send_task("picky", (ending,))
-    assert sorted(log.wait(2)) == sorted(worker.name for worker in workers)
+    first, second = log.wait(2)
+    assert first != second
+    # The other worker may also win by luck.
+    state = next(worker for worker in workers if worker.name == first).open_table().worker
+    wait_until(lambda: state.hold_off_ends_at, "the first worker holds off")

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from celery.exceptions import Reject
+from celery.signals import before_task_publish
 
 from celery_strategies.ipc.table import Phase
 from celery_strategies.pools.base import SlotPool
@@ -51,6 +52,21 @@ def test_a_job_that_only_has_to_wait_changes_nothing(end_with, make_worker, has_
     end_with.apply_async(("success",), countdown=60)
     assert worker.step()
     assert worker.context.table.worker.has_had_setback == has_had_setback
+
+
+def test_a_retry_is_a_setback_before_it_can_wake_another_slot(end_with, make_worker):
+    worker, seen = make_worker(), []
+    end_with.delay("retry")
+
+    def record(**_):
+        seen.append(worker.context.table.worker.has_had_setback)
+
+    before_task_publish.connect(record)
+    try:
+        assert worker.step()
+    finally:
+        before_task_publish.disconnect(record)
+    assert seen == [True]
 
 
 def test_an_expected_exception_is_no_setback(end_with, make_worker):
