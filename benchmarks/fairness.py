@@ -35,8 +35,8 @@ if __name__ == "__main__":
 from celery import Celery  # noqa: E402
 
 from benchmarks import speed  # noqa: E402
-from celery_strategies.admin.replay import LoggedJob, Waits, find_light_tenants, read_log  # noqa: E402
 from celery_strategies.errors import StrategiesError  # noqa: E402
+from celery_strategies.simulation.replay import LoggedJob, Waits, find_light_tenants, read_log  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402
 

@@ -31,7 +31,7 @@ if __name__ == "__main__":
 from celery import Celery  # noqa: E402
 
 from benchmarks import speed  # noqa: E402
-from celery_strategies.admin.replay import Waits  # noqa: E402
+from celery_strategies.simulation.replay import Waits  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402
 

@@ -1,7 +1,7 @@
 """The strategies, which decide in what order a fetch tries a worker's queues.
 
 A fetch takes a job from the first queue in that order which has one that may run. Workers use the twins of these
-functions in ``broker/lua/lib/strategies.lua``, so that choosing a queue and taking its job are one atomic step. The
+functions in ``broker/lua/core/_strategies.lua``, so that choosing a queue and taking its job are one atomic step. The
 functions here serve ``simulate`` and ``explain``, and ``tests/admin/test_simulate.py`` compares the two.
 
 Each takes the length of every queue, in rank order, and the queue of the worker's previous job.

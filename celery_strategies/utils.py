@@ -22,3 +22,13 @@ def override_item(mapping: MutableMapping[str, Any], key: str, value: object) ->
 def is_number(value: object) -> TypeGuard[float]:
     """Return whether a value is an integer or a float, and not a boolean."""
     return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def format_count(count: int, noun: str = "job") -> str:
+    """Format a count with a pluralized noun, such as ``1 job`` or ``1,200 jobs``."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def format_tenant(name: str | None) -> str:
+    """Return a tenant's name, or a placeholder for jobs without a tenant."""
+    return name or "(no tenant)"

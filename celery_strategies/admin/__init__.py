@@ -14,13 +14,13 @@ Example:
 
 from __future__ import annotations
 
+from celery_strategies.admin.checks.doctor import check_jobs, run_checks
+from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.control import Control
-from celery_strategies.admin.doctor import check_jobs, run_checks
 from celery_strategies.admin.explain import Explanation, FetchStep, Reason, explain_job
-from celery_strategies.admin.findings import Finding
-from celery_strategies.admin.jobs import JobNotFoundError, Jobs
+from celery_strategies.admin.jobs.api import JobNotFoundError, Jobs
 from celery_strategies.admin.models import (
     CancelResult,
     FailureGroup,
@@ -31,7 +31,6 @@ from celery_strategies.admin.models import (
     OperationResult,
 )
 from celery_strategies.admin.repair import repair_indexes
-from celery_strategies.admin.simulate import simulate_strategy
 from celery_strategies.admin.snapshot import JobState, Snapshot
 from celery_strategies.admin.usage import collect_usage_history
 from celery_strategies.admin.workers import find_live_workers
@@ -39,6 +38,7 @@ from celery_strategies.broker.models import Retention
 from celery_strategies.broker.operations.audit import Actor, AuditEntry, iter_audit_log
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 from celery_strategies.settings import LimitRule
+from celery_strategies.simulation.strategy import simulate_strategy
 
 __all__ = [
     "Actor",

@@ -10,7 +10,7 @@ from celery import Celery
 from celery_strategies.admin.collect import collect_snapshot, get_own_priorities
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.formatting import format_percent, format_rate
-from celery_strategies.admin.jobs import Jobs
+from celery_strategies.admin.jobs.api import Jobs
 from celery_strategies.admin.models import JobSelector
 from celery_strategies.admin.snapshot import INDEFINITELY, QUEUED_STATES, JobState, Queue, Snapshot
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from celery_strategies.admin.fair_share import is_passed_over
+from celery_strategies.admin.checks.partitions import get_drain_command
 from celery_strategies.admin.formatting import (
     format_age,
     format_concurrency,
@@ -20,7 +20,6 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.messages import summarize_message
 from celery_strategies.admin.models import Job
-from celery_strategies.admin.partitions import get_drain_command
 from celery_strategies.admin.snapshot import (
     JobState,
     Partition,
@@ -34,6 +33,7 @@ from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.simulation.fair_share import is_passed_over
 from celery_strategies.strategies import STRATEGIES, order_queues
 
 #: The maximum number of jobs, queues, tenants or workers that a reason lists.

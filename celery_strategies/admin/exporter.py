@@ -14,9 +14,9 @@ from prometheus_client.core import Metric as MetricFamily
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
+from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
-from celery_strategies.admin.crowding import find_crowding
 from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import JobState, Partition, Queue, Snapshot
 from celery_strategies.admin.usage_series import CounterSelector

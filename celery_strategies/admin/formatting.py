@@ -12,17 +12,14 @@ from celery_strategies.admin.models import CancelResult
 from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit, get_percent
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.stats import RUNTIME_BOUNDS
+from celery_strategies.utils import format_count as format_count
+from celery_strategies.utils import format_tenant as format_tenant
 
 #: Stands for a figure that is unknown, or has nothing to be computed from.
 UNKNOWN = "-"
 #: Stands for the sum of the tenants, or of the limits, that are not listed by name.
 OTHERS = "(others)"
 SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-
-
-def format_count(count: int, noun: str = "job") -> str:
-    """Format a count with a pluralized noun, such as ``1 job`` or ``1,200 jobs``."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def format_duration(seconds: float) -> str:
@@ -148,11 +145,6 @@ def format_audit_details(details: Mapping[str, object]) -> str:
 def format_task(name: str | None) -> str:
     """Return a task's name, or a placeholder for messages that name no known task."""
     return name or "(no known task)"
-
-
-def format_tenant(name: str | None) -> str:
-    """Return a tenant's name, or a placeholder for jobs without a tenant."""
-    return name or "(no tenant)"
 
 
 def format_limit_name(limit_id: LimitId) -> str:

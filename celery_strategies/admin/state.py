@@ -14,12 +14,12 @@ from weakref import WeakSet
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_strategies.admin.cancel import Cancellation
 from celery_strategies.admin.collect import get_own_priorities
 from celery_strategies.admin.connection import REPLY_TIMEOUT, describe_errors
-from celery_strategies.admin.custom_states import add_custom_states
+from celery_strategies.admin.jobs.cancel import Cancellation
+from celery_strategies.admin.jobs.custom_states import add_custom_states
+from celery_strategies.admin.jobs.search import Search, StoreSearch
 from celery_strategies.admin.models import Job, JobSelector
-from celery_strategies.admin.search import Search, StoreSearch
 from celery_strategies.admin.snapshot import JobState, get_percent
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.operations.audit import Actor

@@ -72,7 +72,7 @@ def build_worker(record: WorkerRecord) -> Worker:
 
 
 def count_slots(workers: Iterable[WorkerRecord]) -> Counter[str | None]:
-    """Return the number of slots that serve each queue, as ``lua/lib/slots.lua`` counts them."""
+    """Return the number of slots that serve each queue, as ``lua/limits/_slots.lua`` counts them."""
     by_priority = defaultdict[str, Counter[int]](Counter)
     for info in (worker.info for worker in workers if not worker.info.stopping):
         for queue in info.queues:

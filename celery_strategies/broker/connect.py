@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
 
-from kombu import Connection
+from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 from kombu.transport.redis import Channel, SentinelTransport
 from redis.connection import AbstractConnection
@@ -19,6 +19,7 @@ from celery_strategies.broker.events import EventBuffer
 from celery_strategies.broker.keys import KombuNames
 from celery_strategies.broker.store import Store
 from celery_strategies.errors import ImproperlyConfigured, unsupported_broker
+from celery_strategies.settings import Settings
 
 #: Seconds without a reply after which a connection counts as lost. No script takes nearly as long.
 REPLY_TIMEOUT = 5
@@ -34,14 +35,26 @@ def validate_broker(connection: Connection) -> None:
     """
     name = str(connection.transport_cls)
     if connection.transport.driver_type != "redis" or (
-        "cluster" in name and not _has_seed_urls(connection)
+        "cluster" in name and not get_cluster_transport(connection)
     ):
         raise unsupported_broker(name)
 
 
-def _has_seed_urls(connection: Connection) -> bool:
-    """Return whether the URLs name nodes of one cluster, among which the transport finds the right one itself."""
-    return getattr(connection.transport, "has_seed_urls", False)
+@runtime_checkable
+class ClusterTransport(Protocol):
+    """What a consumer needs from the transport of a cluster. Kombu chooses that transport by the broker URL."""
+
+    def place_consumer(self, settings: Settings) -> Settings:
+        """Return the settings with the consumer's place in the cluster, or raise ImproperlyConfigured."""
+
+    def prepare_queues(self, queues: Sequence[Queue], settings: Settings) -> None:
+        """Get ready to fetch from these queues, or raise ImproperlyConfigured if they are out of reach."""
+
+
+def get_cluster_transport(connection: Connection) -> ClusterTransport | None:
+    """Return the connection's transport if its URLs name the nodes of one cluster."""
+    transport: object = connection.transport
+    return transport if isinstance(transport, ClusterTransport) else None
 
 
 def validate_server(store: Store) -> None:
@@ -108,7 +121,7 @@ def split_failover_list(
     }
     connection = Connection(**arguments)  # Not clone(), which fails for a pooled connection.
     is_sentinel = isinstance(connection.transport, SentinelTransport)
-    if not connection.alt or is_sentinel or _has_seed_urls(connection):
+    if not connection.alt or is_sentinel or get_cluster_transport(connection):
         return [connection]
     servers = [connection.clone(alternates=None) for _ in connection.alt]
     for server, url in zip(servers, connection.alt, strict=True):

@@ -31,7 +31,7 @@ def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) ->
     except ResponseError as error:
         if not is_out_of_memory(error):
             raise
-    source = read_source("backend/write_when_full")
+    source = read_source("write_when_full")
     nothing = Keys(KombuNames(channel.global_keyprefix)).nothing
     return client.execute_command("EVAL", source, 2, key, nothing, command, *arguments)
 

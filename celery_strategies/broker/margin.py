@@ -26,7 +26,7 @@ MAX_BYTES = 16_000_000
 #: Set while a worker publishes a task. Returns whether that continues a job, and so may use the margin.
 continues_job: ContextVar[Callable[[], bool]] = ContextVar("continues_job", default=lambda: False)
 
-_ENTER_MARGIN = read_source("backend/enter_margin")
+_ENTER_MARGIN = read_source("enter_margin")
 #: The sources of the scripts that result backends have registered, by their digest.
 _sources: dict[str, str] = {}
 
@@ -55,7 +55,7 @@ def rerun_commands(
 ) -> list[Any]:
     """Run commands as :func:`rerun_script` runs a script, on the server of *key*. Return their raw replies."""
     words = [word for command in commands for word in (len(command), *command)]
-    return rerun_script(error, client, read_source("backend/run_commands"), 1, key, *words)
+    return rerun_script(error, client, read_source("run_commands"), 1, key, *words)
 
 
 class MarginClient:

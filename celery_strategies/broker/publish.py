@@ -179,7 +179,7 @@ def _parse_result(reply: Sequence[Any]) -> PublishResult:
 
 
 def _run_script(channel: Any, prefix: str, name: str, *arguments: str) -> Any:
-    """Run ``lua/<name>.lua`` over one of a channel's connections."""
+    """Run ``<name>.lua`` over one of a channel's connections."""
     from redis.exceptions import NoScriptError
 
     keys, client = _get_keys(channel, prefix), get_plain_client(channel, prefix)

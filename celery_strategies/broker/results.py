@@ -12,7 +12,7 @@ from celery_strategies.broker.scripts import read_source
 #: A larger state does not pass through a script, because Lua copies and hashes it while Redis serves nobody else.
 MAX_SCRIPT_BYTES = 50_000
 
-_SOURCE = read_source("backend/store_first_state")
+_SOURCE = read_source("store_first_state")
 _SHA1 = hashlib.sha1(_SOURCE.encode(), usedforsecurity=False).hexdigest()
 
 

@@ -27,13 +27,13 @@ from celery_strategies.broker import constants, models
 from celery_strategies.broker.keys import DEFAULT_NAMES, PARAMETER, TEMPLATES, KombuNames
 
 LUA_DIRECTORY = Path(__file__).parent / "lua"
-#: The scripts of workers and producers, and those that only operators need. Both use the modules in ``lua/lib/``.
-_SCRIPT_PATHS = {
-    path.stem: path
-    for directory in (LUA_DIRECTORY, LUA_DIRECTORY.parent / "operations" / "lua")
-    for path in directory.glob("*.lua")
-}
-SCRIPT_NAMES = tuple(sorted(_SCRIPT_PATHS))
+#: The folders only group the files by subject. ``ack.lua`` is a script, and ``_clock.lua`` is the module ``clock``.
+_PATHS = {path.stem: path for path in LUA_DIRECTORY.glob("*/*.lua")}
+SCRIPT_NAMES = tuple(
+    sorted(
+        name for name, path in _PATHS.items() if name[0] != "_" and path.parent.name != "backend"
+    )
+)
 #: The scripts that run for each job, or several times a second. They are also functions: see ``functions.py``.
 FUNCTION_SCRIPTS = (
     "ack",
@@ -72,7 +72,7 @@ local function get_globals() return {_GLOBALS} end
 local KEYS, ARGV, {_GLOBALS}
 local function copy_globals() if not redis then {_GLOBALS} = get_globals() end end
 """
-#: The names that ``lib/keys.lua`` defines by itself.
+#: The names that ``_keys.lua`` defines by itself.
 _OTHER_KEYS = ("kombu_list", "displaced")
 _KOMBU_KEYS = ("unacked", "unacked_index")
 _COMMENT_LINE = re.compile(r"^ *--.*$", re.MULTILINE)
@@ -95,7 +95,7 @@ class Script(NamedTuple):
 
 @cache
 def load_script(name: str, kombu_names: KombuNames = DEFAULT_NAMES) -> Script:
-    """Return ``lua/<name>.lua``, preceded by the prelude and by every module that it needs."""
+    """Return ``<name>.lua``, preceded by the prelude and by every module that it needs."""
     first_write = _PRODUCER_WRITE + _FIRST_WRITE if name in PRODUCER_SCRIPTS else _FIRST_WRITE
     return _bundle(first_write, f"begin_call()\n{read_source(name)}", kombu_names)
 
@@ -121,20 +121,19 @@ def _bundle(opening: str, body: str, kombu_names: KombuNames) -> Script:
         for module, text in modules.items()
     )
     loader = f"function load_module(name)\n{''.join(branches)}end\n"
-    code = _COMMENT_LINE.sub("", opening + read_source("lib/prelude") + loader + body)
+    code = _COMMENT_LINE.sub("", opening + read_source("_prelude") + loader + body)
     return Script.from_source(_insert_values(_KEY.sub(_expand_key, code), kombu_names))
 
 
 def read_source(name: str) -> str:
-    """Return the text of a script, or of another file ``lua/<name>.lua``."""
-    return _read_files()[_SCRIPT_PATHS.get(name, LUA_DIRECTORY / f"{name}.lua")]
+    """Return the text of ``<name>.lua``."""
+    return _read_files()[name]
 
 
 @cache
-def _read_files() -> dict[Path, str]:
+def _read_files() -> dict[str, str]:
     """Read all Lua files at once. An upgrade in place may replace them before a worker needs its last script."""
-    paths = {*_SCRIPT_PATHS.values(), *LUA_DIRECTORY.rglob("*.lua")}
-    return {path: path.read_text(encoding="utf-8") for path in paths}
+    return {name: path.read_text(encoding="utf-8") for name, path in _PATHS.items()}
 
 
 def _insert_values(source: str, kombu_names: KombuNames) -> str:
@@ -199,5 +198,5 @@ def _collect_modules(source: str, modules: dict[str, str]) -> None:
     """Add the text of each module that *source* requires, directly or indirectly, to *modules*."""
     for name in re.findall(r"require(?:_lazily)?\('(\w+)'\)", source):
         if name not in modules:
-            modules[name] = read_source(f"lib/{name}")
+            modules[name] = read_source(f"_{name}")
             _collect_modules(modules[name], modules)

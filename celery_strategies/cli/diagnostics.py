@@ -21,7 +21,6 @@ from celery_strategies.admin.formatting import (
     format_duration,
     format_fraction,
 )
-from celery_strategies.admin.replay import compare_disciplines, read_log
 from celery_strategies.cli.options import (
     CLIContext,
     format_example,
@@ -33,6 +32,7 @@ from celery_strategies.cli.options import (
 from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import load_settings
+from celery_strategies.simulation.replay import compare_disciplines, read_log
 
 #: Exit code of ``alive`` for a dead worker. Click uses 1 for errors and 2 for wrong usage.
 EXIT_WORKER_DEAD = 3

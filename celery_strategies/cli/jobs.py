@@ -30,7 +30,7 @@ from celery_strategies.admin.formatting import (
     format_progress,
     format_time,
 )
-from celery_strategies.admin.operation import ProgressCallback
+from celery_strategies.admin.jobs.operation import ProgressCallback
 from celery_strategies.cli.options import (
     CLIContext,
     Duration,

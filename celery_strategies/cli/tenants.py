@@ -7,7 +7,7 @@ from dataclasses import fields
 import click
 
 from celery_strategies.admin import Usage, UsageByTenant, collect_snapshot, connect
-from celery_strategies.admin.crowding import find_crowding
+from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
     format_command,

@@ -17,6 +17,7 @@ from kombu import Connection
 from celery_strategies.broker.constants import KEY_ROOT
 from celery_strategies.errors import invalid_setting
 from celery_strategies.settings import validate_partition_name
+from celery_strategies.settings.models import NEEDS_CLUSTER
 
 #: Has every queue that is not mapped, and also Kombu's bindings, remote control, events and the audit log.
 DEFAULT_PARTITION = "default"
@@ -27,7 +28,6 @@ BASE_PREFIX_OPTION = "_base_keyprefix"
 #: The URL schemes of a cluster, and whether each uses TLS.
 CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 MAPPING_SETTING = "broker_transport_options['partitions']"
-NEEDS_CLUSTER = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
 
 
 class PartitionMap:

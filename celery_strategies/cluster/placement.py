@@ -19,7 +19,6 @@ from celery_strategies.broker.queues import build_queue_options, is_broadcast
 from celery_strategies.cluster.partitions import (
     DEFAULT_PARTITION,
     MAPPING_SETTING,
-    NEEDS_CLUSTER,
     PartitionMap,
     get_partition_map,
 )
@@ -54,8 +53,7 @@ def place_worker(
     """
     partition_map = get_partition_map(connection)
     if partition_map is None:
-        if settings.partition is not None:
-            raise invalid_setting("strategies_partition", settings.partition, NEEDS_CLUSTER)
+        settings.validate_single_server()
         return settings
     if settings.partition is not None:
         _validate_name(settings.partition, partition_map, connection)

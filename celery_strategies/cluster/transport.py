@@ -10,7 +10,7 @@ import logging
 import random
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import redis
 from amqp.protocol import queue_declare_ok_t
 from celery import Task
+from kombu import Queue
 from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
@@ -41,8 +42,11 @@ from celery_strategies.cluster.partitions import (
     PartitionMap,
     get_partition,
 )
+from celery_strategies.cluster.pauses import copy_pauses
+from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.errors import ImproperlyConfigured
 from celery_strategies.publishing.tenant import PARTITION_KEY_PROPERTY
+from celery_strategies.settings import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -400,10 +404,17 @@ class Transport(kombu_redis.Transport):
     """Redis Cluster and Valkey Cluster."""
 
     Channel = Channel
-    #: Tells ``broker/connect.py`` that the URLs are not a failover list.
-    has_seed_urls = True
     supports_batch_publish = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.cycle = _Poller()
+
+    def place_consumer(self, settings: Settings) -> Settings:
+        """Return the settings with the partition of a Kombu consumer."""
+        return place_worker(settings, self.client)
+
+    def prepare_queues(self, queues: Sequence[Queue], settings: Settings) -> None:
+        """Check that the queues are in this connection's partition, and copy the pauses that it lacks."""
+        validate_placement(queues, settings, self.client)
+        copy_pauses(self.client)

@@ -20,7 +20,7 @@ from kombu import Connection, Consumer
 from kombu.exceptions import OperationalError
 from kombu.mixins import ConsumerMixin
 
-from celery_strategies.broker.connect import validate_broker, validate_layout
+from celery_strategies.broker.connect import get_cluster_transport, validate_broker, validate_layout
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 from celery_strategies.broker.models import (
@@ -35,8 +35,6 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.cluster.pauses import copy_pauses
-from celery_strategies.cluster.placement import place_worker, validate_placement
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.delivery import Delivery, get_delivery
 from celery_strategies.consumer.outcomes import (
@@ -325,7 +323,10 @@ class StrategyConsumerMixin(ConsumerMixin):
         settings = load_settings(
             {f"strategies_{name}": getattr(self, name, None) for name in CONSUMER_ATTRIBUTES}
         )
-        settings = place_worker(settings, self.connection)
+        if cluster := get_cluster_transport(self.connection):
+            settings = cluster.place_consumer(settings)
+        else:
+            settings.validate_single_server()
         name = f"{type(self).__name__}@{socket.gethostname()}"
         context = WorkerContext(self.connection, settings, name=name, max_slots=1)
         context.run_in_background(context.supervise_sidecar, "Watchdog")
@@ -359,14 +360,14 @@ class StrategyConsumerMixin(ConsumerMixin):
                     raise invalid_setting(f"exchange type of queue {queue.name!r}", "fanout", rule)
             validate_queue_names(queues, context.settings, connection)
             validate_layout(context.store)
-            validate_placement(queues, context.settings, connection)
             if not context.queues:  # After a reconnect, an error of the strategy is only logged.
                 validate_strategy(queues, context.settings)
             self._consumers_by_queue = {
                 queue.name: consumer for consumer in consumers for queue in consumer.queues
             }
             context.broker.select_server(connection)
-            copy_pauses(context.broker.servers[0])
+            if cluster := get_cluster_transport(context.broker.servers[0]):
+                cluster.prepare_queues(queues, context.settings)
             context.set_queues(resolve_queues(queues, context.settings, channel.priority_steps))
             yield connection, channel, consumers
 

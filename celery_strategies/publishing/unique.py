@@ -1,4 +1,4 @@
-"""Declare unique and debounced tasks, and publish their calls. ``broker/lua/lib/unique.lua`` keeps the keys."""
+"""Declare unique and debounced tasks, and publish their calls. ``broker/lua/unique/_unique.lua`` keeps the keys."""
 
 from __future__ import annotations
 

@@ -29,12 +29,12 @@ CONSUMER_ATTRIBUTES = (
 
 #: Import path of the pool class for each value of ``strategies_pool``.
 POOLS = {
-    "prefork": "celery_strategies.pools.prefork:ProcessPool",
-    "threads": "celery_strategies.pools.threads:ThreadPool",
-    "solo": "celery_strategies.pools.solo:SoloPool",
-    "asyncio": "celery_strategies.pools.asyncio:AsyncPool",
-    "gevent": "celery_strategies.pools.gevent:GeventPool",
-    "eventlet": "celery_strategies.pools.eventlet:EventletPool",
+    "prefork": "celery_strategies.worker.pools.prefork:ProcessPool",
+    "threads": "celery_strategies.worker.pools.threads:ThreadPool",
+    "solo": "celery_strategies.worker.pools.solo:SoloPool",
+    "asyncio": "celery_strategies.worker.pools.asyncio:AsyncPool",
+    "gevent": "celery_strategies.worker.pools.gevent:GeventPool",
+    "eventlet": "celery_strategies.worker.pools.eventlet:EventletPool",
 }
 
 #: Kombu's default ``priority_steps``. Each step is a separate Redis list.
@@ -45,6 +45,8 @@ MAX_PRIORITY_LEVELS = 10
 
 #: The wildcard that users write for the default limit of a queue's tenants.
 ALL_TENANTS = "*"
+#: The rule in the error for an option of a cluster that is set for a single server.
+NEEDS_CLUSTER = "needs a broker_url that starts with redis-cluster:// or rediss-cluster://"
 #: In seconds. It is also the default.
 MIN_HEARTBEAT_INTERVAL = 0.5
 #: Added before rounding down, because floating-point arithmetic makes 32.3% of 1,000 slots slightly less than 323.
@@ -183,6 +185,11 @@ class Settings:
     def tenant_header(self) -> str:
         """The header that names a job's tenant, or its group in an app with groups."""
         return self.group_key_header if self.group_mode else self.fair_key_header
+
+    def validate_single_server(self) -> None:
+        """Raise ImproperlyConfigured if a setting needs a cluster."""
+        if self.partition is not None:
+            raise invalid_setting("strategies_partition", self.partition, NEEDS_CLUSTER)
 
     def get_priority_levels(self, queue: Queue | str) -> int | None:
         """Return the number of priority levels of a queue.

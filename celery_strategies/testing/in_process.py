@@ -33,7 +33,7 @@ from celery_strategies.ipc.table import Phase
 from celery_strategies.settings import load_settings
 from celery_strategies.sidecar.context import SidecarConfig, SidecarContext
 from celery_strategies.sidecar.main import Sidecar
-from celery_strategies.topics.bus import get_subscription_ranks
+from celery_strategies.topics import get_subscription_ranks
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
-from celery_strategies.admin.crowding import find_crowding
+from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin.checks.partitions import check_partition_health
 from celery_strategies.admin.formatting import (
     format_age,
     format_count,
@@ -15,7 +16,6 @@ from celery_strategies.admin.formatting import (
     format_pause,
     format_task,
 )
-from celery_strategies.admin.partitions import check_partition_health
 from celery_strategies.admin.snapshot import Limit
 from celery_strategies.web.rendering import build_url
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from celery_strategies.admin import Snapshot
-from celery_strategies.admin.crowding import Crowding
+from celery_strategies.admin.checks.crowding import Crowding
 from celery_strategies.broker.usage.encoding import decode_interval, encode_interval
 from celery_strategies.broker.usage.ledger import RESOLUTIONS
 from celery_strategies.broker.usage.models import DEFAULT_PERIOD, UsageByTenant, shorten_name

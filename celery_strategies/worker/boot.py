@@ -33,18 +33,18 @@ from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.checkpointer import get_checkpoint_timeout, get_time_slice
 from celery_strategies.execution.coroutines import has_async_function
 from celery_strategies.execution.upstream import look_up_tracer_late
-from celery_strategies.pools.base import is_revoking
-from celery_strategies.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings, load_settings
 from celery_strategies.system import validate_platform
-from celery_strategies.topics.bus import get_subscription_ranks
+from celery_strategies.topics import get_subscription_ranks
 from celery_strategies.worker import upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.differences import DifferencesStep
 from celery_strategies.worker.locks import RedisLockStep
+from celery_strategies.worker.pools.base import is_revoking
+from celery_strategies.worker.pools.prefork import ProcessPool, get_start_method
 from celery_strategies.worker.shutdown import RevokeListenerStep
 from celery_strategies.worker.slots import SlotsStep
 

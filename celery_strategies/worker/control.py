@@ -34,10 +34,10 @@ from celery_strategies.ipc.control_log import (
     SetEvents,
     UpdateTask,
 )
-from celery_strategies.pools.base import SlotHandle, SlotPool, is_revoking
 from celery_strategies.publishing.limits import get_rate_limit
 from celery_strategies.settings import parse_limit_rule, validate_name
 from celery_strategies.utils import is_number
+from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 
 logger = get_logger(__name__)
 

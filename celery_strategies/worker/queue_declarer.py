@@ -8,11 +8,10 @@ from celery.utils.log import get_logger
 from kombu import Consumer, Queue
 from kombu.utils.json import dumps
 
+from celery_strategies.broker.connect import get_cluster_transport
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
 from celery_strategies.broker.models import QueueOptions, get_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
-from celery_strategies.cluster.pauses import copy_pauses
-from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.queues import resolve_queues
 from celery_strategies.strategies import describe_order
@@ -57,9 +56,9 @@ class QueueDeclarer(Consumer):
         context = self.context
         subscriptions = [queue for queue in self.queues if is_broadcast(queue)]
         lists = [queue for queue in self.queues if not is_broadcast(queue)]
-        # A signal receiver or a bootstep may have added queues since the check at startup.
-        validate_placement(lists, context.settings, context.broker.servers[0])
-        copy_pauses(context.broker.servers[0])
+        if cluster := get_cluster_transport(context.broker.servers[0]):
+            # A signal receiver or a bootstep may have added queues since the check at startup.
+            cluster.prepare_queues(lists, context.settings)
         queues = resolve_queues(lists, context.settings, self.channel.priority_steps)
         self._log_order([queue.name for queue in queues])
         copies = get_broadcast_queue(context.worker_id)

@@ -17,7 +17,7 @@ from celery_strategies.broker.connect import REPLY_TIMEOUT
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.subscriptions import SubscriptionStore
 from celery_strategies.cluster.stores import get_routing_broker
-from celery_strategies.topics.bus import get_subscriptions
+from celery_strategies.topics import get_subscriptions
 from celery_strategies.worker.queue_declarer import declare_queue
 
 logger = get_logger(__name__)

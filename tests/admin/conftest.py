@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from celery_strategies.admin import connect, custom_states
+from celery_strategies.admin import connect
+from celery_strategies.admin.jobs import custom_states
 from celery_strategies.broker.models import (
     DeliveryTag,
     QueueSpec,

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from celery_strategies.admin import Control, collect_snapshot
-from celery_strategies.admin.crowding import find_crowding
+from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import INDEFINITELY, Partition
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec

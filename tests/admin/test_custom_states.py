@@ -13,8 +13,9 @@ from celery.backends.redis import RedisBackend
 from celery.backends.rpc import RPCBackend
 
 from celery_strategies import JobProgress, JobState, QueueState, upstream
-from celery_strategies.admin import Jobs, custom_states
-from celery_strategies.admin.custom_states import Report, parse_report
+from celery_strategies.admin import Jobs
+from celery_strategies.admin.jobs import custom_states
+from celery_strategies.admin.jobs.custom_states import Report, parse_report
 from tests.support.progress import set_checkpoint
 from tests.support.waiting import wait_until
 

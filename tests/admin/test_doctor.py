@@ -9,7 +9,7 @@ import celery
 import kombu
 import pytest
 
-from celery_strategies.admin import versions
+from celery_strategies.admin.checks import versions
 from celery_strategies.broker.models import QueueOptions
 
 

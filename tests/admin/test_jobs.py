@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 from celery_strategies.admin import Control, Jobs, JobSelector, JobState, collect_snapshot, connect
-from celery_strategies.admin.search import Search
+from celery_strategies.admin.jobs.search import Search
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import (
     Placement,

@@ -12,7 +12,7 @@ import pytest
 
 from celery_strategies import JobProgress, JobState, QueueState
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot
-from celery_strategies.admin.search import Search
+from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.snapshot import Latency
 from celery_strategies.broker.models import RaisedError
 from tests.admin.test_exporter import scrape

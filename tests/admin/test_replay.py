@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.admin.fair_share import FairQueue
-from celery_strategies.admin.replay import LoggedJob, read_log, replay_log
 from celery_strategies.errors import StrategiesError
+from celery_strategies.simulation.fair_share import FairQueue
+from celery_strategies.simulation.replay import LoggedJob, read_log, replay_log
 from tests.broker.fleet import FAIR, Fleet
 
 HEADER = "submit_s,tenant,run_s\n"

@@ -44,8 +44,9 @@ def find_state(source: str) -> list[str]:
 
 
 def test_modules_keep_nothing_between_calls():
-    paths = set((scripts.LUA_DIRECTORY / "lib").glob("*.lua"))
-    found = {path.stem: find_state(path.read_text()) for path in paths if path.stem != "prelude"}
+    paths = set(scripts.LUA_DIRECTORY.glob("*/_*.lua"))
+    assert len(paths) > 30
+    found = {path.stem: find_state(path.read_text()) for path in paths if path.stem != "_prelude"}
     assert {name: lines for name, lines in found.items() if lines} == {}
 
 
@@ -93,7 +94,9 @@ def test_only_broker_and_cluster_send_redis_commands():
     assert packages == {"broker", "cluster", "testing"}, "testing manages its own temporary server"
 
 
-@pytest.mark.parametrize("package", ["broker", "consumer", "execution", "ipc", "pools", "sidecar"])
+@pytest.mark.parametrize(
+    "package", ["broker", "consumer", "execution", "ipc", "worker/pools", "sidecar"]
+)
 def test_the_engine_does_not_know_partitions(package):
     word = re.compile(r"partition(?!\()", re.IGNORECASE)  # Not str.partition().
     folder = ROOT / "celery_strategies" / package

@@ -9,7 +9,8 @@ import pytest
 from celery import chord
 
 from celery_strategies import QueueState, StrategiesError
-from celery_strategies.admin import cancel, iter_audit_log
+from celery_strategies.admin import iter_audit_log
+from celery_strategies.admin.jobs import cancel
 from celery_strategies.broker.models import Checkpoint, RaisedError, with_checkpoint
 from celery_strategies.cluster.control import REVOKE_RETENTION
 

@@ -285,7 +285,7 @@ def test_a_job_is_terminated_during_a_warm_shutdown(
     log.wait(1)
     worker.process.send_signal(signal.SIGTERM)
     worker.wait_for_line("only revokes still work")
-    with patch("celery_strategies.admin.cancel.TERMINATION_TIMEOUT", 60):
+    with patch("celery_strategies.admin.jobs.cancel.TERMINATION_TIMEOUT", 60):
         assert "1 running job terminated" in command("jobs cancel long --terminate -f")
     assert worker.wait() == 0
 

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from celery_strategies.admin.doctor import run_checks
+from celery_strategies.admin.checks.doctor import run_checks
 from tests.deploy.conftest import DEPLOY, get_containers, load_yaml
 
 COMPOSE = load_yaml("compose.yaml")[0]["services"]

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import redis
 
-from celery_strategies.pools import threads
+from celery_strategies.worker.pools import threads
 from tests.support.project import app, write
 from tests.support.waiting import wait_until
 

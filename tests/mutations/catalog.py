@@ -29,99 +29,105 @@ class Mutation(NamedTuple):
 
 MUTATIONS = {
     "fetch-acks-unseen-job": Mutation(
-        "broker/lua/fetch.lua",
+        "broker/lua/core/fetch.lua",
         "previous and previous.tag ~= acked_tag",
         "previous and acked_tag == ''",
     ),
     "recovery-drops-unstarted-job": Mutation(
-        "broker/lua/unregister.lua",
+        "broker/lua/core/unregister.lua",
         "stage ~= models.JobStage.FINISHED and",
         "stage == models.JobStage.STARTED and",
     ),
     "recovery-reruns-acked-job": Mutation(
-        "broker/lua/unregister.lua",
+        "broker/lua/core/unregister.lua",
         "if reservations.is_acked(reservation.tag) then",
         "if false then",
     ),
     "recovery-reverses-order": Mutation(
-        "broker/lua/unregister.lua",
+        "broker/lua/core/unregister.lua",
         "fetched_at[a] > fetched_at[b]",
         "fetched_at[a] < fetched_at[b]",
     ),
     "repeated-report-counts-twice": Mutation(
-        "broker/lua/report_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
+        "broker/lua/fair_share/report_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
     ),
     "failure-loses-its-tenant": Mutation(
-        "broker/lua/lib/stats.lua", "record_failure(queue, subqueue)", "record_failure(queue)"
+        "broker/lua/core/_stats.lua", "record_failure(queue, subqueue)", "record_failure(queue)"
     ),
     "bystander-is-blamed": Mutation(
-        "broker/lua/unregister.lua", "started_count == 1", "started_count >= 1"
+        "broker/lua/core/unregister.lua", "started_count == 1", "started_count >= 1"
     ),
     "group-blocks-one-priority": Mutation(
-        "broker/lua/lib/subqueues.lua",
+        "broker/lua/fair_share/_subqueues.lua",
         "and constants.PRIORITY_DIGITS or priority",
         "and priority or priority",
     ),
     "purge-strands-next-waiter": Mutation(
-        "broker/lua/lib/subqueues.lua", "limits.mark_changed(limit_id)"
+        "broker/lua/fair_share/_subqueues.lua", "limits.mark_changed(limit_id)"
     ),
     "queue-limit-wakes-no-worker": Mutation(
-        "broker/lua/lib/limits.lua", "queues.wake_workers(queue) -- The whole queue was blocked."
+        "broker/lua/limits/_limits.lua",
+        "queues.wake_workers(queue) -- The whole queue was blocked.",
     ),
     "fetch-overlooks-other-tenants": Mutation(
-        "broker/lua/fetch.lua",
+        "broker/lua/core/fetch.lua",
         "if require('fair_share').has_eligible(queue, priority) then",
         "if false then",
     ),
     "fetch-keeps-its-timer-secret": Mutation(
-        "broker/lua/fetch.lua", "this_call.first_timer and this_call.first_timer - clock.now_ms or "
+        "broker/lua/core/fetch.lua",
+        "this_call.first_timer and this_call.first_timer - clock.now_ms or ",
     ),
     "new-slots-unblock-no-queue": Mutation(
-        "broker/lua/lib/slots.lua", "limits.mark_changed(ids.queue_limit(queue))"
+        "broker/lua/limits/_slots.lua", "limits.mark_changed(ids.queue_limit(queue))"
     ),
     "header-limit-outlasts-its-tenant": Mutation(
-        "broker/lua/lib/settlement.lua", "if reservation.has_header_limits then", "if false then"
+        "broker/lua/core/_settlement.lua", "if reservation.has_header_limits then", "if false then"
     ),
     "resume-everywhere-unblocks-nobody": Mutation(
-        "broker/lua/pause_tenant.lua", "limits.mark_changed(ids.tenant_limit(queue, tenant))"
+        "broker/lua/fair_share/pause_tenant.lua",
+        "limits.mark_changed(ids.tenant_limit(queue, tenant))",
     ),
     "unstarted-job-uses-rate": Mutation(
-        "broker/lua/lib/settlement.lua",
+        "broker/lua/core/_settlement.lua",
         "release(limit_id, reservation, not started and",
         "release(limit_id, reservation, false and",
     ),
-    "due-job-joins-backlog": Mutation("broker/lua/lib/classifier.lua", "due = true, "),
+    "due-job-joins-backlog": Mutation("broker/lua/fair_share/_classifier.lua", "due = true, "),
     "scan-miscounts-backlog": Mutation(
-        "broker/operations/lua/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
+        "broker/lua/admin/rewind_scan.lua", "subqueues.adjust_size(queue, -moved)"
     ),
     "dead-letter-keeps-unique-key": Mutation(
-        "broker/lua/lib/dead_letters.lua", "unique.finish(reservation, true)"
+        "broker/lua/failed/_dead_letters.lua", "unique.finish(reservation, true)"
     ),
     "old-job-frees-newer-key": Mutation(
-        "broker/lua/lib/unique.lua", "'token') == token", "'token')"
+        "broker/lua/unique/_unique.lua", "'token') == token", "'token')"
     ),
     "burst-builds-up-in-backoff": Mutation(
-        "broker/lua/lib/limits.lua", "backoff_until + interval_ms * (burst - 1)", "backoff_until"
+        "broker/lua/limits/_limits.lua",
+        "backoff_until + interval_ms * (burst - 1)",
+        "backoff_until",
     ),
     "no-tenant-is-passed-over": Mutation(
-        "broker/lua/lib/fair_share.lua", "load >= level * constants.LOAD_TOLERANCE", "false"
+        "broker/lua/fair_share/_fair_share.lua", "load >= level * constants.LOAD_TOLERANCE", "false"
     ),
     "ended-job-keeps-its-load": Mutation(
-        "broker/lua/lib/limits.lua", "fair_share.update_load(queue, tenant)"
+        "broker/lua/limits/_limits.lua", "fair_share.update_load(queue, tenant)"
     ),
     "wait-list-ignores-weight": Mutation(
-        "broker/lua/lib/wait_lists.lua",
+        "broker/lua/limits/_wait_lists.lua",
         "to_step(fair_share.get_stride(queue, priority, tenant))",
         "DEFAULT_STEP",
     ),
     "position-is-never-deleted": Mutation(
-        "broker/lua/lib/subqueues.lua", "wait_lists.forget_position(queue, priority, subqueue)"
+        "broker/lua/fair_share/_subqueues.lua",
+        "wait_lists.forget_position(queue, priority, subqueue)",
     ),
     "missing-worker-keeps-its-limits": Mutation(
-        "broker/lua/lib/settlement.lua", "release_holds(reservation, true)"
+        "broker/lua/core/_settlement.lua", "release_holds(reservation, true)"
     ),
     "failure-stops-no-sequence": Mutation(
-        "broker/lua/lib/dead_letters.lua",
+        "broker/lua/failed/_dead_letters.lua",
         "subqueues.stop_sequence(queue, letter.priority, letter.stops, entry_id)",
     ),
     "slot-skips-early-ack": Mutation(
@@ -144,22 +150,24 @@ MUTATIONS = {
         lambda config: "cut:short" in config.faults and "late" in config.acks and config.lease == 5,
     ),
     "late-checkpoint-overwrites-newer": Mutation(
-        "broker/lua/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
+        "broker/lua/fair_share/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
     ),
     "yield-lets-group-go-on": Mutation(
-        "broker/lua/yield.lua", "if reservation.ordered then", "if false then"
+        "broker/lua/fair_share/yield.lua", "if reservation.ordered then", "if false then"
     ),
     "yield-beside-free-slot": Mutation(
-        "broker/lua/lib/preemption.lua", "not has_free_slot(queue)", "true"
+        "broker/lua/fair_share/_preemption.lua", "not has_free_slot(queue)", "true"
     ),
     "two-jobs-yield-for-one": Mutation(
-        "broker/lua/lib/preemption.lua", "not is_claimed(queue, reservation.tag)", "true"
+        "broker/lua/fair_share/_preemption.lua", "not is_claimed(queue, reservation.tag)", "true"
     ),
     "no-yield-to-higher-priority": Mutation(
-        "broker/lua/lib/preemption.lua", "difference < 0 or difference == 0", "difference == 0"
+        "broker/lua/fair_share/_preemption.lua",
+        "difference < 0 or difference == 0",
+        "difference == 0",
     ),
     "resumed-job-is-charged-again": Mutation(
-        "broker/lua/acquire_limits.lua", "resumes and 0 or limit.cost", "limit.cost"
+        "broker/lua/limits/acquire_limits.lua", "resumes and 0 or limit.cost", "limit.cost"
     ),
     "slot-yields-without-state": Mutation(
         "execution/checkpointer.py",

@@ -6,7 +6,7 @@ import asyncio
 
 from greenlet import greenlet
 
-from celery_strategies.pools.greenlet_bridge import AsyncQueue, await_result
+from celery_strategies.worker.pools.greenlet_bridge import AsyncQueue, await_result
 
 
 def test_a_greenlet_is_not_suspended_for_a_future_that_is_done():

@@ -13,7 +13,7 @@ import pytest
 from celery.exceptions import Ignore, Reject
 
 from celery_strategies.execution import coroutines, forks
-from celery_strategies.pools import offload
+from celery_strategies.worker.pools import offload
 from tests.support.waiting import wait_until
 
 

@@ -9,7 +9,7 @@ from celery.exceptions import Reject
 from celery.signals import before_task_publish
 
 from celery_strategies.ipc.table import Phase
-from celery_strategies.pools.base import SlotPool
+from celery_strategies.worker.pools.base import SlotPool
 
 
 @pytest.fixture

@@ -8,7 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from celery_strategies.admin import Jobs, Retention, cancel, collect_snapshot, iter_audit_log
+from celery_strategies.admin import Jobs, Retention, collect_snapshot, iter_audit_log
+from celery_strategies.admin.jobs import cancel
 
 ACME = "queue=jobs&tenant=acme"
 

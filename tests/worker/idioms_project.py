@@ -152,7 +152,7 @@ app.steps["consumer"].add(SlowDown)
 def wait_in_hook(task, **_):
     """Keep a job of the asyncio pool waiting before its coroutine starts, as a slow result backend would."""
     if task.name == "held up":
-        from celery_strategies.pools.greenlet_bridge import await_result
+        from celery_strategies.worker.pools.greenlet_bridge import await_result
 
         write("waiting")
         while not Path("continue").exists():

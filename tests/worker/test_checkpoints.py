@@ -34,9 +34,9 @@ from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import JobStage
 from celery_strategies.broker.store import Store
 from celery_strategies.execution import checkpointer, upstream
-from celery_strategies.pools.process_slot import ProcessConsumer
 from celery_strategies.settings import load_settings
 from celery_strategies.worker.boot import validate_tasks
+from celery_strategies.worker.pools.process_slot import ProcessConsumer
 from tests.support import signing
 from tests.support.waiting import sleep
 

@@ -8,7 +8,7 @@ import pytest
 
 from celery_strategies import ImproperlyConfigured
 from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
-from celery_strategies.admin.doctor import check_jobs
+from celery_strategies.admin.checks.doctor import check_jobs
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import Partition

@@ -63,7 +63,7 @@ class Verdict(Enum):
 
 
 class Competition(NamedTuple):
-    """Which waiting jobs compete with a running one for its slot. See ``lua/lib/preemption.lua``."""
+    """Which waiting jobs compete with a running one for its slot. See ``lua/fair_share/_preemption.lua``."""
 
     #: The job's time slice, in seconds.
     time_slice: float

@@ -42,7 +42,7 @@ UniqueMode: TypeAlias = Literal["start", "end", "debounce"]
 
 
 class UniqueMarker(NamedTuple):
-    """The last field of a unique or debounced job's envelope. See ``lua/lib/unique.lua``."""
+    """The last field of a unique or debounced job's envelope. See ``lua/unique/_unique.lua``."""
 
     #: A hexadecimal digest.
     key: str
@@ -86,6 +86,6 @@ def with_sequence_header(
 
 
 def parse_scheduled_entry(entry: bytes) -> tuple[int, bytes]:
-    """Return the priority and the message in a member of a queue's ``scheduled`` set, as ``scheduled.lua`` does."""
+    """Return the priority and the message in a member of a queue's ``scheduled`` set, as ``_scheduled.lua`` does."""
     match = re.match(rb"\S+ (\d) ", entry)
     return (int(match[1]), entry[match.end() :]) if match else (0, entry)

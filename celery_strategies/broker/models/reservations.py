@@ -38,7 +38,7 @@ class Reservation(NamedTuple):
 
 
 class ReservationRecord(NamedTuple):
-    """A reservation as stored in its worker's hash. See ``lua/lib/reservations.lua``."""
+    """A reservation as stored in its worker's hash. See ``lua/core/_reservations.lua``."""
 
     tag: DeliveryTag
     queue: str
@@ -62,7 +62,7 @@ class ReservationRecord(NamedTuple):
 
 
 class RequeueReason(Enum):
-    """Why a reserved message returns to its queue. The reason decides the position: see ``lua/requeue.lua``."""
+    """Why a reserved message returns to its queue. The reason decides the position: see ``lua/core/requeue.lua``."""
 
     NOT_STARTED = "not_started"
     REJECTED = "rejected"

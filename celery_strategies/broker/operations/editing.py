@@ -137,7 +137,7 @@ class QueueEditor:
                 remaining = remaining - moved if moved else 0
 
     def scan(self, any_list: JobList, length: int, plan: Planner) -> None:
-        """Pass through Kombu's list or a subqueue from its front, applying the edits. See ``lua/lib/scans.lua``."""
+        """Pass through Kombu's list or a subqueue from its front, applying the edits. See ``lua/admin/_scans.lua``."""
         job_list = any_list
         if any_list.is_subqueue:
             place = self._queue, any_list.priority, any_list.subqueue

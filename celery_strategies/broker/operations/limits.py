@@ -56,7 +56,7 @@ def get_paused_limits(records: Mapping[LimitId, LimitRecord], now_ms: int) -> se
 def get_limits(
     store: Store, limit_ids: Sequence[LimitId], options: QueueOptions | None = None
 ) -> dict[LimitId, LimitRecord]:
-    """Return the state of limits, as ``get_state`` in ``lua/lib/limits.lua`` computes it.
+    """Return the state of limits, as ``get_state`` in ``lua/limits/_limits.lua`` computes it.
 
     Unlike that function, this one does not reset a next start that is too far ahead.
 
@@ -76,7 +76,7 @@ def get_limits(
 
 
 def _get_header_limits(store: Store, limit_ids: Sequence[LimitId]) -> dict[LimitId, LimitRule]:
-    """Return the rules of those tenants whose newest message has a concurrency. See ``lua/lib/header_limits.lua``."""
+    """Return the rules of those tenants whose newest message has a concurrency. See ``_header_limits.lua``."""
     tenants = [each for each in limit_ids if each.scope == "tenant"]
     entries = execute_batched(
         store,

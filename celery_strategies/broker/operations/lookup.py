@@ -6,7 +6,7 @@ has yet to read. Three rules prevent that:
 
 - The search reads the places in the order in which jobs pass through them: reserved, scheduled, Kombu's lists,
   subqueues, failed. A job that moves forward is found in one place or the other.
-- The only moves backward are out of a list, by a fetch or by ``lib/etas.lua``. Those scripts record the move.
+- The only moves backward are out of a list, by a fetch or by ``_etas.lua``. Those scripts record the move.
 - An operator can move jobs in any direction. The search is then repeated.
 """
 

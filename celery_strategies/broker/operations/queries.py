@@ -86,7 +86,7 @@ class JobList(NamedTuple):
 
     @property
     def order_in_tenant(self) -> tuple[float, int]:
-        """A sort key for the lists of one tenant and priority, as ``select_subqueue`` in ``dequeue.lua`` has them."""
+        """A sort key for the lists of one tenant and priority, as ``select_subqueue`` in ``_dequeue.lua`` has them."""
         is_first = self.kind == "due" and not self.throttled_by
         return 0 if is_first else self.unblocked_at, (*SUBQUEUE_LISTS, "kombu").index(self.kind)
 
@@ -195,7 +195,7 @@ def get_retention(store: Store) -> Retention:
 
 
 def get_failed_budget(store: Store, retention: Retention) -> int:
-    """Return the bytes that failed jobs may take, as ``get_limits`` in ``lua/lib/retention.lua`` computes them."""
+    """Return the bytes that failed jobs may take, as ``get_limits`` in ``lua/failed/_retention.lua`` computes them."""
     if retention.max_bytes is not None:
         return retention.max_bytes
     maxmemory = store.get_maxmemory()
@@ -221,7 +221,7 @@ def is_rearranging(store: Store, queues: Sequence[str]) -> bool:
 
 
 class UniqueRecord(NamedTuple):
-    """The state of a unique key. See ``lua/lib/unique.lua``."""
+    """The state of a unique key. See ``lua/unique/_unique.lua``."""
 
     calls: int
     due_at_ms: int | None
@@ -380,7 +380,7 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
         for member, score in store.scan_items("ZSCAN", store.keys.subqueues(queue, priority))
     }
     busy = {priority for (priority, _), score in finish_times.items() if score == -math.inf}
-    for priority in busy:  # See lua/lib/fair_share.lua.
+    for priority in busy:  # See lua/fair_share/_fair_share.lua.
         for entry, _ in store.scan_items("ZSCAN", store.keys.loads(queue, priority)):
             finish_time, _, _, tenant = entry.decode(errors="replace").split(" ", 3)
             finish_times[priority, SubqueueId.parse(tenant)] = float(finish_time)

@@ -40,7 +40,7 @@ class BaseStore:
         self.functions: Functions | None = Functions(connection, self.keys)
 
     def run_script(self, name: str, *arguments: Argument | None, keys: Sequence[str] = ()) -> Reply:
-        """Run ``lua/<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
+        """Run ``<name>.lua`` with the key prefix as its first argument. None is sent as an empty string."""
         if None in arguments:
             arguments = tuple("" if argument is None else argument for argument in arguments)
         rest: Any = (len(keys) + 1, *keys, self.keys.nothing, self.keys.prefix, *arguments)

@@ -199,7 +199,7 @@ def _decode(key: str, decode: Callable[[Any], T], encoded: object) -> T | None:
 
 
 def _parse_entry(entry: bytes) -> UsageByTenant:
-    """Return the report in an element of the list. See ``lua/lib/usage.lua``."""
+    """Return the report in an element of the list. See ``lua/fair_share/_usage.lua``."""
     kind, _, rest = entry.partition(b" ")
     if kind == b"failures":
         return _parse_failures(

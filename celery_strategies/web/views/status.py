@@ -8,7 +8,7 @@ from dataclasses import replace
 from flask import Blueprint, Response, abort, request
 
 from celery_strategies.admin import JobState, Snapshot
-from celery_strategies.admin.crowding import find_crowding
+from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.latency import get_oldest
 from celery_strategies.admin.snapshot import Queue, Task
 from celery_strategies.web import columns

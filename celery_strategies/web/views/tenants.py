@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from flask import Blueprint, Response, abort, request
 
-from celery_strategies.admin.crowding import find_crowding
+from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.broker.usage.models import shorten_name
 from celery_strategies.web import columns
 from celery_strategies.web.charts import load_charts

@@ -15,6 +15,6 @@ do
   if used > maxmemory + math.min(MARGIN_SHARE * maxmemory, MAX_MARGIN_BYTES) then
     return redis.error_reply('MARGIN used up')
   end
-  -- Redis checks maxmemory only at a script's first write: see lib/prelude.lua. This one changes no key of any type.
+  -- Redis checks maxmemory only at a script's first write: see _prelude.lua. This one changes no key of any type.
   redis.pcall('LTRIM', KEYS[1], 0, -1)
 end

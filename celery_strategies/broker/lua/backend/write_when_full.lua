@@ -3,5 +3,5 @@
 -- ARGV: the command, then its arguments after the key
 -- Returns: the command's reply
 -- Safe to repeat: if the command is.
-redis.call('DEL', KEYS[2]) -- See lib/prelude.lua.
+redis.call('DEL', KEYS[2]) -- See _prelude.lua.
 return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))

@@ -1,0 +1,1 @@
+"""The system checks that ``celery strategies doctor`` runs."""

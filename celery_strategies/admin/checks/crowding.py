@@ -1,0 +1,284 @@
+"""Find the tenants that crowd out others. ``doctor`` and the dashboard share this rule. This module does no I/O.
+
+A queue that has no free slot is *contended*. A tenant crowds out others there if all of this is true:
+
+- It holds a quarter or more of the slots that serve the queue. Its jobs in other queues count too, if they run on the
+  same workers. Whether it has a backlog does not matter.
+- That is more than its weighted share among those that hold or wait for these slots, rounded up. Of several such
+  tenants, only the one that holds most is named. No weight entitles it to all of several slots while no job starts.
+- Another tenant has waited ``MIN_WAIT_SECONDS`` for a slot, and holds at most half as many for its weight.
+- It is not a matter of a moment: see :func:`_is_lasting`.
+
+For example, Acme holds three of four slots, Bolt holds one, and Bolt's next job has waited five seconds. With equal
+weights, Acme's share is two slots, so it crowds out Bolt. With a weight of 3, it does not.
+"""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from celery_strategies.admin.checks.findings import Finding
+from celery_strategies.admin.formatting import format_count, format_duration, format_rate
+from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot, TenantState
+from celery_strategies.errors import truncate_line
+from celery_strategies.settings import ALL_TENANTS
+
+#: A shorter wait harms nobody.
+MIN_WAIT_SECONDS = 2
+#: A tenant that holds a smaller part of the slots is not the reason why they are all busy.
+MIN_FRACTION = 0.25
+#: The remedy takes this part of its slots away from a tenant.
+CUT_FRACTION = 0.25
+#: A message names this many of those who wait, and counts the others.
+MAX_NAMED = 2
+
+
+class Waiter(NamedTuple):
+    """A tenant that waits for a slot."""
+
+    #: None stands for the queue's jobs that have no tenant.
+    tenant: str | None
+    queue: str
+    #: The age of its oldest job that lacks only a slot.
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Crowding:
+    """A tenant that holds more than its share of the slots for which others wait."""
+
+    tenant: str
+    #: The queue in which it holds most of them.
+    queue: str
+    #: It holds this many of the ``slots`` that the others could use.
+    held: int
+    slots: int
+    #: The longest wait is first.
+    waiters: list[Waiter]
+    #: The options of ``limit`` that would leave room for them, such as ``{"to": "50%"}``. None if no limit would.
+    limit: dict[str, str] | None
+    #: Whether it already has a limit that is lower than what it holds.
+    is_limited: bool = False
+
+    @property
+    def message(self) -> str:
+        """Who holds how much, and who suffers."""
+        # A tenant that waits in several queues is named once, for its longest wait.
+        parties: dict[_Party, Waiter] = {}
+        for waiter in self.waiters:
+            parties.setdefault(_Party.of(waiter.tenant, waiter.queue), waiter)
+        names = [self._describe(waiter) for waiter in parties.values()]
+        if len(names) > MAX_NAMED + 1:
+            names[MAX_NAMED:] = [format_count(len(names) - MAX_NAMED, "other")]
+        listed = " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+        wait = format_duration(self.waiters[0].seconds)
+        return (
+            f"{truncate_line(self.tenant)} holds {self.held:,} of {self.slots:,} slots in {self.queue}, while {listed} "
+            + (f"have waited up to {wait}" if names[1:] else f"has waited {wait}")
+        )
+
+    @property
+    def command(self) -> str | None:
+        """The shell command that sets ``limit``. Tenant names are untrusted, so they are quoted."""
+        # A terminal would show another name than the real one, or obey its control characters.
+        if self.limit is None or not (self.queue + self.tenant).isprintable():
+            return None
+        names = [self.queue, self.tenant]
+        options = [word for name, value in self.limit.items() for word in (f"--{name}", value)]
+        is_like_option = any(name.startswith("-") for name in names)
+        arguments = [*options, "--", *names] if is_like_option else [*names, *options]
+        return shlex.join(["celery", "strategies", "limit", *arguments])
+
+    @property
+    def hint(self) -> str:
+        """The remedy."""
+        if self.is_limited:
+            return "wait for its running jobs to end: its limit already allows fewer"
+        return self.command or f"add slots for {self.waiters[0].queue}"
+
+    def _describe(self, waiter: Waiter) -> str:
+        if waiter.tenant is None:
+            return f"queue {waiter.queue}"
+        name = truncate_line(waiter.tenant)
+        return name if waiter.queue == self.queue else f"{name} in {waiter.queue}"
+
+
+class _Party(NamedTuple):
+    """Whoever competes for slots: a tenant in all its queues, or else one queue's jobs that have no tenant."""
+
+    tenant: str | None
+    queue: str | None
+
+    @classmethod
+    def of(cls, tenant: str | None, queue: str) -> _Party:
+        return cls(None, queue) if tenant is None else cls(tenant, None)
+
+
+def check_crowding(snapshot: Snapshot) -> Iterator[Finding]:
+    """Warn about each tenant that crowds out others."""
+    for crowding in find_crowding(snapshot):
+        yield Finding("crowding", crowding.message, crowding.hint, is_error=False)
+
+
+def find_crowding(snapshot: Snapshot) -> list[Crowding]:
+    """Return the tenants that crowd out others, by the rule at the top of this module.
+
+    Args:
+        snapshot: A recent snapshot. One is enough: the rule needs no history.
+
+    Returns:
+        One entry for each such tenant. The one that holds most slots is first.
+    """
+    # Each partition has its own workers.
+    parts = [each.snapshot for each in snapshot.partitions.values() if each.snapshot] or [snapshot]
+    found = [
+        crowding
+        for part in parts
+        for queue in part.queues.values()
+        if (crowding := _find_in_queue(part, queue))
+    ]
+    by_tenant: dict[str, Crowding] = {}
+    for crowding in sorted(found, key=lambda each: (-each.held, each.slots, each.tenant)):
+        first = by_tenant.get(crowding.tenant)
+        waiters = [*crowding.waiters, *(first.waiters if first else ())]
+        waiters.sort(key=lambda waiter: -waiter.seconds)
+        by_tenant[crowding.tenant] = replace(first or crowding, waiters=waiters)
+    # A queue that is spread over several partitions can have no limit but a percentage.
+    return [
+        replace(each, limit=None)
+        if snapshot.count_partitions(each.queue) > 1 and not _is_only_percentage(each.limit or {})
+        else each
+        for each in by_tenant.values()
+    ]
+
+
+def _is_only_percentage(options: dict[str, str]) -> bool:
+    """Return whether the options of a limit are a percentage without a rate."""
+    return all(value.endswith("%") for value in options.values())
+
+
+def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
+    """Return the tenant that crowds out those who wait in one queue, if any."""
+    jobs = _get_contended_jobs(snapshot, queue)
+    if not jobs:
+        return None
+    ages = sorted((snapshot.now_ms - job.started_at_ms) / 1000 for job in jobs)
+    waiters = list(_find_waiters(queue, snapshot.now_ms, ages))
+    held = Counter(_Party.of(job.tenant, job.queue) for job in jobs)
+    owners = [(job.tenant, job.queue) for job in jobs] + [each[:2] for each in waiters]
+    weights = {_Party.of(*owner): _get_weight(snapshot, *owner) for owner in owners}
+    total_weight = sum(weights.values())
+    # At weights of 10:1, the share of eight slots would be all of them, even if the other tenant waits for hours.
+    max_share = max(1, len(jobs) - 1) if ages[0] >= MIN_WAIT_SECONDS else len(jobs)
+    over_share = [
+        (count, party.tenant)
+        for party, count in held.items()
+        # Rounding first keeps 3.0000000000000004 from becoming 4.
+        if party.tenant
+        and count > min(max_share, math.ceil(round(len(jobs) * weights[party] / total_weight, 6)))
+    ]
+    count, name = max(over_share, default=(0, ""))
+    if not count or count < MIN_FRACTION * len(jobs):
+        return None
+    loads = {party: held[party] / weight for party, weight in weights.items()}
+    harmed = [
+        waiter
+        for waiter in waiters
+        if waiter.seconds >= MIN_WAIT_SECONDS
+        and 2 * loads[_Party.of(waiter.tenant, waiter.queue)] <= loads[_Party(name, None)]
+    ]
+    own = [job for job in jobs if job.tenant == name]
+    if not harmed or not _is_lasting(snapshot, queue, own, len(jobs)):
+        return None
+    home = snapshot.queues[Counter(job.queue for job in own).most_common(1)[0][0]]
+    tenant = home.tenants[name]
+    is_limited = tenant.running > (tenant.limit.concurrency or math.inf)
+    limit = None if is_limited else _suggest_limit(home, tenant)
+    return Crowding(name, home.name, count, len(jobs), harmed, limit, is_limited)
+
+
+def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
+    """Return the jobs that occupy all slots that a queue can use, or an empty list if one is free."""
+    if queue.options.single_active and queue.running_jobs:
+        return []  # More slots would not start the next job.
+    if queue.limit.is_full:
+        return queue.running_jobs
+    if any(len(worker.running_jobs) < worker.slots for worker in queue.consumers):
+        return []
+    return [
+        job for each in queue.consumers for job in each.running_jobs if job.queue in snapshot.queues
+    ]
+
+
+def _find_waiters(queue: Queue, now_ms: int, ages: list[float]) -> Iterator[Waiter]:
+    """Yield who has a job that lacks only a slot. *ages* are those of the jobs in the slots, youngest first."""
+    # Until its rate allowed a start, a job was not waiting for a slot.
+    since_rate = (now_ms - queue.limit.available_at_ms) / 1000
+    if not queue.has_tenants:
+        if queue.latency and queue.latency.seconds:
+            yield Waiter(None, queue.name, min(queue.latency.seconds, since_rate))
+        return
+    for name, tenant in queue.tenants.items():
+        if tenant.slot_wait and (seconds := tenant.slot_wait.seconds):
+            if _may_have_filled_its_limit(tenant, min(seconds, queue.usage.seconds)):
+                seconds = min(seconds, _get_time_below_limit(tenant, ages))
+            since_own_rate = (now_ms - tenant.limit.available_at_ms) / 1000
+            yield Waiter(name, queue.name, min(seconds, since_rate, since_own_rate))
+
+
+def _may_have_filled_its_limit(tenant: TenantState, seconds: float) -> bool:
+    """Return whether a tenant's recent slot time suffices to fill its concurrency limit for half of *seconds*."""
+    concurrency, usage = tenant.limit.concurrency, tenant.usage
+    return bool(concurrency and usage and 2 * usage.slot_seconds >= concurrency * seconds)
+
+
+def _get_time_below_limit(tenant: TenantState, ages: list[float]) -> float:
+    """Return for how many seconds a tenant has certainly been below its concurrency limit.
+
+    Redis does not record that. But if the tenant is two jobs below its limit, two of its jobs have ended since it was
+    last at the limit, and their slots have started other jobs. So that was before the second youngest job started.
+    """
+    room = (tenant.limit.concurrency or 0) - tenant.running
+    return ages[room - 1] if 0 < room <= len(ages) else math.inf
+
+
+def _get_weight(snapshot: Snapshot, name: str | None, queue: str) -> float:
+    """Return a tenant's weight in a queue."""
+    tenant = snapshot.queues[queue].tenants.get(name)
+    return tenant.weight if tenant else 1
+
+
+def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob], slots: int) -> bool:
+    """Return whether a tenant holds its slots for more than a moment.
+
+    Short jobs are often split three to one by chance. They count only if they hold most of the slots while the
+    contended queue stands still.
+    """
+    longest = (snapshot.now_ms - min(job.started_at_ms for job in jobs)) / 1000
+    is_blocking = 2 * len(jobs) > slots and contended.stalled_seconds >= MIN_WAIT_SECONDS
+    return longest >= MIN_WAIT_SECONDS or is_blocking
+
+
+def _suggest_limit(queue: Queue, tenant: TenantState) -> dict[str, str] | None:
+    """Return a limit that frees some of the slots that a tenant holds in a queue, as a percentage of its slots."""
+    target = tenant.running - math.ceil(CUT_FRACTION * tenant.running)
+    slots = sum(worker.slots for worker in queue.consumers)
+    # The command would take the name "*" for all tenants.
+    if not target or tenant.name == ALL_TENANTS:
+        return None
+    # The roundest percentage that gives the target. A percent limit is rounded down.
+    percents = (each for step in (25, 10, 5, 1) for each in range(step, 100, step))
+    percent = next(
+        (each for each in percents if 0 <= target - slots * each // 100 <= slots // 100), None
+    )
+    options = {"to": f"{percent}%" if percent else str(target)}
+    # The command replaces the tenant's whole rule, so it must repeat the rate.
+    current = tenant.limit
+    if rate := format_rate(current.interval_ms):
+        options.update(rate=rate, burst=str(current.burst))
+    return options

@@ -1,0 +1,1 @@
+"""Find, retry, move, cancel and delete jobs."""

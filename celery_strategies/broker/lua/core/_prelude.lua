@@ -1,0 +1,38 @@
+-- scripts.py puts this file before every script, and before the library of functions. load_module() follows, which
+-- contains the modules that are needed. ARGV[1] of every script is Kombu's global_keyprefix.
+--
+-- In the library, a module runs once and then serves all calls, whatever their database and key prefix. So a module
+-- must not change its own variables, and its top level must not read ARGV, a key's name or the clock. Whatever belongs
+-- to one call is a field of `this_call`, which the module that owns the field creates when it needs it.
+-- luacheck: ignore begin_call key_root load_module require require_lazily this_call
+local this_call, key_root
+
+-- Forget the previous call.
+local function begin_call()
+  this_call, key_root = {}, ARGV[1] .. constants.KEY_ROOT
+end
+
+local loaded, load_module = {}, nil
+
+-- Return a module, running its file `_<name>.lua` on first use.
+local function require(name)
+  local module = loaded[name]
+  if not module then
+    module = load_module(name)
+    loaded[name] = module
+  end
+  return module
+end
+
+local stand_ins = {}
+
+-- Return a stand-in for a module that most calls do not use. Its file runs when a field is first read.
+local function require_lazily(name)
+  stand_ins[name] = stand_ins[name]
+    or setmetatable({}, {
+      __index = function(_, field)
+        return require(name)[field]
+      end,
+    })
+  return stand_ins[name]
+end

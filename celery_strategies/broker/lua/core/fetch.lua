@@ -1,0 +1,272 @@
+-- Ack a slot's previous message and reserve its next one.
+-- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
+-- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
+--   job (optional; see stats.py), 1 if priorities count across queues, 1 to look for more jobs, then for each queue in
+--   rank order: name, priorities (digits, such as '0369')
+-- Returns: {job, 1 unless the call has looked for more jobs and found none, milliseconds until the first timer that the
+--   call has set}. The job is {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks, 1 if
+--   any task id is revoked}, or nil if no job may run.
+-- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
+--   INVALID if _strategies.lua has no such strategy
+-- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
+--
+-- `dequeue`, `fair_share`, `limits`, `settlement` and others are required only where needed. On a server without
+-- functions, loading them takes as long as a whole fetch from a plain queue.
+local clock = require('clock')
+local commands = require('commands')
+local keys = require('keys')
+local reservations = require('reservations')
+
+local call = commands.call
+
+local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues, looks_for_more = unpack(ARGV, 2, 9)
+local FIRST_QUEUE_ARGUMENT = 10
+-- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
+local GROUP_SIZE = 16
+
+this_call.caller_promotes = true
+
+local order_queues = require('strategies')[strategy]
+if not order_queues then
+  return redis.error_reply('INVALID strategy: ' .. strategy)
+end
+
+local worker_key, call_field = keys.worker(worker_id), slot .. ':call_number'
+local held, last_call, registered, last_position, standby, visibility_seconds =
+  unpack(call('HMGET', worker_key, slot, call_field, 'registered', 'round_robin', 'standby', 'visibility_seconds'))
+if not registered then
+  return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
+elseif tonumber(call_number) < tonumber(last_call or 0) then
+  return redis.error_reply('LATE call: this slot has called again since')
+end
+
+-- Return the job of the script's reply. Absent values are false, because nil would truncate the array.
+local function describe_job(reservation, message)
+  local fencing_token, subqueue = reservation.fencing_token or false, reservation.subqueue or false
+  local sequence_id = false
+  if reservation.ordered then
+    local ids = require('ids')
+    sequence_id = ids.sequence(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
+  end
+  local paused_tasks, has_revokes = {}, 0
+  if redis.call('EXISTS', keys.paused_tasks, keys.revoked, keys.lookups) > 0 then
+    if message then
+      require('lookups').note_move(message, reservation.queue, reservation.subqueue, 'running')
+    end
+    paused_tasks, has_revokes = call('ZRANGE', keys.paused_tasks, '0', '-1'), math.min(1, call('ZCARD', keys.revoked))
+  end
+  local queue = reservation.queue
+  return { reservation.tag, queue, message, fencing_token, subqueue, sequence_id, paused_tasks, has_revokes }
+end
+
+-- Return whether ending a job takes more than deleting its message and lowering its tenant's load.
+local function needs_settlement(reservation)
+  if reservation.fencing_token or reservation.share_by_time or reservation.has_header_limits then
+    return true
+  elseif reservation.detached then
+    return true
+  elseif not reservation.limits then
+    return false
+  end
+  local ids, limit_id = require('ids'), reservation.limits[1]
+  return #reservation.limits > 1
+    or limit_id ~= ids.tenant_limit(reservation.queue, (ids.parse_subqueue(reservation.subqueue)))
+    or call('EXISTS', keys.blocked_queues(limit_id)) == 1
+end
+
+local previous = commands.decode(held, worker_key)
+if previous and previous.tag ~= acked_tag then
+  call('HSET', worker_key, call_field, call_number)
+  -- An acked job has started. Its final ack was lost in a failover, or went to another server of a failover list.
+  local message = reservations.get_message(previous)
+  return { describe_job(previous, not reservations.is_acked(previous.tag) and message), true, false }
+end
+
+if previous then
+  reservations.forget_job(previous)
+end
+if previous and needs_settlement(previous) then
+  require('settlement').release(previous, true)
+  require('limits').unblock_changed()
+else
+  -- Even with nothing to ack: if these keys cannot be written, the call must fail before a message leaves its queue.
+  reservations.delete_message(acked_tag)
+  if previous and previous.limits then
+    require('fair_share').end_job(previous)
+  end
+end
+if previous then
+  require('stats').record(previous.queue, stats_entry, previous.subqueue)
+end
+
+-- The lists of the queue at position i are KEYS[first_key[i]] to KEYS[first_key[i + 1] - 1].
+local queue_names, priorities, first_key = {}, {}, { 1 }
+for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
+  local position = #queue_names + 1
+  queue_names[position], priorities[position] = ARGV[i], ARGV[i + 1]
+  first_key[position + 1] = first_key[position] + #ARGV[i + 1]
+end
+local encoded_options = #queue_names > 0 and call('HMGET', keys.queues, unpack(queue_names)) or {}
+
+standby = commands.decode(standby, worker_key)
+local is_standby_poll = false
+
+-- Return whether to skip a queue because a worker of higher consumer priority consumes it. Once in each poll interval,
+-- a fetch polls such queues anyway. Sets `is_standby_poll` when that poll is due.
+local function is_standing_by(queue)
+  if not standby or not standby.queues[queue] then
+    return false
+  end
+  is_standby_poll = is_standby_poll or clock.now_ms >= tonumber(call('HGET', worker_key, 'next_poll') or 0)
+  return not is_standby_poll
+end
+
+local is_group_empty = {}
+
+-- Return whether the queue at a position is in a group that has no queued jobs at all.
+local function is_known_empty(position)
+  local first = position - (position - 1) % GROUP_SIZE
+  if #queue_names > GROUP_SIZE and is_group_empty[first] == nil then
+    local last = math.min(first + GROUP_SIZE - 1, #queue_names)
+    local lists = { unpack(KEYS, first_key[first], first_key[last + 1] - 1) }
+    for member = first, last do
+      for priority in (encoded_options[member] and priorities[member] or ''):gmatch('%d') do
+        lists[#lists + 1] = keys.subqueues(queue_names[member], priority)
+      end
+    end
+    is_group_empty[first] = redis.call('EXISTS', unpack(lists)) == 0
+  end
+  return is_group_empty[first]
+end
+
+-- Pop the next job of the queue at a position, highest priority first. Only the priorities with the indexes `first` to
+-- `last` are tried. Returns the message and a partial reservation, or nil if no such job may run.
+local function pop_queue(position, first, last)
+  local queue, digits, offset = queue_names[position], priorities[position], first_key[position] - 1
+  if is_standing_by(queue) or is_known_empty(position) then
+    return nil
+  elseif encoded_options[position] then
+    local lists = { unpack(KEYS, offset + first, offset + last) }
+    local options = commands.decode(encoded_options[position], keys.queues) -- A heartbeat rewrites invalid options.
+    if not options then
+      return nil
+    end
+    local tag = reservations.build_tag(worker_id, slot)
+    return require('dequeue').pop(worker_id, tag, queue, digits:sub(first, last), lists, options)
+  end
+  for i = first, last do
+    local message = commands.call_list('RPOP', KEYS[offset + i])
+    if message then
+      return message, { priority = digits:sub(i, i) }
+    end
+  end
+end
+
+-- Pop a job from the first queue in `order` that has one which may run. Returns its position and what pop_queue() does.
+local function pop_by_queue(order)
+  for _, position in ipairs(order) do
+    local message, reservation = pop_queue(position, 1, #priorities[position])
+    if message then
+      return position, message, reservation
+    end
+  end
+end
+
+-- Like pop_by_queue(), but try each priority in all queues before the next one, as Kombu's BRPOP does.
+local function pop_by_priority(order)
+  for priority in ('0123456789'):gmatch('%d') do
+    for _, position in ipairs(order) do
+      local index = not is_known_empty(position) and priorities[position]:find(priority, 1, true)
+      local subqueues = index and keys.subqueues(queue_names[position], priority)
+      if index and redis.call('EXISTS', KEYS[first_key[position] + index - 1], subqueues) > 0 then
+        local message, reservation = pop_queue(position, index, index)
+        if message then
+          return position, message, reservation
+        elseif this_call.has_given_up then
+          return nil -- The workers are woken. No lower priority may overtake the tenants that were not reached.
+        end
+      end
+    end
+  end
+end
+
+-- Return the number of jobs in Kombu's lists and the subqueues of the queue at a position, or nil if it has none.
+local function get_length(position)
+  if is_known_empty(position) then
+    return nil
+  end
+  local classified = encoded_options[position] and call('HGET', keys.state(queue_names[position]), 'size')
+  local length = math.max(0, tonumber(classified) or 0)
+  for i = first_key[position], first_key[position + 1] - 1 do
+    length = length + (commands.call_list('LLEN', KEYS[i]) or 0)
+  end
+  return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
+end
+
+-- Reserve the next job that may run, and describe it. Returns nil if there is none. Also stores the call number and the
+-- round robin position, and acquires the lock of a single-active queue.
+local function reserve_next()
+  local pop = across_queues == '1' and pop_by_priority or pop_by_queue
+  local turns = across_queues == '1' and strategy == 'round_robin' and require('turns')
+  local order = turns and turns.get_order(worker_key, #queue_names)
+    or order_queues(#queue_names, tonumber(last_position) or 0, get_length)
+  local position, message, reservation = pop(order)
+  if not position then
+    return nil
+  end
+  reservation.queue = queue_names[position]
+  reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
+  if message:byte(-2) == constants.MARKER_BYTE then
+    message = require('unique').on_reserved(reservation, message)
+  end
+  reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
+  call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number)
+  if turns then
+    turns.record(worker_key, order, position)
+  elseif position ~= tonumber(last_position) then
+    call('HSET', worker_key, 'round_robin', position)
+  end
+  if reservation.fencing_token then
+    require('locks').acquire(worker_id, reservation)
+  end
+  return describe_job(reservation, message)
+end
+
+-- Return whether a queue has a message in Kombu's lists, or an eligible tenant. Such a job may still have to wait.
+local function has_more()
+  for position, queue in ipairs(queue_names) do
+    if not is_known_empty(position) then
+      if redis.call('EXISTS', unpack(KEYS, first_key[position], first_key[position + 1] - 1)) > 0 then
+        return true
+      end
+      local has_subqueues = encoded_options[position] and require('queues').has_subqueues(queue, priorities[position])
+      for priority in (has_subqueues and priorities[position] or ''):gmatch('%d') do
+        if require('fair_share').has_eligible(queue, priority) then
+          return true
+        end
+      end
+    end
+  end
+  return false
+end
+
+local job = reserve_next()
+if not job then
+  if held then
+    call('HDEL', worker_key, slot)
+  end
+  call('HSET', worker_key, call_field, call_number)
+end
+if is_standby_poll then
+  call('HSET', worker_key, 'next_poll', clock.now_ms + standby.poll_interval_ms)
+end
+if this_call.changed_limits then
+  require('limits').finish()
+elseif this_call.activated_queues then
+  require('fair_share').wake_workers()
+end
+return {
+  job or false,
+  job ~= nil and (looks_for_more ~= '1' or has_more()),
+  this_call.first_timer and this_call.first_timer - clock.now_ms or false,
+}

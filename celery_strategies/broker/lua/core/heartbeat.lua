@@ -1,0 +1,154 @@
+-- Renew a worker's lease and its locks. The cost depends on neither its slots, nor its queues, nor the fleet: only each
+-- queue with a single active consumer adds to it. The work for each queue is in _registration.lua, which runs if the
+-- worker or something that concerns it has changed, and otherwise rarely.
+-- ARGV: prefix, worker id, digest of the description, renew locks (0 or 1), then optionally the description: info
+--   (JSON; WorkerInfo in `models`), task names (optional JSON array), and optionally the options (JSON) of each queue
+-- Returns: a JSON object with the fields of HeartbeatReply in `models`. Or, if the call has done nothing and must be
+--   repeated with the description: 'describe', or 'describe tasks' if that must include the task names.
+-- Errors: LAYOUT if the data layout has an unknown version
+-- Safe to repeat: the call only overwrites state.
+local clock = require('clock')
+local commands = require('commands')
+local keys = require('keys')
+local layout = require('layout')
+local workers = require('workers')
+
+local call = commands.call
+
+local worker_id, digest, renew_locks, encoded_info, task_names = ARGV[2], ARGV[3], ARGV[4] == '1', ARGV[5], ARGV[6]
+local FIRST_OPTIONS_ARGUMENT = 7
+local worker_key, now = keys.worker(worker_id), clock.now_ms
+
+-- For how long a problem is passed to the workers after it last occurred.
+local PROBLEM_WINDOW_MS = 10000
+local MAX_STALE_WORKERS = 100
+
+local FIELDS =
+  { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at', 'joined_at' }
+local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at, joined_at =
+  unpack(call('HMGET', worker_key, unpack(FIELDS)))
+local last_time, revision, version = unpack(redis.call('MGET', keys.clock, keys.revision, keys.layout))
+local refusal = layout.refuse_unknown(version)
+if refusal then
+  call('HDEL', worker_key, 'registered') -- This stops the worker's fetches.
+  return refusal
+end
+local registration = registered and commands.decode(encoded, worker_key)
+local silence_ms = tonumber(last_heartbeat) and now - last_heartbeat
+local missed_heartbeat = not workers.is_recent(last_heartbeat, last_interval_ms)
+
+-- Return whether the result of the worker's last registration still holds.
+local function is_registration_current()
+  if not registration or missed_heartbeat or silence_ms < 0 or now >= (tonumber(registration.expires_at) or 0) then
+    return false
+  end
+  for _, other in ipairs(registration.preferred) do
+    if not workers.has_recent_heartbeat(other) then
+      return false
+    end
+  end
+  return registration.digest == digest and registration.revision == revision
+end
+
+-- After the server's clock was set back, leases end too late. Shorten each to one lease from now. This is the only
+-- work that grows with the fleet, and it runs once for each step of the clock.
+local function clamp_leases()
+  for _, id in ipairs(call('ZRANGE', keys.workers, 0, -1)) do
+    local lease_ms = tonumber(call('HGET', keys.worker(id), 'lease_ms')) or 0
+    call('ZADD', keys.workers, 'XX', 'LT', now + lease_ms, id)
+  end
+  call('DEL', keys.running_pruned)
+end
+
+-- Record this heartbeat, and return whether the worker may recover others. Whatever has delayed this worker's heartbeat
+-- may have delayed theirs, so they get a grace period as long as the delay, up to one lease.
+local function renew_lease(interval_ms)
+  local lease_ms = registration.stale_after_ms
+  grace_until = (silence_ms or 0) >= 0 and tonumber(grace_until) or 0
+  if missed_heartbeat and (silence_ms or 0) > 0 then
+    grace_until = math.max(grace_until, now + math.min(silence_ms, lease_ms))
+  end
+  if not silence_ms or now < (tonumber(joined_at) or 0) then
+    joined_at = now
+    call('HSET', worker_key, 'joined_at', now)
+  end
+  local visibility_seconds = math.ceil((lease_ms + constants.HEARTBEATS_PER_REFRESH * interval_ms) / 1000)
+  local times = { 'heartbeat_at', now, 'interval_ms', interval_ms, 'lease_ms', lease_ms, 'grace_until', grace_until }
+  call('HSET', worker_key, 'visibility_seconds', visibility_seconds, unpack(times))
+  call('ZADD', keys.workers, now + lease_ms, worker_id)
+  return now >= grace_until
+end
+
+-- Renew the locks that this worker holds, if the caller has asked for that. Returns their fencing tokens by queue.
+local function refresh_locks()
+  local held = {}
+  for _, queue in ipairs(registration.single_active) do
+    local locks = require('locks')
+    held[queue] = locks.get_token(queue, worker_id)
+    if held[queue] and renew_locks then
+      locks.renew(queue)
+    end
+  end
+  return held
+end
+
+-- Return the names, by id, of up to MAX_STALE_WORKERS workers whose lease has expired. A worker with a long interval
+-- does not notice an outage between two of its heartbeats. So it ignores the leases that have ended in that time, whose
+-- workers may be about to reconnect. And a new worker may be the first to reach a server that was down, so it gives
+-- each of the others one lease: its own, or the other's if that is shorter.
+local function find_stale_workers(interval_ms)
+  local stale, latest = {}, now - (interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS)
+  for _, id in ipairs(call('ZRANGEBYSCORE', keys.workers, '-inf', latest, 'LIMIT', 0, MAX_STALE_WORKERS)) do
+    -- After a step of the clock, a worker with a long interval needs longer than the grace period for its heartbeat.
+    local its_interval_ms = tonumber(call('HGET', keys.worker(id), 'interval_ms')) or 0
+    local info = workers.get_info(id)
+    local lease_ms = math.min(1000 * (info.stale_after or 0), registration.stale_after_ms)
+    local has_had_time = now >= (tonumber(joined_at) or 0) + lease_ms
+    if has_had_time and now >= grace_until + its_interval_ms - constants.MIN_HEARTBEAT_INTERVAL_MS then
+      stale[id] = info.name or id
+    end
+  end
+  return stale
+end
+
+if not encoded_info and not is_registration_current() then
+  return call('HEXISTS', worker_key, 'tasks') == 1 and 'describe' or 'describe tasks'
+end
+call('SET', keys.clock, now, 'PX', clock.DAY_MS)
+if (tonumber(last_time) or now) > now then
+  clamp_leases()
+end
+-- A limit's duration may have passed, or a new limit may apply to the jobs that are running.
+local needs_refresh = now >= (tonumber(refresh_at) or math.huge)
+local queues_to_unblock = {}
+if encoded_info then
+  needs_refresh = needs_refresh or not registration or registration.revision ~= revision
+  lease_id = registered and lease_id or clock.now_us
+  call('HSET', worker_key, 'registered', 1, 'lease_id', lease_id)
+  call('HDEL', worker_key, 'missing')
+  if task_names ~= '' then
+    call('HSET', worker_key, 'tasks', task_names)
+  end
+  registration, queues_to_unblock = require('registration').register(worker_id, {
+    digest = digest,
+    encoded_info = encoded_info,
+    options = { unpack(ARGV, FIRST_OPTIONS_ARGUMENT) },
+    missed_heartbeat = missed_heartbeat,
+    clock_stepped = (silence_ms or 0) < 0,
+  })
+end
+local fleet_size = call('ZCARD', keys.workers)
+-- Locks expire after two seconds, and a standby for one of them must be ready as soon.
+local interval_ms = #registration.single_active > 0 and constants.MIN_HEARTBEAT_INTERVAL_MS or registration.interval_ms
+local may_recover = renew_lease(interval_ms)
+return cjson.encode({
+  lease_id = lease_id,
+  interval_ms = interval_ms,
+  stale_workers = may_recover and find_stale_workers(interval_ms) or {},
+  held = refresh_locks(),
+  standby = registration.standby,
+  competitors = math.min(registration.competitors or 0, fleet_size - 1),
+  needs_refresh = needs_refresh,
+  problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),
+  queues_to_unblock = queues_to_unblock,
+})

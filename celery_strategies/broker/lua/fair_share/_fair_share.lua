@@ -1,0 +1,521 @@
+-- Weighted fair share: tenants take turns, and a tenant that holds more than its share of the slots is passed over.
+--
+-- Turns follow self-clocked fair queueing (S. J. Golestani, 1994). In each priority of a queue, a tenant has the
+-- virtual finish time of its next job. The lowest goes next, and becomes the priority's virtual time. A tenant's stride
+-- is the virtual time by which one job advances it. At weight 2, it is half that at weight 1.
+--
+-- A tenant's load is the number of its running jobs in the queue, divided by its weight. It is passed over if another
+-- tenant, even after starting one more job, would have no higher load. At equal weights, 2 running jobs wait for 1. At
+-- weights 3 and 1, 3 running jobs wait for 0, but 2 do not.
+--
+-- A priority's index lists its subqueues, and the score of a tenant's main subqueue is one of these:
+--   its finish time  if the tenant has no running job
+--   BUSY             if it has. The priority's set `loads` then has an entry for it, scored by its load.
+--   BLOCKED          if it must wait for a limit. Throttled subqueues always have this score.
+-- So a fetch compares the first of the index with the first few of `loads`, however many tenants there are.
+-- simulation/fair_share.py is the twin of this module.
+local call = require('commands').call
+local clock = require('clock')
+local ids = require('ids')
+local keys = require('keys')
+local reservations = require('reservations')
+local running = require('running')
+
+local TIE_RANGE = constants.TIE_RANGE
+-- The number of tenants whose mean run time a queue remembers.
+local MAX_RUN_TIMES = 10000
+-- An entry of `loads`: finish time, running jobs, weight, tenant. Equal loads are thus sorted by finish time.
+local ENTRY_FORMAT = '%020.0f %d %s %s'
+local BUSY = '-inf'
+
+local fair_share = {
+  BLOCKED = 'inf',
+  DEFAULT_STRIDE = constants.TURN_UNITS * TIE_RANGE,
+}
+
+-- Return the field of the queue's state hash that holds the weight from a tenant's latest message.
+local function weight_field(priority, tenant)
+  return 'weight:' .. priority .. ':' .. tenant
+end
+
+-- Return the field of the queue's state hash that holds a copy of a tenant's entry in `loads`.
+local function entry_field(priority, tenant)
+  return 'load:' .. priority .. ':' .. tenant
+end
+
+-- Return the field of the queue's state hash for a tenant whose jobs all wait for task limits. It holds the tenant's
+-- finish time, and how far that was behind the virtual time when the wait began.
+local function turn_field(priority, tenant)
+  return 'turn:' .. priority .. ':' .. tenant
+end
+
+-- Return the field of the queue's state hash with the delivery tag of a tenant's running job that was overdue.
+local function overdue_job_field(tenant)
+  return 'overdue_job:' .. tenant
+end
+
+-- Return what the queue's state hash says about a tenant in a priority, as the tenant's state:
+--   queue, priority, tenant
+--   weight        an operator's override, else the header, else 1. A string, as Redis has it.
+--   header        the weight header as a number, or nil
+--   entry, field  the tenant's entry in `loads` or false, and the field that holds it
+--   virtual_time  the priority's
+--   priorities    the digits of the priorities in which the queue has had tenants
+--   overdue       the priority's overdue subqueue, or false
+--   share_by_time
+-- Redis forgets the header when a tenant has no waiting job. A reservation then gives it as `known_header`.
+local function get_state(queue, priority, tenant, known_header)
+  priority = '' .. priority
+  local field, header_field = entry_field(priority, tenant), weight_field(priority, tenant)
+  local override_field, time_field, overdue = 'weight_override:' .. tenant, 'time:' .. priority, 'overdue:' .. priority
+  local key = keys.state(queue)
+  local stored =
+    call('HMGET', key, field, header_field, override_field, time_field, 'priorities', 'share_by_time', overdue)
+  local header, override = tonumber(stored[2]), tonumber(stored[3])
+  return {
+    queue = queue,
+    priority = priority,
+    tenant = tenant,
+    weight = override and stored[3] or header and stored[2] or known_header and '' .. known_header or '1',
+    header = header,
+    entry = stored[1],
+    field = field,
+    virtual_time = tonumber(stored[4]) or 0,
+    priorities = stored[5] or '',
+    share_by_time = stored[6],
+    overdue = stored[7],
+  }
+end
+
+-- Return a tenant's stride. When sharing by time, that is for `run_time_ms`, which defaults to the tenant's mean.
+local function compute_stride(state, run_time_ms)
+  local size = 1
+  if state.share_by_time then
+    local tenant_mean, queue_mean = unpack(call('HMGET', keys.run_times(state.queue), state.tenant, ids.ALL_TENANTS))
+    size = (run_time_ms or tonumber(tenant_mean) or tonumber(queue_mean) or 1000) / 1000
+  end
+  return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / state.weight + 0.5))
+end
+
+-- Return the number of jobs that a tenant is running in its queue.
+local function count_running(state)
+  return running.count(ids.tenant_limit(state.queue, state.tenant))
+end
+
+-- Return a tenant's finish time, or nil if it is blocked or not listed.
+local function get_finish_time(state)
+  if state.entry then
+    return tonumber(state.entry:match('^%S+'))
+  end
+  local score = fair_share.get_score(state.queue, state.priority, state.tenant)
+  if score == BUSY then
+    return state.virtual_time -- The state hash was deleted from outside.
+  elseif score and score ~= fair_share.BLOCKED then
+    return tonumber(score)
+  end
+end
+
+-- Return the score of an entry of `loads`. It is a whole number at the usual weight of 1, because Redis parses each
+-- fractional score of a small set anew whenever it searches the set.
+local function get_load_score(count, weight)
+  return weight == 1 and count or count / weight * (1 + count * constants.LOAD_SKEW)
+end
+
+-- List a tenant as eligible, with a finish time and `count` running jobs.
+local function place(state, finish_time, count)
+  local queue, priority, tenant = state.queue, state.priority, state.tenant
+  local loads = keys.loads(queue, priority)
+  if state.entry then
+    call('ZREM', loads, state.entry)
+  end
+  if count > 0 then
+    local entry = ENTRY_FORMAT:format(finish_time, count, state.weight, tenant)
+    call('ZADD', loads, get_load_score(count, tonumber(state.weight)), entry)
+    call('HSET', keys.state(queue), state.field, entry)
+  elseif state.entry then
+    call('HDEL', keys.state(queue), state.field)
+  end
+  if count == 0 or not state.entry then
+    call('ZADD', keys.subqueues(queue, priority), count > 0 and BUSY or finish_time, tenant)
+    if not state.priorities:find(priority, 1, true) then
+      call('HSET', keys.state(queue), 'priorities', state.priorities .. priority)
+    end
+  end
+end
+
+-- Add `delta` to the finish time of a tenant that is eligible, and update its load. Does nothing for any other.
+local function reposition(state, delta)
+  local finish_time = get_finish_time(state)
+  if finish_time then
+    place(state, finish_time + delta, count_running(state))
+  end
+end
+
+-- Delete a subqueue's entry in `loads`, if it has one.
+local function delete_entry(queue, priority, subqueue)
+  local field = entry_field(priority, subqueue)
+  local entry = call('HGET', keys.state(queue), field)
+  if entry then
+    call('ZREM', keys.loads(queue, priority), entry)
+    call('HDEL', keys.state(queue), field)
+  end
+end
+
+-- Return a tenant's weight, as a number.
+function fair_share.get_weight(queue, priority, tenant)
+  return tonumber(get_state(queue, priority, tenant).weight)
+end
+
+-- Return whether a tenant with a load is passed over. `level` is the lowest load that any other tenant would have with
+-- one more job.
+function fair_share.is_passed_over(load, level)
+  return load >= level * constants.LOAD_TOLERANCE
+end
+
+-- Return a tenant's stride, which is for `run_time_ms` when sharing by time.
+function fair_share.get_stride(queue, priority, tenant, run_time_ms)
+  return compute_stride(get_state(queue, priority, tenant), run_time_ms)
+end
+
+-- Remember the weight header of a tenant's message, and move the tenant's next turn to where that weight puts it. With
+-- `if_absent`, keep a weight from a newer message. Does nothing if `weight` is nil.
+function fair_share.record_weight(queue, priority, tenant, weight, if_absent)
+  local state = weight and get_state(queue, priority, tenant)
+  if state and state.header ~= weight and not (if_absent and state.header) then
+    call('HSET', keys.state(queue), weight_field(priority, tenant), weight)
+    if get_finish_time(state) then
+      local updated = get_state(queue, priority, tenant)
+      reposition(updated, compute_stride(updated) - compute_stride(state))
+    end
+  end
+end
+
+-- Return the first tenant of a priority's index and its score, or nil if no tenant is eligible.
+local function get_first(queue, priority)
+  local tenant, score = unpack(call('ZRANGE', keys.subqueues(queue, priority), '0', '0', 'WITHSCORES'))
+  return score ~= fair_share.BLOCKED and tenant or nil, score
+end
+
+-- Return whether any tenant of a priority is eligible.
+function fair_share.has_eligible(queue, priority)
+  return get_first(queue, priority) ~= nil
+end
+
+-- Note that this call has made a job of a queue eligible. limits.finish() wakes the queue's workers.
+function fair_share.mark_activated(queue)
+  this_call.activated_queues = this_call.activated_queues or {}
+  this_call.activated_queues[queue] = true
+end
+
+-- Wake the workers of each activated queue that still has an eligible tenant.
+function fair_share.wake_workers()
+  for queue in pairs(this_call.activated_queues or {}) do
+    for priority in (call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS):gmatch('%d') do
+      if get_first(queue, priority) then
+        require('queues').wake_workers(queue)
+        break
+      end
+    end
+  end
+end
+
+-- Return a tenant's state as a turn, which also has its `finish_time` and the `count` of its running jobs.
+local function build_turn(queue, priority, tenant, finish_time, count)
+  local turn = get_state(queue, priority, tenant)
+  turn.finish_time, turn.count = tonumber(finish_time), tonumber(count)
+  return turn
+end
+
+-- Return the entry of `loads` that has the lowest finish time among those that are not passed over, or nil. `level` is
+-- as for is_passed_over(), from the tenants without an entry. Of the tenants that have the same running jobs and
+-- weight, only the first is read, because the others have later finish times.
+local function select_entry(loads, level)
+  local best, best_time, lowest = nil, math.huge, '0'
+  for _ = 1, constants.MAX_CANDIDATES do
+    local entry = call('ZRANGEBYSCORE', loads, lowest, '(' .. level, 'LIMIT', '0', '1')[1]
+    local finish_time, count, weight = (entry or ''):match('^(%S+) (%d+) (%S+) ')
+    if not entry or fair_share.is_passed_over(count / weight, level) then
+      break
+    elseif tonumber(finish_time) < best_time then
+      best, best_time = entry, tonumber(finish_time)
+    end
+    -- This does not disqualify an earlier entry, whose load is no higher than this one's.
+    level = math.min(level, (count + 1) / weight)
+    lowest = '' .. get_load_score(tonumber(count), tonumber(weight)) * (1 + constants.LOAD_SKEW / 2) -- Just above it.
+  end
+  return best, best_time
+end
+
+-- Return the lowest load that one of the first eligible tenants without a running job would have with one job.
+local function get_idle_level(queue, priority)
+  local index, fields, level = keys.subqueues(queue, priority), {}, math.huge
+  for i, tenant in ipairs(call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'LIMIT', '0', constants.MAX_IDLE_CANDIDATES)) do
+    fields[2 * i - 1], fields[2 * i] = 'weight_override:' .. tenant, weight_field(priority, tenant)
+  end
+  local weights = call('HMGET', keys.state(queue), unpack(fields))
+  for i = 1, #weights, 2 do
+    level = math.min(level, 1 / (tonumber(weights[i]) or tonumber(weights[i + 1]) or 1))
+  end
+  return level
+end
+
+-- Return the turn of the tenant that goes next in a priority (see build_turn), or nil if no tenant is eligible.
+function fair_share.peek(queue, priority)
+  local first, score = get_first(queue, priority)
+  if not first or score ~= BUSY then
+    return first and build_turn(queue, priority, first, score, 0)
+  end
+  local index, loads = keys.subqueues(queue, priority), keys.loads(queue, priority)
+  local found = call('ZRANGEBYSCORE', index, '(-inf', '(inf', 'WITHSCORES', 'LIMIT', '0', '2')
+  local idle = found[1] and build_turn(queue, priority, found[1], found[2], 0)
+  local entry, finish_time = select_entry(loads, idle and 1 / idle.weight or math.huge)
+  if found[3] and finish_time < idle.finish_time then
+    -- The entry outweighs the first tenant without a running job, but maybe not a later one. This does not happen at
+    -- equal weights.
+    entry, finish_time = select_entry(loads, get_idle_level(queue, priority))
+  end
+  if idle and idle.finish_time <= finish_time then
+    return idle
+  elseif not entry then
+    return build_turn(queue, priority, first, 0, 0) -- `loads` was deleted from outside.
+  end
+  local count, tenant = entry:match(' (%d+) %S+ (.*)$')
+  local turn = build_turn(queue, priority, tenant, finish_time, count)
+  if turn.entry ~= entry then -- The state hash was deleted from outside.
+    call('ZREM', loads, entry)
+    reposition(turn, 0)
+    return fair_share.peek(queue, priority)
+  end
+  return turn
+end
+
+-- Return whether a tenant is eligible and has not missed its turn, and only a few turns of a few tenants come before.
+function fair_share.is_turn_near(queue, priority, tenant)
+  local state = get_state(queue, priority, tenant)
+  local finish_time = get_finish_time(state)
+  local turn = finish_time and finish_time >= state.virtual_time and fair_share.peek(queue, priority)
+  return turn
+    and finish_time - state.virtual_time <= constants.CATCH_UP_TURNS * compute_stride(turn)
+    and call('ZCOUNT', keys.subqueues(queue, priority), '(-inf', finish_time) <= constants.MAX_CANDIDATES
+end
+
+-- Let an unblocked subqueue start the priority's next job, even if its tenant is passed over. A priority has at most
+-- one such subqueue. The first keeps the mark, or the waiters behind it could take its slot every time.
+function fair_share.mark_overdue(queue, priority, subqueue)
+  call('HSETNX', keys.state(queue), 'overdue:' .. priority, subqueue)
+end
+
+-- Undo mark_overdue(), if this subqueue is the marked one.
+function fair_share.clear_overdue(queue, priority, subqueue)
+  if call('HGET', keys.state(queue), 'overdue:' .. priority) == subqueue then
+    call('HDEL', keys.state(queue), 'overdue:' .. priority)
+  end
+end
+
+-- Return the turn that a fetch serves: that of peek(), unless a subqueue is overdue and can still be served. The turn
+-- is then its tenant's, and names it as `subqueue`. Either way, the subqueue is no longer overdue.
+function fair_share.take_turn(queue, priority)
+  local turn = fair_share.peek(queue, priority)
+  local subqueue = turn and turn.overdue
+  if not subqueue then
+    return turn
+  end
+  fair_share.clear_overdue(queue, priority, subqueue)
+  local state = get_state(queue, priority, (ids.parse_subqueue(subqueue)))
+  state.finish_time, state.count, state.subqueue = get_finish_time(state), count_running(state), subqueue
+  local is_unblocked = call('ZSCORE', keys.unblocked(queue, priority, state.tenant), subqueue)
+  -- However many limits it waits for, a tenant runs one overdue job at a time. Its load is no criterion, because a
+  -- tenant that fills the slots that the others leave idle is always far over its share.
+  local tag = call('HGET', keys.state(queue), overdue_job_field(state.tenant))
+  local runs_another = tag and running.contains(ids.tenant_limit(queue, state.tenant), state.tenant, tag)
+  return state.finish_time and is_unblocked and not runs_another and state or turn
+end
+
+-- Return a subqueue's score in the index as a string, or false if it is not listed.
+function fair_share.get_score(queue, priority, subqueue)
+  return call('ZSCORE', keys.subqueues(queue, priority), subqueue)
+end
+
+-- Return the finish time with which a tenant becomes eligible. See activate().
+local function get_first_finish_time(state)
+  local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
+  return math.max(state.virtual_time - TIE_RANGE, 0) + compute_stride(state) + tie_breaker
+end
+
+-- Make a tenant eligible, one stride after the current virtual time: the tenant neither waits for another's backlog
+-- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
+-- score, so the caller must check that the tenant is new or blocked. Marks the queue as activated.
+-- With `resume`, a tenant that remove() has set aside keeps its turn, but has saved up no more while it waited.
+function fair_share.activate(queue, priority, tenant, resume)
+  local state = get_state(queue, priority, tenant)
+  if state.entry then -- The index was deleted from outside.
+    delete_entry(queue, priority, tenant)
+    state.entry = false
+  end
+  local finish_time = get_first_finish_time(state)
+  local turn = resume and call('HGET', keys.state(queue), turn_field(priority, tenant)) or ''
+  local kept_time, lag = turn:match('^(%-?%d+) (%d+)$')
+  if kept_time then
+    finish_time = math.min(finish_time, math.max(kept_time, state.virtual_time - lag))
+  end
+  place(state, finish_time, count_running(state))
+  fair_share.mark_activated(queue)
+end
+
+-- List a subqueue in the index as BLOCKED, so that fetches skip it. Returns whether it was not listed before.
+-- Overwrites any score, and does not put the subqueue on a wait list.
+function fair_share.block(queue, priority, subqueue)
+  delete_entry(queue, priority, subqueue)
+  return call('ZADD', keys.subqueues(queue, priority), fair_share.BLOCKED, subqueue) == 1
+end
+
+-- Remove a tenant's main subqueue from the index. If the tenant `has_throttled` jobs, keep its weight and its turn.
+-- Otherwise each of those jobs would wait for a whole stride twice: on the limit's wait list, and again here.
+function fair_share.remove(queue, priority, tenant, has_throttled)
+  if has_throttled then
+    local state = get_state(queue, priority, tenant)
+    local finish_time = get_finish_time(state)
+    local turn = finish_time and ('%.0f %.0f'):format(finish_time, math.max(0, state.virtual_time - finish_time))
+    call('HSET', keys.state(queue), turn_field(priority, tenant), turn or '')
+  else
+    call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant))
+  end
+  delete_entry(queue, priority, tenant)
+  call('ZREM', keys.subqueues(queue, priority), tenant)
+end
+
+-- Do what remove() does for a tenant without throttled jobs, given its state.
+local function unlist(state)
+  local queue, priority, tenant = state.queue, state.priority, state.tenant
+  call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant), state.field)
+  if state.entry then
+    call('ZREM', keys.loads(queue, priority), state.entry)
+  end
+  call('ZREM', keys.subqueues(queue, priority), tenant)
+end
+
+-- Update a tenant's load in the other priorities of its queue.
+local function reposition_elsewhere(state)
+  for i = 1, #state.priorities do
+    local priority = state.priorities:sub(i, i)
+    if priority ~= state.priority then
+      reposition(get_state(state.queue, priority, state.tenant), 0)
+    end
+  end
+end
+
+-- Charge the turn from peek() for one job, and advance the virtual time. With a `tag`, count that job as running; the
+-- caller must add the tenant's limit to the reservation. If this `is_last` of the tenant's jobs in the priority, also
+-- remove the tenant. Returns the stride.
+function fair_share.charge(turn, tag, is_last)
+  local queue, finish_time, stride = turn.queue, turn.finish_time, compute_stride(turn)
+  if finish_time > turn.virtual_time and not turn.subqueue then -- An overdue job is served ahead of its time.
+    call('HSET', keys.state(queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
+  elseif turn.virtual_time - finish_time > constants.CATCH_UP_TURNS * turn.count * stride then
+    local credit = constants.CATCH_UP_TURNS * running.count_prefix(ids.tenant_limit(queue, '')) * stride
+    finish_time = math.max(finish_time, turn.virtual_time - credit + finish_time % TIE_RANGE)
+  end
+  if is_last then
+    unlist(turn)
+  else
+    place(turn, finish_time + stride, turn.count + (tag and 1 or 0))
+  end
+  if tag then
+    running.add(ids.tenant_limit(queue, turn.tenant), turn.tenant, tag)
+    reposition_elsewhere(turn)
+    if turn.subqueue then
+      call('HSET', keys.state(queue), overdue_job_field(turn.tenant), tag)
+    end
+  end
+  return stride
+end
+
+-- Update a tenant's load in all priorities, after the number of its running jobs has changed. `priority` is that of the
+-- job, if known.
+function fair_share.update_load(queue, tenant, priority)
+  local state = get_state(queue, priority or '0', tenant)
+  reposition(state, 0)
+  reposition_elsewhere(state)
+end
+
+-- Stop counting a reserved job as running for its tenant.
+function fair_share.end_job(reservation)
+  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  running.remove(ids.tenant_limit(queue, tenant), tenant, reservation.tag)
+  if reservation.overdue then
+    call('HDEL', keys.state(queue), overdue_job_field(tenant))
+  end
+  fair_share.update_load(queue, tenant, reservation.priority)
+end
+
+-- Add `delta` to the virtual finish time of a tenant. A blocked tenant stays blocked, and an unlisted one unlisted.
+function fair_share.adjust(queue, priority, tenant, delta)
+  reposition(get_state(queue, priority, tenant), delta)
+end
+
+-- Return for how long a job has been reserved.
+local function get_run_time_ms(reservation)
+  local _, _, fetched_at_us = reservations.parse_tag(reservation.tag)
+  return math.max(1, clock.now_ms - math.floor(fetched_at_us / 1000))
+end
+
+-- Charge a tenant the difference between a finished job's run time and the estimate that the fetch charged. Also update
+-- the moving averages of the tenant and the queue.
+function fair_share.charge_run_time(reservation)
+  local queue, priority, tenant = reservation.queue, reservation.priority, ids.parse_subqueue(reservation.subqueue)
+  local run_time_ms = get_run_time_ms(reservation)
+  local actual_stride = fair_share.get_stride(queue, priority, tenant, run_time_ms)
+  fair_share.adjust(queue, priority, tenant, actual_stride - reservation.stride)
+  local run_times = keys.run_times(queue)
+  if call('HLEN', run_times) > MAX_RUN_TIMES then
+    call('HDEL', run_times, call('HRANDFIELD', run_times))
+  end
+  for _, field in ipairs({ tenant, ids.ALL_TENANTS }) do
+    local mean = tonumber(call('HGET', run_times, field)) or run_time_ms
+    call('HSET', run_times, field, mean + (run_time_ms - mean) / constants.RUN_TIME_SMOOTHING)
+  end
+  call('PEXPIRE', run_times, clock.DAY_MS)
+end
+
+-- Return the turn (see build_turn) that the tenant of a running job would have if that job waited.
+local function build_running_turn(reservation)
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  local turn = get_state(reservation.queue, reservation.priority, tenant, reservation.weight)
+  turn.finish_time, turn.count = get_finish_time(turn) or get_first_finish_time(turn), count_running(turn) - 1
+  if reservation.share_by_time and reservation.stride then -- As charge_run_time() would do at a yield.
+    turn.finish_time = turn.finish_time + compute_stride(turn, get_run_time_ms(reservation)) - reservation.stride
+  end
+  return turn
+end
+
+-- Return the weight of a running job's tenant, as a number.
+function fair_share.get_running_weight(reservation)
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  return tonumber(get_state(reservation.queue, reservation.priority, tenant, reservation.weight).weight)
+end
+
+-- Compare a running job, as if it waited, with the `turn` from peek(). Returns whether that turn would go first. If it
+-- would not, the second result says whether the job keeps its slot by its turn, and not by its load.
+function fair_share.compete(reservation, turn)
+  local own = build_running_turn(reservation)
+  if turn.tenant == own.tenant then
+    return false, call('ZCOUNT', keys.subqueues(own.queue, own.priority), '-inf', '(inf') > 1
+  elseif fair_share.is_passed_over(own.count / own.weight, (turn.count + 1) / turn.weight) then
+    return true
+  elseif fair_share.is_passed_over(turn.count / turn.weight, (own.count + 1) / own.weight) then
+    return false, false
+  end
+  return turn.finish_time <= own.finish_time, true
+end
+
+-- Charge the tenant of a running job one more turn, for a time slice. Not for a queue that shares by time.
+function fair_share.charge_time_slice(reservation)
+  local turn = build_running_turn(reservation)
+  local finish_time, stride = turn.finish_time, compute_stride(turn)
+  if finish_time > turn.virtual_time then
+    call('HSET', keys.state(turn.queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
+  end
+  reposition(turn, stride)
+end
+
+return fair_share

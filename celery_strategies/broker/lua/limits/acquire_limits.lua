@@ -1,0 +1,149 @@
+-- Acquire all task limits of a reserved job, or none. If one has no capacity, end the reservation and throttle the job.
+-- The given rules replace the stored ones, unless an operator has overridden those.
+-- A job that resumes has paid for its start. It is charged to no rate, and goes before the jobs that wait.
+-- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
+--   `models`), task id, 1 if the job resumes after a yield
+-- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
+-- Safe to repeat: a job that was admitted is admitted again.
+local call = require('commands').call
+local clock = require('clock')
+local costs = require('costs')
+local ids = require('ids')
+local keys = require('keys')
+local limit_rules = require('limit_rules')
+local limits = require('limits')
+local reservations = require('reservations')
+local settlement = require('settlement')
+
+-- The minimum time after a queue's last job for which its workers count toward a rate.
+local QUEUE_TTL_MS = 60000
+
+this_call.caller_promotes = true
+
+local reservation, requests, job_id = reservations.find(ARGV[2]), cjson.decode(ARGV[3]), ARGV[4]
+local resumes = ARGV[5] == '1'
+if not reservation then
+  return 0
+elseif reservation.admitted then
+  return 1 -- A repeated call. The job may be running, and its limits may have closed or expired since.
+end
+local queue, priority = reservation.queue, reservation.priority
+local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
+
+-- Return whether this job must queue behind jobs that already wait for a limit. A job that has waited for one of its
+-- limits skips the wait lists of the others; otherwise two limits could pass jobs back and forth forever.
+local function has_earlier_waiters(limit_id)
+  if throttled_by then
+    return false
+  end
+  return call('EXISTS', keys.blocked_queues(limit_id)) == 1
+    or call('ZSCORE', keys.subqueues(queue, priority), ids.throttled_subqueue(tenant, limit_id))
+end
+
+-- Set the number of workers by which a rule's rate is multiplied. If the limit's jobs come from several queues, that is
+-- the largest number on any of them, because a rate that changed with each job would not hold.
+local function scale_by_workers(limit_id, rule)
+  local workers = call('ZCARD', keys.consumers(queue))
+  local other, seen_at = unpack(call('HMGET', keys.limit(limit_id), 'workers_queue', 'workers_seen_at'))
+  local is_recent = clock.now_ms - (tonumber(seen_at) or 0) < math.max(QUEUE_TTL_MS, 2 * (rule.interval_ms or 0))
+  local other_workers = other and other ~= queue and is_recent and call('ZCARD', keys.consumers(other)) or 0
+  if other_workers > workers then
+    workers, rule.workers_queue, rule.workers_seen_at = other_workers, other, seen_at
+  else
+    rule.workers_queue, rule.workers_seen_at = queue, clock.now_ms
+  end
+  rule.workers = workers > 1 and workers or nil
+end
+
+-- End the reservation, after `throttle`, a function of _settlement.lua, has made the job wait for a limit.
+local function give_up(throttle, limit_id)
+  local message = reservations.get_message(reservation)
+  if message then
+    throttle(reservation, message, limit_id)
+  end
+  settlement.release(reservation, false)
+  limits.finish()
+  return 0
+end
+
+-- Return whether the reservation holds a limit that the fetch has acquired, and may keep it. The fetch charges a cost
+-- of 1, and a back-off may have begun since. In those cases, the limit is refunded.
+local function keep_if_held(request)
+  for i, limit_id in ipairs(reservation.limits or {}) do
+    if limit_id == request.id then
+      if not request.cost and not limits.get_state(limit_id).is_backing_off then
+        return true
+      end
+      table.remove(reservation.limits, i)
+      limits.release(limit_id, reservation, 1)
+      break
+    end
+  end
+  return false
+end
+
+local requested, to_acquire, expiry, charged = {}, {}, {}, {}
+for _, request in ipairs(requests) do
+  request.cost = not resumes and request.cost or nil
+  if request.per_worker then
+    scale_by_workers(request.id, request.rule)
+  end
+  request.rule.author = reservations.parse_tag(reservation.tag)
+  limit_rules.set(request.id, request.rule, 'default')
+  requested[request.id] = true
+  if not keep_if_held(request) then
+    request.state = limits.get_state(request.id)
+    if request.cost and not request.state.has_capacity then
+      costs.preempt(request.id, request.state, job_id, request.cost)
+    end
+    if resumes and request.state.is_blocked then
+      return give_up(settlement.throttle_first, request.id)
+    elseif not resumes and (not request.state.has_capacity or has_earlier_waiters(request.id)) then
+      return give_up(settlement.throttle, request.id)
+    end
+    table.insert(to_acquire, request)
+  end
+  expiry[request.id] = request.duration_ms > 0 and clock.now_ms + request.duration_ms or nil
+end
+local unaffordable, has_paid
+for _, request in ipairs(to_acquire) do
+  if request.cost then
+    unaffordable = unaffordable or not costs.can_afford(request.id, request.state, job_id, request.cost) and request
+    has_paid = has_paid or costs.has_advance(request.id, job_id)
+  end
+end
+if unaffordable then
+  -- A job that must wait again pays toward all of its limits, or small jobs could use up each of them in turn.
+  for _, request in ipairs(to_acquire) do
+    if request == unaffordable or request.cost and has_paid then
+      costs.pay_in_advance(request.id, request.state, job_id, request.cost)
+    end
+  end
+  return give_up(settlement.throttle_first, unaffordable.id)
+end
+
+if throttled_by and not requested[throttled_by] then
+  limit_rules.set(throttled_by, {}, 'default') -- The limit was removed from the code.
+end
+if resumes then
+  for _, limit_id in ipairs(reservation.limits or {}) do
+    limits.refund(limit_id, 1) -- The fetch has charged it.
+    charged[limit_id] = 0
+  end
+end
+if #to_acquire > 0 or next(expiry) then
+  reservation.limits = reservation.limits or {}
+  for _, limit in ipairs(to_acquire) do
+    charged[limit.id] = resumes and 0 or limit.cost and costs.settle(limit.id, limit.state, job_id, limit.cost)
+    limits.acquire(limit.id, reservation, limit.state, charged[limit.id])
+    table.insert(reservation.limits, limit.id)
+  end
+  reservation.limit_expiry = next(expiry) and expiry or nil
+  -- If the job is requeued, it goes before the jobs that wait for this limit.
+  reservation.subqueue = ids.throttled_subqueue(tenant, throttled_by or to_acquire[1].id)
+end
+reservation.admitted, reservation.costs = true, next(charged) and charged or nil
+reservations.save(reservation)
+reservations.plan_refresh(reservation)
+limits.finish()
+return 1

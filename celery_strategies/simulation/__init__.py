@@ -1,0 +1,1 @@
+"""The strategies and fair share in plain Python, to predict an order without Redis."""

@@ -1,0 +1,156 @@
+"""Fair share without Redis: the twin of ``broker/lua/fair_share/_fair_share.lua``, which explains the rule.
+
+It serves ``explain`` and ``simulate``, and ``tests/admin/test_replay.py`` compares the two.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+from celery_strategies.broker.constants import (
+    CATCH_UP_TURNS,
+    LOAD_SKEW,
+    LOAD_TOLERANCE,
+    MAX_CANDIDATES,
+    MAX_IDLE_CANDIDATES,
+    RUN_TIME_SMOOTHING,
+    TIE_RANGE,
+    TURN_UNITS,
+)
+
+Job = TypeVar("Job")
+
+
+class Contender(Protocol):
+    """What the rule needs to know about a tenant."""
+
+    @property
+    def running(self) -> int:
+        """The number of its running jobs in the queue."""
+
+    @property
+    def weight(self) -> float:
+        """Its weight."""
+
+
+def is_passed_over(tenant: Contender, other: Contender) -> bool:
+    """Return whether a tenant must wait for another, which would have no higher load even with one more job."""
+    return tenant.running / tenant.weight >= (other.running + 1) / other.weight * LOAD_TOLERANCE
+
+
+@dataclass
+class _TenantState(Generic[Job]):
+    name: str
+    weight: float = 1
+    running: int = 0
+    finish_time: int = 0
+    jobs: deque[Job] = field(default_factory=deque)
+
+
+def _select_among(candidates: list[_TenantState[Job]]) -> _TenantState[Job]:
+    """Return the first candidate with the lowest finish time among those that no other passes over."""
+    neediest = min(candidates, key=lambda each: (each.running + 1) / each.weight)
+    return min(
+        (each for each in candidates if not is_passed_over(each, neediest)),
+        key=lambda each: each.finish_time,
+    )
+
+
+class Start(NamedTuple):
+    """What :meth:`FairQueue.finish` needs to know about a job that has started."""
+
+    tenant: str
+    #: The virtual time that the tenant was charged.
+    stride: int
+
+
+class FairQueue(Generic[Job]):
+    """One priority of one queue, without limits.
+
+    Args:
+        by_time: Whether tenants are charged for run time, as with ``strategies_fair_share_by = "time"``.
+    """
+
+    def __init__(self, *, by_time: bool = False) -> None:
+        self._by_time = by_time
+        self._tenants: dict[str, _TenantState[Job]] = {}
+        #: The tenants that have waiting jobs: a heap of those that have no running job, and the others by name.
+        self._idle: list[tuple[int, str]] = []
+        self._busy: dict[str, _TenantState[Job]] = {}
+        self._virtual_time = self._running = 0
+        #: In seconds, by tenant. None stands for all tenants.
+        self._mean_run_times: dict[str | None, float] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._idle or self._busy)
+
+    def add(self, job: Job, name: str, weight: float = 1) -> None:
+        """Add a job to the back of a tenant's jobs. The weight of the newest job applies to all of them."""
+        tenant = self._tenants.setdefault(name, _TenantState(name))
+        previous_stride, tenant.weight = self._get_stride(tenant), weight
+        if tenant.jobs and (delta := self._get_stride(tenant) - previous_stride):
+            tenant.finish_time += delta
+            self._idle = sorted((self._tenants[each].finish_time, each) for _, each in self._idle)
+        tenant.jobs.append(job)
+        if len(tenant.jobs) == 1:
+            tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
+            start = max(self._virtual_time - TIE_RANGE, 0)
+            tenant.finish_time = start + self._get_stride(tenant) + tie_breaker
+            self._place(tenant)
+
+    def start(self) -> tuple[Job, Start]:
+        """Remove the next job, and count it as running. The queue must not be empty."""
+        tenant = self._select()
+        if not self._busy.pop(tenant.name, None):
+            heapq.heappop(self._idle)
+        stride, remainder = self._get_stride(tenant), tenant.finish_time % TIE_RANGE
+        self._virtual_time = max(self._virtual_time, tenant.finish_time - remainder)
+        earliest = self._virtual_time - CATCH_UP_TURNS * self._running * stride + remainder
+        tenant.finish_time = max(tenant.finish_time, earliest) + stride
+        tenant.running, self._running = tenant.running + 1, self._running + 1
+        job = tenant.jobs.popleft()
+        self._place(tenant)
+        return job, Start(tenant.name, stride)
+
+    def finish(self, start: Start, run_time: float) -> None:
+        """End a job that has run for *run_time* seconds."""
+        tenant, run_time = self._tenants[start.tenant], max(0.001, run_time)
+        tenant.running, self._running = tenant.running - 1, self._running - 1
+        if self._by_time:
+            tenant.finish_time += self._get_stride(tenant, run_time) - start.stride
+            for name in (tenant.name, None):
+                mean = self._mean_run_times.get(name, run_time)
+                self._mean_run_times[name] = mean + (run_time - mean) / RUN_TIME_SMOOTHING
+        self._busy.pop(tenant.name, None)
+        self._place(tenant)
+
+    def _place(self, tenant: _TenantState[Job]) -> None:
+        """List a tenant that is not listed, if it has waiting jobs."""
+        if tenant.jobs and tenant.running:
+            self._busy[tenant.name] = tenant
+        elif tenant.jobs:
+            heapq.heappush(self._idle, (tenant.finish_time, tenant.name))
+
+    def _select(self) -> _TenantState[Job]:
+        """Return the tenant with the lowest finish time among those that are not passed over."""
+        candidates = [self._tenants[name] for _, name in self._idle[:1]]
+        by_load: dict[float, _TenantState[Job]] = {}
+        for each in sorted(self._busy.values(), key=lambda each: (each.finish_time, each.name)):
+            skew = 0 if each.weight == 1 else each.running * LOAD_SKEW
+            by_load.setdefault(each.running / each.weight * (1 + skew), each)
+        candidates += [by_load[load] for load in heapq.nsmallest(MAX_CANDIDATES, by_load)]
+        tenant = _select_among(candidates)
+        if tenant.running and len(self._idle) > 1:
+            later = heapq.nsmallest(MAX_IDLE_CANDIDATES, self._idle)[1:]
+            tenant = _select_among(candidates + [self._tenants[name] for _, name in later])
+        return tenant
+
+    def _get_stride(self, tenant: _TenantState[Job], run_time: float | None = None) -> int:
+        """Return the virtual time of one job. When sharing by time, *run_time* defaults to the tenant's mean."""
+        means = self._mean_run_times
+        size = (run_time or means.get(tenant.name) or means.get(None, 1)) if self._by_time else 1
+        return TIE_RANGE * max(1, math.floor(TURN_UNITS * size / tenant.weight + 0.5))

@@ -1,0 +1,187 @@
+"""Replay a log of jobs without Redis, to see how long tenants would wait with and without fair share."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import heapq
+import math
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Literal, NamedTuple, TypeAlias
+
+from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
+from celery_strategies.errors import StrategiesError
+from celery_strategies.simulation.fair_share import FairQueue, Start
+from celery_strategies.utils import format_count, format_tenant
+
+#: The queueing discipline: one FIFO queue, as stock Celery has, or a value of ``strategies_fair_share_by``.
+Discipline: TypeAlias = Literal["fifo", "jobs", "time"]
+COLUMNS = ("submit_s", "tenant", "run_s")
+
+
+class LoggedJob(NamedTuple):
+    """One row of a log."""
+
+    #: In seconds since any fixed time, such as a Unix timestamp.
+    submitted_at: float
+    #: An empty string for a job without a tenant.
+    tenant: str
+    #: In seconds.
+    run_time: float
+    weight: float = 1
+
+
+class Waits(NamedTuple):
+    """How long some jobs have waited for a slot, in seconds."""
+
+    p50: float
+    p95: float
+
+    @classmethod
+    def summarize(cls, waits: Iterable[float]) -> Waits:
+        """Return the nearest-rank percentiles of at least one wait."""
+        ordered = sorted(waits)
+        return cls(*(ordered[math.ceil(part * len(ordered)) - 1] for part in (0.5, 0.95)))
+
+
+def read_log(path: str | Path) -> list[LoggedJob]:
+    """Read a CSV file with the columns ``submit_s``, ``tenant``, ``run_s`` and optionally ``weight``.
+
+    Args:
+        path: The file. It is decompressed if its name ends with ``.gz``.
+
+    Returns:
+        The jobs, in the order of their submission.
+
+    Raises:
+        StrategiesError: The file cannot be read, has no jobs, or has an invalid row. The message names the line.
+    """
+    opener = gzip.open if str(path).endswith(".gz") else open
+    try:
+        with opener(path, "rt", newline="", encoding="utf-8-sig") as file:
+            reader = csv.DictReader(file, skipinitialspace=True)
+            if missing := [name for name in COLUMNS if name not in (reader.fieldnames or ())]:
+                raise StrategiesError(f"the first line of {path} lacks {', '.join(missing)}")
+            jobs = [_parse_row(row, f"{path}, line {reader.line_num}") for row in reader]
+    except (OSError, EOFError, UnicodeError, csv.Error, zlib.error) as error:
+        raise StrategiesError(f"cannot read {path}: {error}") from None
+    if not jobs:
+        raise StrategiesError(f"{path} has no jobs")
+    return sorted(jobs, key=lambda job: job.submitted_at)
+
+
+def _parse_row(row: Mapping[str, str | None], location: str) -> LoggedJob:
+    """Convert a row of a log, or raise StrategiesError."""
+
+    def parse(name: str, low: float, high: float, default: str = "") -> float:
+        text = row.get(name) or default
+        try:
+            number = float(text)
+        except ValueError:
+            number = math.nan
+        if not low <= number <= high:
+            kind = "a number of seconds" if name.endswith("_s") else "a number"
+            raise StrategiesError(
+                f"{location}: {name} is {text!r}, but must be {kind} from {low:g} to {high:g}"
+            )
+        return number
+
+    return LoggedJob(
+        parse("submit_s", 0, 1e10),
+        row["tenant"] or "",
+        parse("run_s", 0, 1e10),
+        parse("weight", MIN_WEIGHT, MAX_WEIGHT, default="1"),
+    )
+
+
+def replay_log(jobs: Sequence[LoggedJob], slots: int, discipline: Discipline) -> list[float]:
+    """Simulate a queue without priorities and limits until all of its jobs have run.
+
+    Args:
+        jobs: In the order of their submission.
+        slots: The number of slots of all workers together.
+        discipline: How a free slot chooses its job.
+
+    Returns:
+        The seconds for which each job has waited.
+    """
+    queue = FairQueue[int](by_time=discipline == "time")
+    running: list[tuple[float, int, Start]] = []
+    waits, submitted = [0.0] * len(jobs), 0
+    while submitted < len(jobs) or queue:
+        next_submission = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf
+        if running and running[0][0] < next_submission:
+            now, number, start = heapq.heappop(running)
+            queue.finish(start, jobs[number].run_time)
+        else:
+            now = next_submission
+            while submitted < len(jobs) and (job := jobs[submitted]).submitted_at == now:
+                queue.add(submitted, "" if discipline == "fifo" else job.tenant, job.weight)
+                submitted += 1
+        while queue and len(running) < slots:
+            number, start = queue.start()
+            waits[number] = now - jobs[number].submitted_at
+            heapq.heappush(running, (now + jobs[number].run_time, number, start))
+    return waits
+
+
+def sum_run_times(jobs: Iterable[LoggedJob]) -> dict[str, float]:
+    """Return each tenant's total run time in seconds, the largest first."""
+    totals: dict[str, float] = {}
+    for job in jobs:
+        totals[job.tenant] = totals.get(job.tenant, 0) + job.run_time
+    return dict(sorted(totals.items(), key=lambda item: -item[1]))
+
+
+def find_light_tenants(jobs: Iterable[LoggedJob]) -> set[str]:
+    """Return the tenants that use less than an equal part of all run time."""
+    totals = sum_run_times(jobs)
+    equal_part = sum(totals.values()) / len(totals)
+    return {tenant for tenant, total in totals.items() if total < equal_part}
+
+
+class ReplayRow(NamedTuple):
+    """The result of a replay for one tenant, or for several together."""
+
+    name: str
+    jobs: int
+    #: The fraction of all run time.
+    share: float
+    waits: dict[Discipline, Waits]
+
+
+def compare_disciplines(jobs: Sequence[LoggedJob], slots: int) -> list[ReplayRow]:
+    """Replay a log as one FIFO queue, and with both kinds of fair share.
+
+    Args:
+        jobs: The result of :func:`read_log`.
+        slots: The number of slots of all workers together.
+
+    Returns:
+        A row for all tenants, for the light and for the heavy ones if there are both, and then for each tenant, by
+        run time. A light tenant uses less than an equal part of all run time.
+    """
+    kinds: tuple[Discipline, ...] = ("fifo", "jobs", "time")
+    waits = {kind: replay_log(jobs, slots, kind) for kind in kinds}
+    totals, light = sum_run_times(jobs), find_light_tenants(jobs)
+    numbers: dict[str, list[int]] = {tenant: [] for tenant in totals}
+    for number, job in enumerate(jobs):
+        numbers[job.tenant].append(number)
+    all_run_time = sum(totals.values()) or 1
+
+    def build_row(name: str, tenants: Iterable[str]) -> ReplayRow:
+        own = [number for tenant in tenants for number in numbers[tenant]]
+        share = sum(jobs[number].run_time for number in own) / all_run_time
+        summaries = {kind: Waits.summarize(waits[kind][each] for each in own) for kind in kinds}
+        return ReplayRow(name, len(own), share, summaries)
+
+    groups = {"(all tenants)": set(totals)}
+    if light and (heavy := totals.keys() - light):
+        groups[f"({format_count(len(light), 'light tenant')})"] = light
+        groups[f"({format_count(len(heavy), 'heavy tenant')})"] = heavy
+    return [
+        *(build_row(name, tenants) for name, tenants in groups.items()),
+        *(build_row(format_tenant(tenant), [tenant]) for tenant in totals),
+    ]
