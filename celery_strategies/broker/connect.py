@@ -175,11 +175,6 @@ class Broker:
             if self._selection and get_address(server) == get_address(connection):
                 self._selection.server_index = index
 
-    def has_left(self, address: object) -> bool:
-        """Return whether a host and port belong to a server of the list, but not to the selected one."""
-        addresses = [get_address(server)[:2] for server in self.servers]
-        return address in addresses and address != addresses[self.server_index]
-
     def start_at_selected_server(self, connection: Connection) -> None:
         """Make a new Kombu connection with this failover list try the selected server first."""
         index = self.server_index

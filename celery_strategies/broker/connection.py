@@ -17,7 +17,6 @@ from hiredis import pack_command
 from redis.connection import AbstractConnection as AbstractConnection
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import OutOfMemoryError as OutOfMemoryError
-from redis.exceptions import ReadOnlyError as ReadOnlyError
 from redis.exceptions import ResponseError as ResponseError
 
 from celery_strategies.broker import upstream
@@ -42,9 +41,6 @@ class Connector(Protocol):
 
 #: Seconds between two attempts after a :class:`RedirectError`. The delay does not grow.
 REDIRECT_DELAY = 0.05
-
-#: Matches the error for a write to a replica. The one for a function is spelled without the space.
-_DEMOTED = re.compile(r"read ?only replica")
 
 
 class RefusedError(RedisConnectionError):
@@ -161,7 +157,7 @@ class RedisConnection:
                     replies.append(self._read_reply(raw))
                 except ResponseError as error:
                     replies.append(error.with_traceback(None))  # It would form a reference cycle.
-                    is_demoted |= bool(_DEMOTED.search(str(error)))
+                    is_demoted |= is_read_only(error)
                 self._pending_replies -= 1
         except BaseException as error:
             if isinstance(error, Exception) and not isinstance(error, self.interruptions):
@@ -290,3 +286,9 @@ class TrackingConnection(RedisConnection):
 def is_out_of_memory(error: ResponseError) -> bool:
     """Return whether Redis has refused a command because it is full. Redis 6.2 wraps that error in a script's own."""
     return isinstance(error, OutOfMemoryError) or "OOM command not allowed" in str(error)
+
+
+def is_read_only(error: BaseException | None) -> bool:
+    """Return whether a server has refused a write because it is a replica, as a primary is after a failover."""
+    # The error for a function is spelled without the space.
+    return isinstance(error, ResponseError) and bool(re.search("read ?only replica", str(error)))

@@ -1,4 +1,4 @@
-"""Let a worker declare its queues and continue its jobs on a full Redis, so that it can start and drain the server.
+"""Let a worker declare its queues on a full Redis, so that it can start and drain the server.
 
 Kombu's private names here are pinned by ``tests/broker/test_full_redis.py``.
 """
@@ -6,16 +6,13 @@ Kombu's private names here are pinned by ``tests/broker/test_full_redis.py``.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import partial
 from typing import Any
 
 from kombu import Connection
-from kombu.transport.redis import Channel
-from kombu.utils.json import dumps
 
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.keys import Keys, KombuNames
-from celery_strategies.broker.margin import continues_job, rerun_commands
 from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.broker.scripts import read_source
 
@@ -51,34 +48,6 @@ def allow_declarations_when_full(connection: Connection) -> Connection:
     return connection
 
 
-@cache
-def allow_continuations_when_full() -> None:
-    """Let all channels of this process publish to a full Redis, whenever ``continues_job`` allows that."""
-    for name, fallback in (
-        ("_put", _put),
-        ("_size", lambda _, *args: _count(*args)),
-        ("_queue_bind", lambda _, *args: _bind(*args)),
-        ("maybe_refresh_binding_expiry", _skip),
-    ):
-        if method := getattr(Channel, name, None):
-            setattr(Channel, name, _add_fallback(method, fallback))
-
-
-def _add_fallback(method: Callable[..., object], fallback: Callable[..., object]) -> object:
-    """Return a method that passes its error and its arguments to *fallback* if Redis is too full to continue a job."""
-
-    @wraps(method)
-    def call(*args: Any, **kwargs: Any) -> object:
-        try:
-            return method(*args, **kwargs)
-        except ResponseError as error:
-            if not (is_out_of_memory(error) and continues_job.get()()):
-                raise
-            return fallback(error, *args)
-
-    return call
-
-
 def _patch_channel(channel: Any) -> Any:
     """Give each of a channel's methods that a full Redis refuses a fallback, once. Return the channel."""
     fallbacks: list[tuple[object, str, Callable[..., object]]] = [
@@ -104,15 +73,6 @@ def _call(
         if not is_out_of_memory(error):
             raise
     return fallback(*args)
-
-
-def _put(error: ResponseError, channel: Any, queue: str, message: dict[str, Any]) -> None:
-    """Publish a message within the margin, or raise *error* again."""
-    with channel.conn_or_acquire() as refused_client:  # A cluster's channel has several prefixes.
-        prefix = getattr(refused_client, "global_keyprefix", "")
-    name = channel._q_for_pri(queue, channel._get_message_priority(message, reverse=False))
-    client, nothing = get_plain_client(channel, prefix), Keys(KombuNames(prefix)).nothing
-    rerun_commands(error, client, nothing, [("LPUSH", prefix + name, dumps(message))])
 
 
 def _skip(*_: object) -> None:

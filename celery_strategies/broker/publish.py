@@ -127,21 +127,8 @@ def _push_part(channel: Any, prefix: str, batch: Batch) -> dict[tuple[str, str],
 
 def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
     """Publish one unique call in one round trip. Raises the errors of redis-py, on which Kombu tries again."""
-    from redis.exceptions import ResponseError
-
-    from celery_strategies.broker.margin import continues_job, rerun_script
-
-    prefix, arguments = _choose_prefix(channel, call.queue, call.key), call.get_arguments()
-    try:
-        return _parse_result(_run_script(channel, prefix, "publish_unique", *arguments))
-    except ResponseError as error:
-        if not continues_job.get()():
-            raise
-        keys, client = _get_keys(channel, prefix), get_plain_client(channel, prefix)
-        source = load_script("publish_unique", keys.names).source
-        return _parse_result(
-            rerun_script(error, client, source, 1, keys.nothing, keys.prefix, *arguments)
-        )
+    prefix = _choose_prefix(channel, call.queue, call.key)
+    return _parse_result(_run_script(channel, prefix, "publish_unique", *call.get_arguments()))
 
 
 def release_unique(channel: Any, marker: UniqueMarker) -> None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
 from typing import Any
 
 from kombu import Connection
-from kombu.transport.redis import Channel
 from redis._parsers import _RESP3Parser
 from redis.connection import AbstractConnection
 
@@ -23,20 +21,6 @@ def get_fileno(connection: AbstractConnection) -> int:
 def get_socket(connection: AbstractConnection) -> Any:
     """Return a connection's socket, or None if it is closed."""
     return vars(connection)["_sock"]
-
-
-@cache
-def patch_connection_params(change: Callable[[dict[str, Any]], None]) -> None:
-    """Let a function modify the arguments of each pool of a Kombu channel."""
-    channel_class: Any = Channel
-    get_params = channel_class._connparams
-
-    def get_changed_params(channel: Channel, asynchronous: bool = False) -> dict[str, Any]:
-        params = get_params(channel, asynchronous)
-        change(params)
-        return params
-
-    channel_class._connparams = get_changed_params
 
 
 def has_buffered_data(connection: AbstractConnection) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -22,6 +24,8 @@ from celery_strategies.utils import is_number
 DEFAULT_FAILOVER_TIMEOUT = 30
 #: In seconds. Without these, a client would wait forever for a primary that is frozen and has been replaced.
 DEFAULT_SOCKET_TIMEOUT, DEFAULT_CONNECT_TIMEOUT = 10, 2
+#: Near the start of a packed command or transaction.
+_PUBLISHING_COMMAND = re.compile(rb"\n(LPUSH|PUBLISH|EVAL|EVALSHA|SCRIPT)\r")
 #: The shortest time between two ``CLUSTER SLOTS`` of one process, in seconds.
 DISCOVERY_INTERVAL = 0.5
 #: Seconds between two checks whether a primary that does not answer has been replaced.
@@ -278,6 +282,8 @@ class ClusterConnection(redis.Connection):
         locate: Returns the node.
         stall_timeout: Seconds for which to wait for a reply while the node remains a primary. If 0, the socket
             timeout applies.
+        publish_waits: Whether a publish has no timeout, as on a single server. Kombu would send it twice. Other
+            commands still time out, so that a frozen partition holds up no other.
     """
 
     def __init__(
@@ -286,9 +292,11 @@ class ClusterConnection(redis.Connection):
         cluster: Cluster,
         locate: Callable[[], Address],
         stall_timeout: float = 0,
+        publish_waits: bool = False,
         **params: Any,
     ) -> None:
         self.cluster, self._locate, self._stall_timeout = cluster, locate, stall_timeout
+        self._publish_waits = publish_waits
         super().__init__(**params)
 
     @property
@@ -314,6 +322,12 @@ class ClusterConnection(redis.Connection):
         except OSError:
             self.cluster.report_failure(self.address)
             raise
+
+    def send_packed_command(self, command: Any, check_health: bool = True) -> None:
+        """Send a command, and choose how long to wait for its reply."""
+        super().send_packed_command(command, check_health)
+        if self._publish_waits:
+            self._stall_timeout = math.inf if _PUBLISHING_COMMAND.search(command[0], 0, 64) else 0
 
     def read_response(self, *args: Any, **kwargs: Any) -> Any:
         """Return the next reply.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import random
-import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -26,7 +25,6 @@ from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
 from celery_strategies.broker.keys import Keys, KombuNames
-from celery_strategies.broker.stalls import DefaultTimeout, PatientConnection, make_patient
 from celery_strategies.cluster import routes
 from celery_strategies.cluster.clients import RetryingClient
 from celery_strategies.cluster.nodes import (
@@ -92,30 +90,6 @@ class _PrefixedClient(RetryingClient, kombu_redis.PrefixedStrictRedis):
         with suppress(RefusedError):
             return redis.Redis.execute_command(self, "PING")
         return False
-
-
-class _PatientClusterConnection(PatientConnection):
-    """Waits only for commands that publish. Others time out, so that a frozen partition holds up no other."""
-
-    #: Near the start of a packed command or transaction.
-    _PUBLISHING_COMMAND = re.compile(rb"\n(LPUSH|PUBLISH|EVAL|EVALSHA|SCRIPT)\r")
-    socket_timeout: float
-
-    def should_wait(self, command: Any) -> bool:
-        """Return whether a packed command publishes. A worker's main loop does not wait for its events and replies."""
-        is_in_worker = isinstance(self.socket_timeout, DefaultTimeout)
-        if is_in_worker and not super().should_wait(command):
-            return False
-        return bool(self._PUBLISHING_COMMAND.search(command[0], 0, 64))
-
-    def should_keep_connecting(self) -> bool:
-        """Return False. The client repeats a call for ``failover_timeout``."""
-        return False
-
-    def _find_responsive_server(self: Any) -> object:
-        """Ask the other nodes first whether the primary has been replaced."""
-        self.cluster.report_failure(self.address)
-        return super()._find_responsive_server()
 
 
 class _Destination(NamedTuple):
@@ -222,11 +196,6 @@ class Channel(_KombuChannel):
         params = super()._connparams(asynchronous)
         # Older versions of Kombu drop this, since they do not find it in the signature of the connection class.
         params["health_check_interval"] = self.health_check_interval
-        timeout = params.get("socket_timeout")
-        if not asynchronous and (not timeout or isinstance(timeout, DefaultTimeout)):
-            uses_tls = issubclass(params["connection_class"], redis.SSLConnection)
-            base = ClusterSSLConnection if uses_tls else ClusterConnection
-            params["connection_class"] = make_patient(base, _PatientClusterConnection)
         seeds = parse_seeds(client.alt) or [Address(params["host"], params["port"])]
         return Cluster(seeds, params, client.transport_options, "broker_transport_options")
 
@@ -256,7 +225,8 @@ class Channel(_KombuChannel):
 
     def _get_pool_params(self, cluster: Cluster, key_prefix: str) -> dict[str, Any]:
         """Return the arguments of a pool whose connections follow the partition that has a key prefix."""
-        return cluster.get_pool_params(partial(cluster.get_primary, get_slot(key_prefix)))
+        params = cluster.get_pool_params(partial(cluster.get_primary, get_slot(key_prefix)))
+        return {**params, "publish_waits": not self.socket_timeout}
 
     def _get_partition_pool(self, key_prefix: str) -> redis.ConnectionPool:
         """Return the pool of the partition that has a key prefix."""

@@ -9,6 +9,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
@@ -81,6 +82,9 @@ TraceResult: TypeAlias = tuple[int, Any, float]
 Trace: TypeAlias = Callable[[], TraceResult]
 #: Takes the place of a result if a checkpoint has stopped the job. Celery's tracer lets that exception pass.
 INTERRUPTED: TraceResult = (1, object(), 0)
+
+#: The job that a slot is processing. Unlike ``current_delivery``, it is also set before and after the task runs.
+held_delivery: ContextVar[TaskDelivery | None] = ContextVar("held_delivery", default=None)
 
 
 class TimeLimits(NamedTuple):
@@ -256,6 +260,12 @@ class TaskDelivery(Delivery):
         self.time_limit = self._checkpoint_timeout if is_timeout_first else self.time_limits.hard
         state.time_limit = self.time_limit or math.inf
         state.hard_deadline = min(deadline, self._hard_deadline)
+
+    def extend_time_limits(self, seconds: float) -> None:
+        """Keep a wait for Redis from counting toward the job's time limits."""
+        self._hard_deadline += seconds
+        self.slot.state.hard_deadline += seconds
+        self.slot.state.soft_deadline += seconds
 
     def execute(self, trace: Trace) -> TraceResult | None:
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""

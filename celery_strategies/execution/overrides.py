@@ -15,27 +15,17 @@ from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
-from celery_strategies.broker.full_redis import allow_continuations_when_full
-from celery_strategies.broker.margin import continues_job
 from celery_strategies.broker.models import Checkpoint, with_sequence_header
-from celery_strategies.broker.stalls import DefaultTimeout, wait_for_stalls
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
-from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
-from celery_strategies.execution.failures import decode_again, describe_retry, find_task_names
-from celery_strategies.execution.publishers import (
-    is_publishing,
-    mark_publisher,
-    mark_publishing_methods,
-)
+from celery_strategies.execution.failures import describe_retry
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
+from celery_strategies.execution.writes import repeat_backend_writes, repeat_write
 from celery_strategies.utils import override_item
 
 logger = get_logger(__name__)
 
-#: In seconds. Without these, Celery notices a silent connection after a minute, or never.
-DEFAULT_TRANSPORT_OPTIONS = {"socket_timeout": DefaultTimeout(5), "health_check_interval": 3}
 #: A retry that cannot be published fails. This policy tries for a minute; Celery's gives up after half a second.
 DEFAULT_PUBLISH_RETRY_POLICY = {
     "max_retries": 60,
@@ -53,48 +43,28 @@ lost_job_checkpoint: ContextVar[Checkpoint | None] = ContextVar("lost_job_checkp
 @contextmanager
 def override_app(app: Celery) -> Iterator[None]:
     """Apply the changes inside the block."""
-    settings = {
-        # A reservation survives the loss of a connection, so Celery must not cancel the job.
-        "worker_cancel_long_running_tasks_on_connection_loss": False,
-        "broker_transport_options": {
-            **DEFAULT_TRANSPORT_OPTIONS,
-            **(app.conf.broker_transport_options or {}),
-        },
-    }
-    mark_publishing_methods()
-    wait_for_stalls(is_publishing)
-    allow_continuations_when_full()
     changes: Any = app.conf.changes
     with ExitStack() as stack:
-        for name, value in settings.items():
-            stack.enter_context(override_item(changes, get_first_key(app, name), value))
+        # A reservation survives the loss of a connection, so Celery must not cancel the job.
+        key = get_first_key(app, "worker_cancel_long_running_tasks_on_connection_loss")
+        stack.enter_context(override_item(changes, key, False))
         stack.enter_context(override_item(vars(app), "send_task", _wrap_send_task(app)))
         # Each thread has a backend of its own.
         create_backend = upstream.get_backend_factory(app)
         stack.enter_context(
-            override_item(vars(app), "_get_backend", lambda: patch_store_result(create_backend()))
+            override_item(
+                vars(app),
+                "_get_backend",
+                lambda: repeat_backend_writes(patch_store_result(create_backend())),
+            )
         )
         stack.callback(unpatch_store_result, patch_store_result(app.backend))
+        repeat_backend_writes(app.backend)
         # Another worker in this process may connect and disconnect the same function.
         receiver = partial(note_raised_exception)
         signals.task_failure.connect(receiver, weak=False)
         stack.callback(signals.task_failure.disconnect, receiver)
         yield
-
-
-def _continues_job(name: str, options: dict[str, Any]) -> bool:
-    """Return whether a task that the caller publishes retries, replaces or follows the current job.
-
-    A job's other calls get no margin on a full Redis: one that publishes in a loop would leave none for the rest.
-    Outside a job, a worker publishes the errbacks of those that it has lost or given up on.
-    """
-    delivery = get_current_delivery()
-    takes_over = options.get("retries") or options.get("replaced_task_nesting")
-    if takes_over or not isinstance(delivery, TaskDelivery):
-        return True
-    body = decode_again(delivery.message)
-    embedded = body if isinstance(body, dict) else body[2:]
-    return name == "celery.chord_unlock" or name in find_task_names(embedded)
 
 
 def get_first_key(app: Celery, setting: str) -> str:
@@ -128,20 +98,28 @@ def _annotate_lost_job(options: dict[str, Any]) -> dict[str, Any]:
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
     """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry.
 
-    Kombu gives up at the second connection error of one publish, before its retry policy is exhausted. It also raises
-    AttributeError if it has reconnected while declaring the queue, because it then publishes on the old channel. Celery
-    would reject a job whose retry fails in these ways, so the retry is published again with a new producer.
+    Kombu gives up at the second connection error of one publish, before its retry policy is exhausted. Celery would
+    then reject a job whose retry it is, so the retry is published again with a new producer.
     """
-    celery_send_task = mark_publisher(app.send_task, should_wait=True)
+    celery_send_task = app.send_task
     has_own_policy = app.conf.task_publish_retry_policy != DEFAULTS["task_publish_retry_policy"]
 
     def send_task(name: str, *args: object, **options: Any) -> object:
-        """Publish a task, within the margin of a full Redis if it continues a job."""
-        token = continues_job.set(partial(_continues_job, name, options))
-        try:
-            return celery_send_task(name, *args, **options)
-        finally:
-            continues_job.reset(token)
+        """Publish a task, and wait while Redis refuses it."""
+
+        def publish() -> object:
+            try:
+                return celery_send_task(name, *args, **options)
+            except AttributeError:
+                # Kombu has reconnected while declaring the queue, and has then used the closed channel.
+                return celery_send_task(name, *args, **options)
+
+        def disconnect() -> None:
+            producer: Any
+            with app.producer_or_acquire(options.get("producer")) as producer:
+                producer.channel.pool.disconnect()
+
+        return repeat_write(publish, disconnect)
 
     def send_task_persistently(name: str, *args: object, **options: Any) -> object:
         """Publish a task with the longer retry policy. Repeat the attempt if a retry cannot be published."""
@@ -155,7 +133,7 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
             for delay in REPUBLISH_DELAYS:
                 try:
                     return send_task(name, *args, **options)
-                except (OperationalError, AttributeError) as error:
+                except OperationalError as error:
                     logger.warning(
                         "Cannot publish the retry of task %s: %r. Trying again", name, error
                     )

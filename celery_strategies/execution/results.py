@@ -1,4 +1,4 @@
-"""Store a small result in one round trip, and any result if Redis is full.
+"""Store a small result in one round trip.
 
 Celery's Redis backend first reads the old state, and then writes.
 
@@ -18,7 +18,6 @@ from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
 from celery_strategies.broker.connection import ResponseError
-from celery_strategies.broker.margin import stop_using_margin, use_margin
 from celery_strategies.broker.results import MAX_SCRIPT_BYTES, forbids_scripts, store_first_state
 
 logger = get_logger(__name__)
@@ -33,17 +32,13 @@ def patch_store_result(backend: Any) -> Any:
     module = sys.modules.get("celery.backends.redis")
     if module and isinstance(backend, module.RedisBackend) and _is_stock(backend._store_result):
         vars(backend)["_store_result"] = partial(_store_result, backend)
-        vars(backend).setdefault("_create_client", partial(_create_client, backend))
-        use_margin(vars(backend).get("client"))
     return backend
 
 
 def unpatch_store_result(backend: Any) -> None:
     """Undo :func:`patch_store_result`."""
-    for name, function in (("_store_result", _store_result), ("_create_client", _create_client)):
-        if getattr(vars(backend).get(name), "func", None) is function:
-            vars(backend).pop(name, None)
-    stop_using_margin(vars(backend).get("client"))
+    if getattr(vars(backend).get("_store_result"), "func", None) is _store_result:
+        del backend._store_result
 
 
 def _is_stock(method: object) -> bool:
@@ -54,11 +49,6 @@ def _is_stock(method: object) -> bool:
     if hasattr(method, "__wrapped__"):
         return False
     return getattr(method, "__globals__", {}).get("__name__", "").startswith("celery.backends.")
-
-
-def _create_client(backend: Any, **params: object) -> object:
-    """Create a client as the backend's own method does. A job that drains a full Redis must not fail for that."""
-    return use_margin(type(backend)._create_client(backend, **params))
 
 
 def _store_result(

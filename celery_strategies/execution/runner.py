@@ -60,7 +60,12 @@ from celery_strategies.execution.admission import (
     LimitFunction,
     admit,
 )
-from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, TraceResult
+from celery_strategies.execution.delivery import (
+    TaskDelivery,
+    TimeLimits,
+    TraceResult,
+    held_delivery,
+)
 from celery_strategies.execution.events import SlotEventDispatcher
 from celery_strategies.execution.failures import report_failure
 from celery_strategies.execution.forks import reset_signals_in_forks
@@ -132,7 +137,7 @@ class TaskConsumer(StrategyConsumerMixin):
 
     def _process_delivery(self, delivery: TaskDelivery) -> None:
         """Pass a job to Celery's task handler. If that raises, keep the job: its outcome may not be recorded."""
-        self.delivery = delivery
+        self.delivery, token = delivery, held_delivery.set(delivery)
         delivery.message.accept = self.runner.accept_content
         try:
             self.runner.handle_message(delivery.message)
@@ -143,6 +148,7 @@ class TaskConsumer(StrategyConsumerMixin):
             delivery.settle(delivery.get_error_outcome(error))
         finally:
             self.delivery = None
+            held_delivery.reset(token)
 
     def _apply_command(self, command: ControlCommand) -> None:
         self.runner.apply(command)

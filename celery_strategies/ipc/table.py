@@ -80,7 +80,9 @@ class WorkerState(SharedStruct):
     heartbeat_at: float
     #: Whether a slot's call to Redis has failed since then.
     has_failed_call: bool
-    #: When the heartbeat after that one is due.
+    #: When the sidecar last found that its server had become a replica.
+    demoted_at: float
+    #: When the next heartbeat is due.
     next_heartbeat_at: float
     #: Whether the current sidecar process has finished loading.
     sidecar_started: bool
@@ -108,6 +110,8 @@ class WorkerState(SharedStruct):
     #: For refused calls, and for failed attempts to connect.
     next_error_log_at: float
     next_connect_log_at: float
+    #: For jobs that wait to store their result.
+    next_write_log_at: float
     #: For errors of a custom strategy.
     next_strategy_log_at: float
     #: Which file of the run log the slots append to, and how many bytes of the other have been read.

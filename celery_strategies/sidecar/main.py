@@ -12,7 +12,7 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import nullcontext, suppress
 
-from celery_strategies.broker.connection import REDIS_ERRORS
+from celery_strategies.broker.connection import REDIS_ERRORS, is_read_only
 from celery_strategies.broker.models import (
     STARVATION_REMEDY,
     STARVATION_SECONDS,
@@ -242,6 +242,8 @@ class Sidecar:
         """Log a failed call, disconnect, and wait before the next attempt."""
         context = self.context
         context.log_redis_error(error, lambda: nullcontext(context.store))
+        if is_read_only(error):
+            self._worker.demoted_at = time.monotonic()
         self.waker.reset()
         context.store.close()
         # Only the worker's end shortens the delay. The report of each woken slot would cause another attempt.

@@ -6,7 +6,6 @@ the running jobs could be neither inspected nor revoked.
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -15,12 +14,13 @@ from typing import Any
 from kombu import Connection
 
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
+from celery_strategies.broker.refusals import describe_refusal
 from celery_strategies.ipc.table import WorkerState
 
 #: Seconds after a failed attempt from which a heartbeat shows that Redis is back.
 MIN_RETRY_INTERVAL = 0.4
-#: Redis cannot save to disk, lacks replicas, or runs a long script. redis-py has no classes for these errors.
-TEMPORARY_ERRORS = re.compile(r"\b(MISCONF|NOREPLICAS|BUSY) ")
+#: In seconds. Without these, Celery notices a silent connection after a minute, or never.
+TIMEOUT_OPTIONS = {"socket_timeout": 5, "health_check_interval": 3}
 
 
 class _RedisIsBackError(Exception):
@@ -29,17 +29,42 @@ class _RedisIsBackError(Exception):
 
 @contextmanager
 def reconnect_on_temporary_errors() -> Iterator[None]:
-    """Raise ConnectionLost for one of the ``TEMPORARY_ERRORS``, which would otherwise end the worker.
+    """Raise ConnectionLost if Redis refuses a command for a while, which would otherwise end the worker.
 
-    Even an idle worker gets them, in reply to the health check of its connection for remote control.
+    Even an idle worker gets such errors, in reply to the health check of its connection for remote control.
     """
     try:
         yield
     except ResponseError as error:
-        # Not only at the start: redis-py puts the failed command in front of the error of a pipeline.
-        if TEMPORARY_ERRORS.search(str(error)):
+        if describe_refusal(error):
             raise ConnectionLost(str(error)) from error
         raise
+
+
+def add_timeouts(connection: Connection) -> Connection:
+    """Give one of the main process's own connections default timeouts, before it connects. Return the connection."""
+    connection.transport_options = {**TIMEOUT_OPTIONS, **(connection.transport_options or {})}
+    return connection
+
+
+def raise_if_demoted(worker: WorkerState, connected_at: float) -> None:
+    """Raise ConnectionLost, on which Celery reconnects, if the sidecar has since moved to a new primary.
+
+    The old primary may keep its connections open. It then accepts events without an error, but nobody receives them.
+    """
+    if connected_at < worker.demoted_at < worker.heartbeat_at:
+        raise ConnectionLost("the server has become a replica")
+
+
+def check_before_waiting(connection: Connection, check: Callable[[], None]) -> None:
+    """Call *check* in each turn of a green worker's loop. Errors of that worker's timers do not reach Celery."""
+    drain_events: Callable[..., object] = connection.drain_events
+
+    def check_and_drain(**options: object) -> object:
+        check()
+        return drain_events(**options)
+
+    vars(connection)["drain_events"] = check_and_drain
 
 
 def shorten_reconnect_delay(connection: Connection, worker: WorkerState) -> Connection:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -12,12 +13,11 @@ from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer, Control, Tasks
 from kombu import Connection
 from kombu.asynchronous.timer import Entry
+from kombu.pools import ProducerPool
 
 from celery_strategies.broker.connect import close_idle_connections
 from celery_strategies.broker.connection import (
     REDIS_ERRORS,
-    OutOfMemoryError,
-    ReadOnlyError,
     ResponseError,
 )
 from celery_strategies.broker.full_redis import allow_declarations_when_full
@@ -30,6 +30,9 @@ from celery_strategies.worker import upstream
 from celery_strategies.worker.control import ControlHandlers, get_task_limits
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import (
+    add_timeouts,
+    check_before_waiting,
+    raise_if_demoted,
     reconnect_on_temporary_errors,
     shorten_reconnect_delay,
 )
@@ -57,11 +60,11 @@ class SlotsStep(bootsteps.StartStopStep):
     timers: tuple[Entry, ...] = ()
     handlers: ControlHandlers | None = None
     restorer: StateRestorer
+    #: When the consumer has last connected, in ``time.monotonic()`` seconds.
+    connected_at = 0.0
 
     def create(self, consumer: Consumer) -> None:
         """Replace the task consumer. Make remote control reconnect promptly, also in a green worker."""
-        # Celery would end the worker if a full or demoted server refuses a bootstep's write after a reconnect.
-        consumer.connection_errors += (OutOfMemoryError, ReadOnlyError)
         consumer.blueprint.start = reconnect_on_temporary_errors()(consumer.blueprint.start)
         ensure_connected = consumer.ensure_connected
         self.restorer = StateRestorer(consumer, self._restore_revokes)
@@ -73,12 +76,13 @@ class SlotsStep(bootsteps.StartStopStep):
                 # An additional connection, such as a green worker's for remote control, must not cause a failback.
                 broker.start_at_selected_server(connection)
             connection = ensure_connected(
-                shorten_reconnect_delay(connection, consumer.pool.table.worker)
+                shorten_reconnect_delay(add_timeouts(connection), consumer.pool.table.worker)
             )
             broker.select_server(connection)
             if consumer.pool.is_green:
                 end_waits_at_shutdown(connection)
             if consumer.connection is None:
+                self.connected_at = time.monotonic()
                 self.restorer.on_consumer_connect()
             return allow_declarations_when_full(connection)
 
@@ -90,8 +94,12 @@ class SlotsStep(bootsteps.StartStopStep):
         for step in consumer.steps:
             if isinstance(step, Tasks):
                 step.start = partial(start_queue_declarer, step.start)
-            elif isinstance(step, Control) and step.is_green:
-                step.box.loop = partial(run_with_reconnect, step.box.loop, self.restorer.invalidate)
+            elif isinstance(step, Control):
+                reply_over_own_connection(consumer, step.box.node)
+                if step.is_green:
+                    step.box.loop = partial(
+                        run_with_reconnect, step.box.loop, self.restorer.invalidate
+                    )
 
     def start(self, consumer: Consumer) -> None:
         """Install the remote control handlers, and start the timers.
@@ -116,6 +124,11 @@ class SlotsStep(bootsteps.StartStopStep):
             (SYNC_INTERVAL, pool.sync_worker_state),
             (LEASE_CHECK_INTERVAL, self.restorer.run_if_needed),
         ]
+        check_primary = partial(raise_if_demoted, pool.table.worker, self.connected_at)
+        if consumer.hub is None:
+            check_before_waiting(consumer.connection, check_primary)
+        else:
+            periodic.append((LEASE_CHECK_INTERVAL, check_primary))
         if len(pool.context.broker.servers) > 1 and not any(
             isinstance(step, Control) for step in consumer.steps
         ):
@@ -166,6 +179,13 @@ class SlotsStep(bootsteps.StartStopStep):
                 "queues": [queue.name for queue in context.queues],
             }
         }
+
+
+def reply_over_own_connection(consumer: Consumer, node: Any) -> None:
+    """Send the replies to remote control with a timeout. The app's producers have none, and would block the loop."""
+    connections = add_timeouts(consumer.app.connection_for_write()).Pool(1)
+    node.mailbox = copy(node.mailbox)
+    node.mailbox.producer_pool = ProducerPool(connections, limit=1)
 
 
 def start_queue_declarer(start_tasks_step: Callable[[Consumer], None], consumer: Consumer) -> None:

@@ -26,7 +26,7 @@ def test_an_apps_own_settings_are_overridden_only_inside_the_block(namespace, pr
     with override_app(app):
         assert [app.conf[name] for name in settings] == [
             False,
-            {"socket_timeout": 9, "health_check_interval": 3},
+            {"socket_timeout": 9},
         ]
     assert {name: app.conf[name] for name in settings} == settings
 

@@ -12,12 +12,10 @@ import pytest
 from celery.app.task import Context
 from celery.backends.redis import RedisBackend
 from celery.exceptions import BackendStoreError
-from redis.exceptions import ResponseError
 
-from celery_strategies.broker import margin
 from celery_strategies.broker.results import store_first_state
 from celery_strategies.execution.overrides import override_app
-from celery_strategies.execution.results import patch_store_result, unpatch_store_result
+from celery_strategies.execution.results import patch_store_result
 
 STATES = {
     "STARTED": {"pid": 1},
@@ -123,43 +121,3 @@ def test_a_large_state_does_not_pass_through_a_script(app, start_redis):
     for result in (large, 1, large + "y"):
         backend.store_result("id", result, "SUCCESS")
     assert backend.get_result("id") == large
-
-
-@pytest.mark.parametrize("expires", [1000, None])
-def test_a_full_redis_takes_results_within_a_margin(app, start_redis, monkeypatch, expires):
-    app.conf.result_expires = expires
-    server = start_redis()
-    backend = patch_store_result(RedisBackend(app=app, url=server.url))
-    server.client.setrange("backlog", 30_000_000, "x")
-    used = server.client.info("memory")["used_memory"]
-    server.client.config_set("maxmemory", int(0.9 * used))
-    for state, result in STATES.items():
-        backend.store_result(state, result, state)
-        assert backend.get_state(state) == state
-        assert (server.client.ttl(f"celery-task-meta-{state}") > 0) == bool(expires)
-    backend.mark_as_done("large", "x" * 100_000)
-    assert len(backend.get_result("large")) == 100_000
-    monkeypatch.setattr(margin, "MAX_BYTES", 100_000)
-    with pytest.raises(ResponseError, match="maxmemory"):
-        backend.mark_as_done("too large", "x" * 100_000)
-    server.client.config_set("maxmemory", used // 2)
-    with pytest.raises(ResponseError, match="maxmemory"):
-        backend.mark_as_done("small", 1)
-
-
-def test_only_what_was_refused_as_a_whole_is_repeated_within_the_margin(app, start_redis):
-    server = start_redis()
-    backend = RedisBackend(app=app, url=server.url)
-    client = backend.client
-    patch_store_result(backend)
-    server.client.setrange("backlog", 30_000_000, "x")
-    server.client.config_set("maxmemory", int(0.9 * server.client.info("memory")["used_memory"]))
-    assert client.set("key", 1) is True
-    assert client.pipeline().incr("key").get("missing").get("key").execute() == [2, None, b"2"]
-    with pytest.raises(ResponseError, match="maxmemory"):
-        client.pipeline(transaction=False).decr("key").execute()
-    with pytest.raises(ResponseError, match="WRONGTYPE"):
-        client.llen("key")
-    unpatch_store_result(backend)
-    with pytest.raises(ResponseError, match="maxmemory"):
-        client.set("key", 1)

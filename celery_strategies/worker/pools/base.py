@@ -22,7 +22,6 @@ from kombu.asynchronous import get_event_loop
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import DeliveryTag, JobStage, RequeueReason
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.broker.stalls import follow_failovers
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.consumer.slot import FINAL_ACK_TIMEOUT
 from celery_strategies.execution import coroutines
@@ -88,7 +87,6 @@ class SlotPool(BasePool, Generic[Handle]):
             pool=self.settings.pool,
             task_names=tuple(self.app.tasks),
         )
-        self._cleanup.enter_context(follow_failovers(self.context.broker))
         self.table = self.context.table
         self.table.worker.starting = True
         signals.worker_shutting_down.connect(self.on_close)

@@ -28,7 +28,6 @@ from kombu.asynchronous import set_event_loop
 
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.broker.stalls import follow_failovers
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.execution import coroutines, upstream
@@ -202,7 +201,6 @@ class SlotWorker(Worker):
             stack.callback(coroutines.event_loop.stop)
             settings = replace(load_settings(app.conf), strategy=config.strategy)
             context = SlotContext(config.worker, app.connection_for_read(), settings)
-            stack.enter_context(follow_failovers(context.broker))
             runner_class = TaskRunner.extending(config.consumer_class)
             runner = runner_class(app, context, StorePool(context.broker, 1), config.time_limits)
             consumer = ProcessConsumer(runner, config)

@@ -1,0 +1,103 @@
+"""Make a job wait while Redis refuses its result or the tasks that it publishes.
+
+Celery would fail the job. The slot would then fetch and fail the next one, and so turn a backlog into failures. A slot
+that waits keeps its reservation and fetches nothing. Code outside a slot, such as the main process, gets the error.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from typing import Any, TypeVar
+
+from celery.utils.log import get_logger
+from celery.worker import state
+from kombu.exceptions import OperationalError
+
+from celery_strategies.broker.connection import is_read_only
+from celery_strategies.broker.refusals import describe_outage, describe_refusal, repeat_commands
+from celery_strategies.execution import coroutines
+from celery_strategies.execution.current import get_current_delivery
+from celery_strategies.execution.delivery import TaskDelivery, held_delivery
+from celery_strategies.ipc.shared import ERROR_LOG_INTERVAL
+
+logger = get_logger(__name__)
+
+T = TypeVar("T")
+
+#: The delay between two attempts grows by the first value, up to the second. In seconds.
+DELAY_STEP, MAX_DELAY = 0.1, 1.0
+
+
+def repeat_write(
+    write: Callable[[], T],
+    disconnect: Callable[[], object] | None = None,
+    describe: Callable[[BaseException | None], str | None] = describe_refusal,
+) -> T:
+    """Call *write* until Redis accepts it, and return its result.
+
+    Args:
+        write: Sends a command.
+        disconnect: Closes the connection. After a failover, a new one reaches the new primary.
+        describe: Returns a reason for the errors after which *write* is safe to repeat, and None for others.
+    """
+    attempts = count()
+    while True:
+        tried_at, attempt = time.monotonic(), next(attempts)
+        try:
+            return write()
+        except Exception as error:
+            cause = error.__cause__ if isinstance(error, OperationalError) else error
+            if not (reason := describe(cause)):
+                raise
+            if disconnect and is_read_only(cause):
+                disconnect()
+                if attempt == 0:
+                    continue
+            if (delivery := _get_waiting_delivery()) is None:
+                raise
+        _log_wait(delivery, reason)
+        delay = min((attempt + 1) * DELAY_STEP, MAX_DELAY)
+        delivery.extend_time_limits(time.monotonic() - tried_at + delay)
+        time.sleep(delay)
+
+
+def _get_waiting_delivery() -> TaskDelivery | None:
+    """Return the job for which the caller writes, or None if the caller must not wait."""
+    delivery = get_current_delivery() or held_delivery.get()
+    if not isinstance(delivery, TaskDelivery) or delivery.outcome is not None:
+        return None
+    # A coroutine would block all other jobs of its event loop. The flag's value may be the exit code 0.
+    is_cold_shutdown = state.should_terminate is not None and state.should_terminate is not False
+    return None if is_cold_shutdown or coroutines.event_loop.is_current() else delivery
+
+
+def _log_wait(delivery: TaskDelivery, reason: str) -> None:
+    """Log that a slot waits, at most once in ``ERROR_LOG_INTERVAL`` for each worker."""
+    worker, now = delivery.slot.table.worker, time.monotonic()
+    if now > worker.next_write_log_at:
+        worker.next_write_log_at = now + ERROR_LOG_INTERVAL
+        logger.error(
+            "Cannot store a result or publish a task for %s, because %s. The slot keeps the job and tries again",
+            delivery.slot.state.label.decode(errors="replace") or "a job",
+            reason,
+        )
+
+
+def repeat_backend_writes(backend: Any) -> Any:
+    """Make an instance of Celery's Redis backend use :func:`repeat_write`, once. Return any backend."""
+    module, attributes = sys.modules.get("celery.backends.redis"), vars(backend)
+    if not module or not isinstance(backend, module.RedisBackend) or "_create_client" in attributes:
+        return backend
+    create_client, store_result = backend._create_client, backend.store_result
+    backend._create_client = lambda **params: repeat_commands(create_client(**params), repeat_write)
+    if "client" in attributes:
+        repeat_commands(attributes["client"], repeat_write)
+    # Unlike counting a chord's member, storing a state is also safe to repeat if its reply was lost.
+    backend.store_result = lambda *args, **kwargs: repeat_write(
+        partial(store_result, *args, **kwargs), describe=describe_outage
+    )
+    return backend
