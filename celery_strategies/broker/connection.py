@@ -19,9 +19,6 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import OutOfMemoryError as OutOfMemoryError
 from redis.exceptions import ResponseError as ResponseError
 
-from celery_strategies.broker import upstream
-from celery_strategies.system import wait_readable
-
 Argument: TypeAlias = str | bytes | int | float
 Command: TypeAlias = tuple[Argument, ...]
 #: A RESP2 reply, which every server and proxy supports. The shape depends on the command.
@@ -35,7 +32,7 @@ class Connector(Protocol):
     def server_index(self) -> int:
         """The position of the selected server in the broker URL."""
 
-    def connect(self, timeout: float, *, prefer_resp3: bool = False) -> AbstractConnection:
+    def connect(self, timeout: float) -> AbstractConnection:
         """Return a new, open redis-py connection whose socket operations time out after *timeout* seconds."""
 
 
@@ -174,7 +171,7 @@ class RedisConnection:
 
     def _send(self, commands: Sequence[Command]) -> AbstractConnection:
         """Write commands to the socket, connecting first if necessary, and return the connection used."""
-        data = b"".join(map(pack_command, commands))  # type: ignore[arg-type]  # Wrong stub.
+        data = pack_commands(commands)
         if self._raw is None:
             self._server_index = self._connector.server_index
             try:
@@ -201,86 +198,9 @@ class RedisConnection:
         return error_class(str(error) or type(error).__name__)
 
 
-class TrackingConnection(RedisConnection):
-    """A connection that Redis notifies when tracked keys change (``CLIENT TRACKING``).
-
-    Notifications need RESP3, so callers may use only commands whose replies are alike in both protocols.
-    """
-
-    def __init__(self, connector: Connector, timeout: float) -> None:
-        super().__init__(connector, timeout)
-        self._has_resp3 = False
-        #: The connection on which tracking was turned on.
-        self._tracked: AbstractConnection | None = None
-        self._invalidated: set[bytes] = set()
-
-    def enable_tracking(self) -> bool:
-        """Turn on tracking until the next reconnect. Return False if that or RESP3 is refused, as by some proxies."""
-        self._tracked = None
-        self.pipeline(("PING",))  # Connects.
-        if not self._has_resp3:
-            return False
-        [reply] = self.pipeline(("CLIENT", "TRACKING", "ON", "OPTIN"))
-        self._tracked = None if isinstance(reply, ResponseError) else self._raw
-        return self._tracked is not None
-
-    def check_queues(
-        self, lists: Sequence[str], counters: Sequence[str]
-    ) -> tuple[bool, list[bytes | None]]:
-        """Read these keys, and ask Redis to report the next change to each.
-
-        Without a successful :meth:`enable_tracking`, this only reads them.
-
-        Returns:
-            Whether any of the lists has messages, and the values of the counters.
-        """
-        # CACHING applies to the next command only, and not to keys that a script reads.
-        caching = ("CLIENT", "CACHING", "YES")
-        _, count, _, values = self.pipeline(
-            caching, ("EXISTS", *lists), caching, ("MGET", *counters)
-        )
-        for reply in (count, values):
-            if isinstance(reply, ResponseError):
-                raise reply
-        return count > 0, values
-
-    def wait_for_invalidation(
-        self, timeout: float, interrupt_fds: Sequence[int] = ()
-    ) -> set[bytes]:
-        """Wait until a tracked key changes, and return the keys that have. An empty key stands for all of them.
-
-        Args:
-            timeout: The longest wait, in seconds.
-            interrupt_fds: File descriptors that end the wait when they become readable.
-
-        Raises:
-            ConnectionLost: The connection failed, or has been replaced since tracking was turned on.
-        """
-        raw = self._raw
-        if raw is None or self._tracked not in (None, raw):
-            raise ConnectionLost("not connected")
-        try:
-            # An invalidation may have arrived with the last reply, and be in the parser's buffer.
-            if not self._invalidated and not raw.can_read(0):
-                wait_readable((upstream.get_fileno(raw), *interrupt_fds), timeout)
-            while raw.can_read(0):
-                upstream.read_push(raw)
-        except Exception as error:
-            raise self._close_after(error) from error
-        invalidated, self._invalidated = self._invalidated, set()
-        return invalidated
-
-    def _open(self) -> AbstractConnection:
-        """Connect, with RESP3 if possible, and install the invalidation handler. Tracking is not enabled yet."""
-        raw = self._connector.connect(self._timeout, prefer_resp3=True)
-        self._invalidated, self._has_resp3 = set(), raw.protocol == 3
-        if self._has_resp3:
-            upstream.set_invalidation_handler(raw, self._on_invalidation)
-        return raw
-
-    def _on_invalidation(self, push: Reply) -> None:
-        """Note for :meth:`wait_for_invalidation` which keys have changed. After a flush, Redis names none."""
-        self._invalidated.update(push[1] or [b""])
+def pack_commands(commands: Sequence[Command]) -> bytes:
+    """Return commands in Redis's protocol."""
+    return b"".join(map(pack_command, commands))  # type: ignore[arg-type]  # Wrong stub.
 
 
 def is_out_of_memory(error: ResponseError) -> bool:

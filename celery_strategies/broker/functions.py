@@ -155,11 +155,4 @@ def _allows_functions(connection: RedisConnection, keys: Keys) -> bool:
 def _list_libraries(connection: RedisConnection) -> list[str]:
     """Return the names of the package's libraries, oldest first."""
     libraries = connection.execute("FUNCTION", "LIST", "LIBRARYNAME", f"{NAME_PREFIX}*")
-    return sorted(_get_name(library) for library in libraries)
-
-
-def _get_name(library: Reply) -> str:
-    """Return the name in an entry of ``FUNCTION LIST``, which is a map in RESP3 and a flat list in RESP2."""
-    if not isinstance(library, dict):
-        library = dict(zip(library[::2], library[1::2], strict=True))
-    return str(library[b"library_name"].decode())
+    return sorted(library[library.index(b"library_name") + 1].decode() for library in libraries)

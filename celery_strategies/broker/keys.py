@@ -52,7 +52,7 @@ TEMPLATES = {
     "scheduled_counts": "{<queue>}:scheduled_counts",
     "dead": "{<queue>}:dead",
     "consumers": "{<queue>}:consumers",
-    "wakeup": "{<queue>}:wakeup",
+    "marker": "{<queue>}:marker",
     "yield_claim": "{<queue>}:yield_claim",
     "yield_candidate": "{<queue>}:yield_candidate",
     "classifier": "{<queue>}:classifier",
@@ -260,9 +260,9 @@ class Keys:
         """Return the key of one of the audit log's streams."""
         return self._build("audit_log", stream)
 
-    def wakeup(self, queue: str) -> str:
-        """Return the key of the counter that scripts increment to wake idle workers."""
-        return self._build("wakeup", queue)
+    def marker(self, queue: str) -> str:
+        """Return the key of the sorted set on which idle workers block."""
+        return self._build("marker", queue)
 
     def _build(self, name: str, *parameters: str | int) -> str:
         """Return the key for a template and its parameters."""

@@ -43,6 +43,7 @@ FUNCTION_SCRIPTS = (
     "heartbeat",
     "maintain_queues",
     "promote_scheduled",
+    "set_markers",
 )
 #: The scripts that add jobs, and so must not get past ``maxmemory``.
 PRODUCER_SCRIPTS = ("publish_unique",)

@@ -15,12 +15,7 @@ PUSH_PARSER = _RESP3Parser
 
 def get_fileno(connection: AbstractConnection) -> int:
     """Return the file descriptor of an open connection's socket."""
-    return get_socket(connection).fileno()
-
-
-def get_socket(connection: AbstractConnection) -> Any:
-    """Return a connection's socket, or None if it is closed."""
-    return vars(connection)["_sock"]
+    return vars(connection)["_sock"].fileno()
 
 
 def has_buffered_data(connection: AbstractConnection) -> bool:
@@ -40,9 +35,10 @@ def set_invalidation_handler(
     (getattr(parser, "set_push_handler", None) or parser.set_invalidation_push_handler)(handler)
 
 
-def read_push(connection: AbstractConnection) -> None:
-    """Read one push message from a connection with ``PUSH_PARSER``, and pass it to its handler."""
-    vars(connection)["_parser"].read_response(push_request=True)
+def read_reply_or_push(connection: AbstractConnection) -> Any:
+    """Return the next reply, which may be an error. If a push message comes first, only pass that to its handler."""
+    parser = vars(connection)["_parser"]
+    return parser.read_response(**({"push_request": True} if connection.protocol == 3 else {}))
 
 
 def open_offline_channel(connection: Connection, client: object) -> Any:

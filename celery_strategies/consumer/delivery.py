@@ -146,9 +146,8 @@ class Delivery:
         return self.earlier_run_time + time.monotonic() - self.started_at
 
     def count_as(self, kind: OutcomeKind, task_name: str = "") -> None:
-        """Note under which figure of the statistics Redis counts this attempt, and whether it is a setback."""
+        """Note under which figure of the statistics Redis counts this attempt."""
         self.slot.state.stats_entry = encode_stats_entry(kind, task_name, self.run_time)
-        self.slot.table.worker.has_had_setback = kind not in ("succeeded", "expected")
 
     def ack(self) -> None:
         """Handle ``message.ack()``."""
@@ -181,15 +180,11 @@ class Delivery:
         if isinstance(outcome, Finished):
             self.slot.pending_ack = self.reservation.tag
         else:
-            if isinstance(outcome, (Requeued, Postponed, DeadLettered)):
-                self.slot.table.worker.has_had_setback = True
             self.slot.call_with_retry(
                 lambda store: self._write(store, outcome), has_started=isinstance(outcome, Yielded)
             )
             if isinstance(outcome, (Scheduled, Throttled, BackedOff, Yielded)):
                 self.slot.request_promotion()
-            elif isinstance(outcome, Requeued):
-                self.slot.start_hold_off()
         self.outcome = outcome
 
     def _write(self, store: Store, outcome: Outcome) -> None:

@@ -211,15 +211,9 @@ class StrategyConsumerMixin(ConsumerMixin):
         """Fetch a job, which acks the previous one, and settle it. Return False if the slot has to wait for work."""
         slot = self._slot
         previous_ack = slot.last_ack
-        hold_off = slot.table.worker.hold_off_ends_at - time.monotonic()
-        # A fetch without queues only acks, which frees the last job's limits and group for the other workers.
-        queues, strategy = ((), "priority") if hold_off > 0 else self._order_queues()
-        reservation = slot.fetch(queues, strategy)
+        reservation = slot.fetch(*self._order_queues())
         if reservation is None:
-            if hold_off > 0:
-                self._on_slot_idle()
-                slot.sleep(hold_off)
-            return hold_off > 0
+            return False
         delivery = self._create_delivery(slot, reservation)
         try:
             if reservation.message is None or reservation.tag == previous_ack:
@@ -303,7 +297,6 @@ class StrategyConsumerMixin(ConsumerMixin):
 
     def _on_slot_idle(self) -> None:
         """Prepare for the slot's sleep, or its end."""
-        self._slot.request_tracking()
 
     # A Kombu program, which is a worker with one slot
 

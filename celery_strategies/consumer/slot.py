@@ -22,10 +22,6 @@ T = TypeVar("T")
 RETRY_DELAY = 0.1
 #: Seconds for which a stopping worker retries its last acks. After that, other workers recover the jobs.
 FINAL_ACK_TIMEOUT = 5
-#: Seconds for which a hold-off keeps a worker from fetching. Another idle worker usually looks within that time.
-HOLD_OFF_TIME = 0.05
-#: The least seconds between two hold-offs, so that many retries do not keep a worker from its other jobs.
-HOLD_OFF_INTERVAL = 1
 
 
 class Slot:
@@ -57,8 +53,6 @@ class Slot:
         self.last_ack: DeliveryTag | None = None
         #: The queue for which the last job has yielded. The next fetch tries it first.
         self.waiting_queue: str | None = None
-        #: Whether this slot must pass on a wakeup.
-        self._woken = False
 
     @property
     def should_stop(self) -> bool:
@@ -75,7 +69,9 @@ class Slot:
 
     def fetch(self, queues: Sequence[QueueSpec], strategy: Strategy) -> Reservation | None:
         """Send the pending ack and reserve the next job, in one call. Record the result in the slot table."""
-        context, table, state = self.context, self.table, self.state
+        context, worker, state = self.context, self.table.worker, self.state
+        wakeup_number = worker.wakeup_number
+        is_woken = wakeup_number != worker.answered_wakeup
         state.call_number += 1
         store = self.stores.idle.get()
         try:
@@ -88,32 +84,32 @@ class Slot:
                 ack=self.pending_ack,
                 call_number=state.call_number,
                 stats_entry=state.stats_entry,
-                look_for_more=table.has_other_idle_slot(self.index),
+                woken_for=self._get_wakeup_queue() if is_woken else "",
                 on_timer=self.request_promotion,
             )
         finally:
             self.stores.idle.put(store)
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
+        if is_woken and wakeup_number == worker.wakeup_number:
+            worker.answered_wakeup = wakeup_number
         if reservation is None:
             self.set_phase(Phase.IDLE)
-            return None
-        # In this order: if the process dies between the two lines, the job counts as not started.
-        self.set_phase(Phase.FETCHED)
-        state.job = reservation.tag.fetched_at_us
-        state.label = state.stats_entry = b""
-        table.worker.has_fetched_job = True
-        self._pass_on_wakeup(reservation.has_more)
+        else:
+            # In this order: if the process dies between the two lines, the job counts as not started.
+            self.set_phase(Phase.FETCHED)
+            state.job = reservation.tag.fetched_at_us
+            state.label = state.stats_entry = b""
+        # The sidecar may have another marker to use or to return, or may have to get in line again.
+        has_wakeup = is_woken or wakeup_number != worker.wakeup_number
+        if has_wakeup or (reservation is None and not worker.is_waiting):
+            context.sidecar_wakeup.notify()
         return reservation
 
-    def start_hold_off(self) -> None:
-        """Keep the worker from fetching for a moment, so that another gets the job that this slot has handed back.
-
-        Otherwise this slot would fetch the job again at once. Does nothing soon after another hold-off.
-        """
-        worker, now = self.table.worker, time.monotonic()
-        if worker.has_competitors and now > worker.hold_off_ends_at + HOLD_OFF_INTERVAL:
-            worker.hold_off_ends_at = now + HOLD_OFF_TIME
+    def _get_wakeup_queue(self) -> str:
+        """Return the queue of the last wakeup. If the queues have changed since, the sidecar sets all markers."""
+        queues, position = self.context.control_log.queues, self.table.worker.wakeup_queue
+        return queues[position].name if position < len(queues) else ""
 
     def call_with_retry(self, operation: Callable[[Store], T], *, has_started: bool = False) -> T:
         """Repeat an operation until Redis has confirmed it.
@@ -148,24 +144,10 @@ class Slot:
             self.context.sidecar_wakeup.notify()
         self.context.log_redis_error(error, self.stores.acquire)
 
-    def _pass_on_wakeup(self, has_more: bool) -> None:
-        """After finding a job, wake the next idle slot or else the sidecar, which wakes only one slot for many jobs."""
-        if (self._woken or not self.table.worker.tracking) and self.table.has_idle_slot():
-            if has_more:
-                self.context.slot_wakeup.notify()
-            else:
-                self.request_tracking()
-        self._woken = False
-
     def request_promotion(self, delay: float = -math.inf) -> None:
         """Make the sidecar promote a job that is due in *delay* seconds, unless it plans a promotion before that."""
         if time.monotonic() + delay < self.table.worker.promote_at:
             self.table.worker.needs_promotion = True
-            self.context.sidecar_wakeup.notify()
-
-    def request_tracking(self) -> None:
-        """Wake the sidecar to track the queues, unless it is tracking them already."""
-        if not self.table.worker.tracking:
             self.context.sidecar_wakeup.notify()
 
     def wait_for_work(self, timeout: float) -> None:
@@ -174,8 +156,4 @@ class Slot:
         Each slot must also fetch after the timeout. That keeps its connection open, and ends a reservation whose ack
         Redis has lost in a failover.
         """
-        self._woken = self.context.slot_wakeup.wait(timeout)
-
-    def consume_wakeup(self) -> None:
-        """Consume one notification. For event loops that poll the wakeup pipe instead of :meth:`wait_for_work`."""
-        self._woken = self.context.slot_wakeup.drain()
+        self.context.slot_wakeup.wait(timeout)

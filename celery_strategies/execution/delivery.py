@@ -271,14 +271,10 @@ class TaskDelivery(Delivery):
         """Call the tracer in the way of this pool. None means that the job was ended, and its request notified."""
         return trace()
 
-    def publish_retry(self, publish: Callable[[], object], *, has_eta: bool) -> object:
+    def publish_retry(self, publish: Callable[[], object]) -> object:
         """Call a blocking function that publishes the job's retry, and return its result."""
-        # Before the publish, which would otherwise wake another slot of this worker at once.
-        self.slot.table.worker.has_had_setback = True
         result = publish()
         self.has_retried = True  # With retry(throw=False), the tracer's result does not show it.
-        if not has_eta:
-            self.slot.start_hold_off()
         return result
 
     def may_back_off(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
@@ -10,9 +9,6 @@ from functools import partial, wraps
 from typing import Any
 
 from celery import Celery, signals
-from celery.app.defaults import DEFAULTS
-from celery.utils.log import get_logger
-from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
 from celery_strategies.broker.models import Checkpoint, with_sequence_header
@@ -21,20 +17,8 @@ from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import describe_retry
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
-from celery_strategies.execution.writes import repeat_backend_writes, repeat_write
+from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.utils import override_item
-
-logger = get_logger(__name__)
-
-#: A retry that cannot be published fails. This policy tries for a minute; Celery's gives up after half a second.
-DEFAULT_PUBLISH_RETRY_POLICY = {
-    "max_retries": 60,
-    "interval_start": 0,
-    "interval_step": 0.2,
-    "interval_max": 1,
-}
-#: Seconds to wait before each further attempt to publish a retry.
-REPUBLISH_DELAYS = (0, 1, 3)
 
 #: Set while the main process reports the death of a child, whose job ``retry_on_worker_lost`` may retry.
 lost_job_checkpoint: ContextVar[Checkpoint | None] = ContextVar("lost_job_checkpoint", default=None)
@@ -96,61 +80,19 @@ def _annotate_lost_job(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _wrap_send_task(app: Celery) -> Callable[..., object]:
-    """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry.
+    """Return an ``app.send_task`` that outlasts an outage, and that tells the delivery about a retry."""
+    send_task = partial(repeat_publish, app, app.send_task)
 
-    Kombu gives up at the second connection error of one publish, before its retry policy is exhausted. Celery would
-    then reject a job whose retry it is, so the retry is published again with a new producer.
-    """
-    celery_send_task = app.send_task
-    has_own_policy = app.conf.task_publish_retry_policy != DEFAULTS["task_publish_retry_policy"]
-
-    def send_task(name: str, *args: object, **options: Any) -> object:
-        """Publish a task, and wait while Redis refuses it."""
-
-        def publish() -> object:
-            try:
-                return celery_send_task(name, *args, **options)
-            except AttributeError:
-                # Kombu has reconnected while declaring the queue, and has then used the closed channel.
-                return celery_send_task(name, *args, **options)
-
-        def disconnect() -> None:
-            producer: Any
-            with app.producer_or_acquire(options.get("producer")) as producer:
-                producer.channel.pool.disconnect()
-
-        return repeat_write(publish, disconnect)
-
-    def send_task_persistently(name: str, *args: object, **options: Any) -> object:
-        """Publish a task with the longer retry policy. Repeat the attempt if a retry cannot be published."""
-        if not has_own_policy:
-            options["retry_policy"] = {
-                **DEFAULT_PUBLISH_RETRY_POLICY,
-                **(options.get("retry_policy") or {}),
-            }
-        may_repeat = options.get("retries") and options.get("retry", app.conf.task_publish_retry)
-        if may_repeat:
-            for delay in REPUBLISH_DELAYS:
-                try:
-                    return send_task(name, *args, **options)
-                except OperationalError as error:
-                    logger.warning(
-                        "Cannot publish the retry of task %s: %r. Trying again", name, error
-                    )
-                    time.sleep(delay)
-        return send_task(name, *args, **options)
-
-    @wraps(celery_send_task)
+    @wraps(app.send_task)
     def send_task_and_record_retry(name: str, *args: object, **options: Any) -> object:
         """Publish a task. A running job's retry goes through its delivery, and in a coroutine is deferred."""
         # Before the publish, after which another slot may run the retry under the same id.
         delivery = find_delivery(options.get("task_id")) if options.get("retries") else None
         if delivery is None:
-            return send_task_persistently(name, *args, **_annotate_lost_job(options))
+            return send_task(name, *args, **_annotate_lost_job(options))
         options = _annotate_retry(delivery, name, options)
-        send = partial(send_task_persistently, name, *args, **options)
-        has_eta = bool(options.get("countdown") or options.get("eta"))
-        publish = partial(delivery.publish_retry, send, has_eta=has_eta)
+        send = partial(send_task, name, *args, **options)
+        publish = partial(delivery.publish_retry, send)
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.
         return publish()

@@ -158,7 +158,6 @@ class TaskConsumer(StrategyConsumerMixin):
 
     def _on_slot_idle(self) -> None:
         self.runner.flush_events()
-        super()._on_slot_idle()
 
 
 class ImmediateTimer:

@@ -1,4 +1,4 @@
-"""Make a job wait while Redis refuses its result or the tasks that it publishes.
+"""Make a job wait while Redis cannot take its result or the tasks that it publishes.
 
 Celery would fail the job. The slot would then fetch and fail the next one, and so turn a backlog into failures. A slot
 that waits keeps its reservation and fetches nothing. Code outside a slot, such as the main process, gets the error.
@@ -13,6 +13,8 @@ from functools import partial
 from itertools import count
 from typing import Any, TypeVar
 
+from celery import Celery
+from celery.app.defaults import DEFAULTS
 from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.exceptions import OperationalError
@@ -50,7 +52,9 @@ def repeat_write(
         try:
             return write()
         except Exception as error:
-            cause = error.__cause__ if isinstance(error, OperationalError) else error
+            cause: BaseException | None = error
+            while isinstance(cause, OperationalError):  # Kombu's wrapper.
+                cause = cause.__cause__
             if not (reason := describe(cause)):
                 raise
             if disconnect and is_read_only(cause):
@@ -85,6 +89,35 @@ def _log_wait(delivery: TaskDelivery, reason: str) -> None:
             delivery.slot.state.label.decode(errors="replace") or "a job",
             reason,
         )
+
+
+def repeat_publish(app: Celery, send_task: Callable[..., T], /, *args: object, **options: Any) -> T:
+    """Call an app's *send_task* through :func:`repeat_write`.
+
+    A message whose connection has failed may have arrived. Celery resends it by default, but only for half a second.
+    This goes on until Redis is back, unless the app or the call has its own rule for retries.
+    """
+
+    def publish() -> T:
+        try:
+            return send_task(*args, **options)
+        except AttributeError:
+            # Kombu has reconnected while declaring the queue, and has then used the closed channel.
+            return send_task(*args, **options)
+
+    def disconnect() -> None:
+        producer: Any
+        with app.producer_or_acquire(options.get("producer")) as producer:
+            producer.channel.pool.disconnect()
+
+    def describe(error: BaseException | None) -> str | None:
+        policy = options.get("retry_policy") or app.conf.task_publish_retry_policy
+        may_resend = options.get("retry", app.conf.task_publish_retry) is not False
+        if may_resend and policy == DEFAULTS["task_publish_retry_policy"]:
+            return describe_refusal(error) or describe_outage(error)
+        return describe_refusal(error)
+
+    return repeat_write(publish, disconnect, describe)
 
 
 def repeat_backend_writes(backend: Any) -> Any:

@@ -34,7 +34,7 @@ class Phase(IntEnum):
     FINISHED = 5
 
 
-#: Each fetch searches for this value, and looking up a member of an enum takes longer than the search.
+#: Each wakeup searches for this value, and looking up a member of an enum takes longer than the search.
 _IDLE = Phase.IDLE.value
 
 
@@ -86,16 +86,13 @@ class WorkerState(SharedStruct):
     next_heartbeat_at: float
     #: Whether the current sidecar process has finished loading.
     sidecar_started: bool
-    #: Whether Redis will notify the sidecar of new messages. If not, slots report when no job is left for idle ones.
-    tracking: bool
-    #: Whether a slot has fetched a job since the sidecar last checked the queues.
-    has_fetched_job: bool
-    #: Whether a job has failed here, or was handed back, since the last one succeeded. Another worker may do better.
-    has_had_setback: bool
-    #: Whether another worker may fetch from one of this worker's queues.
-    has_competitors: bool
-    #: Until then, the slots fetch no new jobs: see ``Slot.start_hold_off``.
-    hold_off_ends_at: float
+    #: Whether the sidecar is in line for a marker. If not, a slot that becomes idle notifies it.
+    is_waiting: bool
+    #: The number of the sidecar's last wakeup, and the position of the queue whose marker it is for.
+    wakeup_number: int
+    wakeup_queue: int
+    #: The number of the last wakeup whose marker a fetch has passed on.
+    answered_wakeup: int
     #: When the sidecar will next promote scheduled and throttled jobs, and whether it must do so at once.
     promote_at: float
     needs_promotion: bool
@@ -184,18 +181,13 @@ class SlotTable:
         memory = mmap.mmap(fd, size)
         self.worker = WorkerState.from_buffer(memory)
         self.slots: list[SlotState] = list((SlotState * capacity).from_buffer(memory, slots_offset))
-        #: The :class:`Phase` of each slot. Contiguous, because a fetch may search all of them.
+        #: The :class:`Phase` of each slot. Contiguous, because a wakeup may search all of them.
         self.phases = memoryview(memory)[phases_offset : phases_offset + capacity]
         self._start_counts = memoryview(memory)[counts_offset:].cast("Q")
 
     def has_idle_slot(self) -> bool:
         """Return whether any slot is waiting for a job."""
         return _IDLE in self.phases.tobytes()
-
-    def has_other_idle_slot(self, slot: int) -> bool:
-        """Return whether any slot but this one is waiting for a job."""
-        phases = self.phases.tobytes()
-        return phases.count(_IDLE) > (phases[slot] == _IDLE)
 
     def count_slots(self) -> int:
         """Return the number of slots that exist."""

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import cast
 
 from kombu import Connection
 
 from celery_strategies.broker.connect import Broker
-from celery_strategies.broker.connection import TrackingConnection
 from celery_strategies.broker.models import QueueSpec
 from celery_strategies.ipc.credentials import CredentialRelay
 from celery_strategies.ipc.reports import ReportWriter
@@ -34,7 +32,7 @@ class SidecarConfig:
 
 
 class SidecarContext(SharedState):
-    """The sidecar's handles on the worker's shared state, and its one Redis connection."""
+    """The sidecar's handles on the worker's shared state, and its store."""
 
     def __init__(self, config: SidecarConfig, reports: ReportWriter) -> None:
         """Attach to the worker's inherited files, and create a store that connects on first use."""
@@ -47,8 +45,7 @@ class SidecarContext(SharedState):
         self.broker = Broker(config.servers, self.table.worker, get_credentials)
         #: Short enough to renew the lease over a new connection after one has gone silent.
         self.socket_timeout = self.info.stale_after / 3
-        self.store = self.broker.open_store(TrackingConnection, self.socket_timeout)
-        self.connection = cast("TrackingConnection", self.store.connection)
+        self.store = self.broker.open_store(timeout=self.socket_timeout)
 
     @property
     def queue_names(self) -> tuple[str, ...]:

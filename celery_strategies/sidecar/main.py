@@ -28,7 +28,7 @@ from celery_strategies.sidecar.heartbeat import Heartbeat
 from celery_strategies.sidecar.recoverer import Recoverer
 from celery_strategies.sidecar.reporter import UsageReporter
 from celery_strategies.sidecar.waker import Waker
-from celery_strategies.system import open_exit_notifier
+from celery_strategies.system import open_exit_notifier, wait_readable
 
 logger = logging.getLogger(__name__)
 
@@ -89,6 +89,7 @@ class Sidecar:
                     self._wait()
             except REDIS_ERRORS as error:
                 self._on_redis_error(error)
+        self.waker.disconnect()
         if not self._worker.stopped:
             self.recoverer.recover_own_worker()
             with suppress(*REDIS_ERRORS):
@@ -99,18 +100,16 @@ class Sidecar:
         return os.getppid() == self.context.info.pid and not self._worker.stopped
 
     def _connect(self) -> None:
-        """Connect, enable tracking, wake a slot, and make a heartbeat and a check of the queues due at once."""
+        """Wake a slot, and make a heartbeat due at once."""
         self.heartbeat.on_connect()
-        self.waker.on_connect()
-        # If Redis keeps refusing one of the duties, the sidecar connects again and again, but never checks the queues.
+        # If Redis keeps refusing one of the duties, the sidecar connects again and again, but waits for no marker.
         if self.context.table.has_idle_slot():
             self.context.slot_wakeup.notify()
 
     def _apply(self, command: ControlCommand) -> None:
-        """Announce and track a changed set of queues at once. Other commands do not concern the sidecar."""
+        """Announce a changed set of queues at once. Other commands do not concern the sidecar."""
         if isinstance(command, (AddQueue, RemoveQueue)):
             self.heartbeat.next_run = 0.0
-            self.waker.reset()
 
     def run_duties(self) -> None:
         """Run each duty that is due."""
@@ -130,7 +129,6 @@ class Sidecar:
             self._promote(now)
         self._classify()
         self._advance_operation()
-        self.waker.run_if_due(now)
         self.context.reports.flush()
 
     def _start_periodic_work(self, now: float, reply: HeartbeatReply) -> None:
@@ -149,7 +147,6 @@ class Sidecar:
         self._worker.promote_at, self._worker.needs_promotion = math.inf, False
         context = self.context
         delay_ms = context.store.promote_scheduled(context.queue_names, context.worker_id)
-        self.waker.on_promotion()
         if delay_ms is not None:
             self._worker.promote_at = now + delay_ms / 1000
 
@@ -197,7 +194,7 @@ class Sidecar:
                 break
 
     def _poll(self, now: float, *, only_after_fetch: bool = False) -> None:
-        """Look for work that no wakeup announces, and pass it to a slot or to the duty that does it.
+        """Look for work that no marker announces, and pass it to a slot or to the duty that does it.
 
         A fetch can make such work, for example by using up a rate. So a busy worker also polls between rare heartbeats.
         """
@@ -209,8 +206,8 @@ class Sidecar:
         work = context.store.find_pending_work(context.control_log.queues, context.tenant_queues)
         if work.has_unreported_failures:
             self._worker.has_unreported_failures = True
-        # No key changes when a lock expires or a standby's next poll is due, so a slot must look for such jobs.
-        if self.heartbeat.can_fetch and (work.has_classified_jobs or work.has_unreported_failures):
+        # A marker may be lost, and none is set when a lock expires.
+        if self.heartbeat.can_fetch and (work.has_jobs or work.has_unreported_failures):
             context.slot_wakeup.notify()
         if work.has_timers:
             self._worker.needs_promotion = True  # The worker that scheduled a job may be gone.
@@ -229,14 +226,13 @@ class Sidecar:
             )
 
     def _wait(self) -> None:
-        """Sleep until a duty is due, a tracked key changes, a slot sends a notification, or the worker exits."""
-        timeout = self.next_run - time.monotonic()
-        if keys := self.context.connection.wait_for_invalidation(timeout, self._interrupt_fds):
-            self.waker.on_invalidation(keys)
+        """Sleep until a duty is due, a marker arrives, a slot sends a notification, or the worker exits."""
+        self.waker.run()
+        markers = [self.waker.connection.fileno()] if self.waker.connection else []
+        wait_readable([*markers, *self._interrupt_fds], self.next_run - time.monotonic())
+        self.waker.run()  # Before the other duties, because a job may be waiting.
         if self.context.sidecar_wakeup.drain(4096):
-            # A slot has found no further job, needs a promotion, or could not call Redis.
             self.heartbeat.on_notification()
-            self.waker.on_slot_report()
 
     def _on_redis_error(self, error: Exception) -> None:
         """Log a failed call, disconnect, and wait before the next attempt."""
@@ -244,7 +240,7 @@ class Sidecar:
         context.log_redis_error(error, lambda: nullcontext(context.store))
         if is_read_only(error):
             self._worker.demoted_at = time.monotonic()
-        self.waker.reset()
+        self.waker.disconnect()
         context.store.close()
         # Only the worker's end shortens the delay. The report of each woken slot would cause another attempt.
         retry_at = time.monotonic() + RECONNECT_DELAY

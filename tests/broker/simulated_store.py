@@ -15,7 +15,7 @@ from celery_strategies.testing.clock import extend_short_expiries
 
 # One script, because a round trip for each key after each step would take most of the test's time.
 SNAPSHOT_SCRIPT = """
-local messages, running, rules, wakeups, holders, loads, headers = {}, {}, {}, {}, {}, {}, {}
+local messages, running, rules, markers, holders, loads, headers = {}, {}, {}, {}, {}, {}, {}
 local function add(key, message) table.insert(messages, {message:match('"id": "(.-)"'), key}) end
 for _, key in ipairs(redis.call('KEYS', '*')) do
   assert(key:sub(1, #ARGV[1]) == ARGV[1], key .. ' lacks the prefix')
@@ -43,8 +43,8 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
       local count, tenant = entry:match('^%S+ (%d+) %S+ (.*)$')
       table.insert(loads, {key:match('{(.*)}'), tonumber(key:sub(-1)), tenant, tonumber(count)})
     end
-  elseif key:sub(-7) == ':wakeup' then
-    wakeups[key] = tonumber(redis.call('GET', key))
+  elseif key:sub(-7) == ':marker' then
+    markers[key] = redis.call('ZRANGE', key, 0, -1)
   elseif key:sub(-14) == ':header_limits' then
     for _, tenant in ipairs(redis.call('HKEYS', key)) do
       headers[key:match('{(.*)}') .. ' ' .. tenant] = redis.call('HGET', key, tenant)
@@ -56,7 +56,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     rules[key] = (concurrency or interval) and (tonumber(workers) or 1) or nil
   end
 end
-return cjson.encode({messages, running, rules, wakeups, holders, loads, headers})
+return cjson.encode({messages, running, rules, markers, holders, loads, headers})
 """
 
 
@@ -70,7 +70,7 @@ class Snapshot(NamedTuple):
     #: By the key of each limit with a stored rule: the number of workers that multiplies its rate.
     rule_workers: dict[str, int]
     #: By key.
-    wakeups: dict[str, int]
+    markers: dict[str, list[str]]
     #: Task ids by unique key.
     holders: dict[str, str]
     #: Queue, priority, tenant and running jobs, as fetches see them. The index has "busy" in place of a count above 0.

@@ -104,8 +104,10 @@ class Simulation:
         self.usage = UsageModel(store)
         #: The dead letters that have not taken the failure path, each with the end of its claim.
         self.unreported: dict[str, int] = {}
-        #: The snapshot after the last empty fetch, for each queue whose workers have not been woken since.
-        self._asleep: dict[str, Snapshot] = {}
+        #: The jobs in Kombu's lists after the last fetch, for each queue whose workers have not been woken since.
+        self._asleep: dict[str, set[str]] = {}
+        #: The queues whose markers a fetch must have set since the last check.
+        self._passed_on: set[str] = set()
         self._backlogs = itertools.cycle(itertools.product(options, "abc"))
         #: The worker whose fetch has found no job since the last check.
         self._idle_worker: Worker | None = None
@@ -180,6 +182,7 @@ class Simulation:
             model.release(model.jobs.pop(previous.job.name), started=True)
             ack = previous.reservation.tag
         timers, delays = self._read_timers(), list[float]()
+        woken_for = self.queues[slot % len(self.queues)].name
         for _ in range(self.random.choice([1] * 8 + [2, 3])):  # Only the last reply arrives.
             arguments = (worker.id, slot, self.queues, worker.strategy)
             call = partial(
@@ -188,7 +191,7 @@ class Simulation:
                 priority_across_queues=worker.priority_across_queues,
                 ack=ack,
                 call_number=next(self.numbers),
-                look_for_more=True,
+                woken_for=woken_for,
                 on_timer=delays.append,
             )
             if slot in worker.last_fetches:
@@ -226,8 +229,7 @@ class Simulation:
         worker.deliveries[slot] = Delivery(job, reservation)
         worker.served = [*(queue for queue in worker.served if queue != job.queue), job.queue]
         worker.last_job_at = model.now
-        if not reservation.has_more:
-            self._idle_worker = worker  # Its other slots sleep on, as after an empty fetch.
+        self._passed_on |= {job.queue, woken_for}
         return job
 
     def _read_timers(self) -> set[tuple[str, bytes, float]]:
@@ -663,16 +665,23 @@ class Simulation:
             assert count in ("busy", self.model.count_running(queue, tenant)), f"{snapshot.loads}"
 
     def _check_wakeups(self, snapshot: Snapshot) -> None:
-        """After an empty fetch, require a wakeup as soon as a job may run. A lock of another worker is polled."""
-        for queue, before in list(self._asleep.items()):
-            if self._get_tracked(queue, snapshot) != self._get_tracked(queue, before):
-                del self._asleep[queue]
+        """After a fetch has left no job behind, require a wakeup as soon as one may run. A lock is polled."""
+        worker, self._idle_worker = self._idle_worker, None
+        passed_on, self._passed_on = self._passed_on, set()
+        if snapshot.markers:  # Idle workers pop them.
+            self.store.connection.execute("DEL", *snapshot.markers)
+        for queue in self.model.options:
+            markers = dict(snapshot.markers).get(self.store.keys.marker(queue), ())
+            listed = self._get_listed(queue, snapshot)
+            if queue in passed_on:
+                assert markers, f"the fetch has not passed the marker of {queue} on"
+                self._asleep[queue] = set()
+            if "job" in markers or listed != self._asleep.get(queue):
+                self._asleep.pop(queue, None)
             else:
                 assert not self.model.get_runnable(queue), f"the workers of {queue} were not woken"
-        worker, self._idle_worker = self._idle_worker, None
-        for queue in self.model.options:
             if worker and self.model.locks[queue].owner in (None, worker.id):
-                self._asleep[queue] = snapshot
+                self._asleep[queue] = listed
 
     def _check_location(self, job: Job, key: str) -> None:
         keys = self.store.keys
@@ -700,8 +709,7 @@ class Simulation:
             workers = snapshot.rule_workers.get(self.store.keys.limit(limit))
             self.model.limits[limit].default = scale_rule(task_limit, workers) if workers else None
 
-    def _get_tracked(self, queue: str, snapshot: Snapshot) -> tuple[int | None, set[str]]:
-        """Return the contents of the keys whose change wakes the idle workers of a queue."""
+    def _get_listed(self, queue: str, snapshot: Snapshot) -> set[str]:
+        """Return the jobs in Kombu's lists, whose change wakes the worker that watches a queue."""
         lists = self.store.keys.kombu_lists([QueueSpec(queue, PRIORITIES)])
-        names = {name for name, key in snapshot.messages if key in lists}
-        return snapshot.wakeups.get(self.store.keys.wakeup(queue)), names
+        return {name for name, key in snapshot.messages if key in lists}

@@ -11,7 +11,7 @@ from tests.broker.fleet import FAIR, Fleet
 
 QUEUE_KEYS = (
     "state subqueues:0 jobs:0:a due:0:a unblocked:0:a wait_list:task:crm scheduled dead unreported "
-    "consumers declarations timers wakeup"
+    "consumers declarations timers"
 )
 GLOBAL_KEYS = "workers queues running limit:task:crm blocked_queues:task:crm problems worker:worker"
 
@@ -62,9 +62,9 @@ def test_a_dead_letter_that_is_retried_beside_a_foreign_key_wakes_the_workers(fl
     assert fleet.fetch() == "a1"
     fleet.store.dead_letter(fleet.slots["a1"].pop_tag(), "a reason")
     fleet.client.set("jobs", "foreign")
-    wakeups = fleet.client.get("strategies:{jobs}:wakeup")
+    fleet.client.delete("strategies:{jobs}:marker")
     assert fleet.retry_dead_letters() == 1
-    assert fleet.client.get("strategies:{jobs}:wakeup") != wakeups
+    assert "job" in fleet.client.zrange("strategies:{jobs}:marker", 0, -1)
     assert fleet.drain() == "a1"
 
 

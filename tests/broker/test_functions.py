@@ -11,8 +11,7 @@ import pytest
 from kombu import Connection
 
 from celery_strategies.broker import functions
-from celery_strategies.broker.connect import Broker
-from celery_strategies.broker.connection import ConnectionLost, ResponseError, TrackingConnection
+from celery_strategies.broker.connection import ConnectionLost, ResponseError
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.diagnostics import probe_worker_commands
 from celery_strategies.broker.operations.store import OperatorStore, open_store
@@ -161,29 +160,6 @@ def test_the_library_is_loaded_at_once_after_the_caller_has_noticed_the_restart(
     store.close()  # As the sidecar does, which is usually waiting for a notification.
     run_job(store)
     assert get_commands(server, store) == {"fcall"}
-
-
-def test_a_reconnect_during_the_load_does_not_end_tracking_unnoticed(server, monkeypatch):
-    broker = Broker([Connection(server.url)])
-    with closing(broker.open_store(TrackingConnection)) as store:
-        connection, execute = store.connection, store.connection.execute
-        assert connection.enable_tracking()
-
-        def demote_during_load(*command):
-            if command[:2] != ("FUNCTION", "LOAD"):
-                return execute(*command)
-            server.client.execute_command("REPLICAOF", "127.0.0.1", 1)
-            try:
-                return execute(*command)
-            finally:
-                server.client.execute_command("REPLICAOF", "NO", "ONE")
-
-        monkeypatch.setattr(connection, "execute", demote_during_load)
-        store.heartbeat("worker", WorkerInfo("worker"))
-        with pytest.raises(ConnectionLost):
-            connection.wait_for_invalidation(0)
-        assert connection.enable_tracking()
-        assert connection.wait_for_invalidation(0) == set()
 
 
 def test_a_deleted_library_is_loaded_again_after_a_while(server, connect, monkeypatch):

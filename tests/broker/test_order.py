@@ -121,10 +121,10 @@ def test_deleting_a_throttled_first_job_wakes_the_workers_for_the_next(fleet: Fl
     occupy_crm(fleet)
     fleet.publish("-*2")
     assert fleet.slot().start(CRM) is None
-    wakeups = fleet.client.get(KEYS.wakeup("jobs"))
+    fleet.client.delete(KEYS.marker("jobs"))
     subqueue = SubqueueId(None, LimitId.for_task("crm"))
     job_list = JobList(KEYS.jobs("jobs", 0, subqueue), 0, 1, "jobs", throttled_by=subqueue.limit)
     [[job]] = MessageReader(fleet.store).iter_list(job_list)
     assert fleet.apply("jobs", [Edit(job)]) == 1
-    assert fleet.client.get(KEYS.wakeup("jobs")) != wakeups
+    assert "job" in fleet.client.zrange(KEYS.marker("jobs"), 0, -1)
     assert fleet.drain() == "-2"

@@ -48,9 +48,9 @@ def test_new_slots_raise_the_limit_and_wake_the_workers(fleet, options, name):
     join(fleet, "worker", 4, options)
     fleet.publish("a*9")
     assert count_starts(fleet) == 2
-    wakeups = fleet.client.get(KEYS.wakeup("jobs"))
+    fleet.client.delete(KEYS.marker("jobs"))
     join(fleet, name, 10 if name == "worker" else 6, options)
-    assert fleet.client.get(KEYS.wakeup("jobs")) != wakeups
+    assert "job" in fleet.client.zrange(KEYS.marker("jobs"), 0, -1)
     assert count_starts(fleet) == 3
 
 

@@ -36,7 +36,7 @@ def test_invalidations_reach_their_handler(redis):
     connection.send_packed_command([b"CLIENT TRACKING ON\r\nEXISTS key\r\n"])
     assert [connection.read_response() for _ in range(2)] == [b"OK", 0]
     redis.client.set("key", 1)
-    upstream.read_push(connection)
+    upstream.read_reply_or_push(connection)
     assert invalidations == [[b"invalidate", [b"key"]]]
     connection.disconnect()
 

@@ -21,7 +21,7 @@ FaultKind: TypeAlias = Literal[
     "drop_replies:short", "drop_replies:long",
     "redis_restart:short", "redis_restart:long", "redis_failover", "redis_full", "redis_flush",
     "deploy", "old_worker", "redis_reshard",
-    "silent:outlasted", "redis_freeze", "redis_full:drained", "redis_expiry",
+    "silent:outlasted", "redis_freeze", "redis_full:results", "redis_expiry",
     "redis_failover:sentinel_planned", "redis_failover:sentinel_crash",
 ]  # fmt: skip
 #: A field of :class:`Configuration` and one of its values.
@@ -31,13 +31,13 @@ Choice: TypeAlias = tuple[str, object]
 FAULT_KINDS = tuple(kind for kind in get_args(FaultKind) if kind != "redis_reshard")
 FAULTS_PER_SEED = 5
 SENTINEL_FAULTS = ("redis_failover:sentinel_planned", "redis_failover:sentinel_crash")
-#: A seed has at most one fault of each set. ``redis_full:drained`` puts the results on the broker, where the other
+#: A seed has at most one fault of each set. ``redis_full:results`` puts the results on the broker, where the other
 #: faults would make Celery itself lose them.
 EXCLUSIVE_FAULTS = (
-    {"redis_failover", *SENTINEL_FAULTS, "redis_full:drained"},
-    {"redis_restart:short", "redis_full:drained"},
-    {"redis_restart:long", "redis_full:drained"},
-    {"redis_full", "redis_full:drained"},
+    {"redis_failover", *SENTINEL_FAULTS, "redis_full:results"},
+    {"redis_restart:short", "redis_full:results"},
+    {"redis_restart:long", "redis_full:results"},
+    {"redis_full", "redis_full:results"},
 )
 #: Every allowed pair of choices occurs in each block of this many seeds.
 BLOCK_SIZE = 200
@@ -49,7 +49,7 @@ SLOTS = 2
 MAX_DELIVERIES = 2
 #: In seconds.
 TIME_LIMIT, UNKNOWN_TASK_GRACE = 0.7, 2
-#: The countdown after each attempt of a job that retries. A retry without one makes its worker hold off.
+#: The countdown after each attempt of a job that retries.
 RETRY_DELAYS = (0.2, 0.0)
 DEBOUNCE_WAIT, BACKOFF_DELAY, TIME_SLICE = 0.4, 2, 0.05
 #: So few that each checkpoint may call Redis, however short the steps are.
@@ -156,7 +156,7 @@ class Configuration:
     @property
     def shares_redis(self) -> bool:
         """Whether the result backend is on the broker's server."""
-        return "redis_full:drained" in self.faults
+        return "redis_full:results" in self.faults
 
     def get_ack_modes(self) -> tuple[Acks, ...]:
         """Return the ack modes of the app's tasks. Two faults need a job with a certain mode."""
@@ -222,7 +222,7 @@ def draw_cluster_configuration(seed: int) -> Configuration:
     drawn = draw_configuration(seed)
     # The nodes have no append-only file: a cluster relies on its replicas.
     # They would take a frozen node for a dead one, and the result backend is not on the cluster.
-    excluded = ("redis_restart", "redis_failover", "redis_freeze", "redis_full:drained")
+    excluded = ("redis_restart", "redis_failover", "redis_freeze", "redis_full:results")
     faults = [kind for kind in drawn.faults if not kind.startswith(excluded)]
     faults = [*faults[: FAULTS_PER_SEED - 2], "redis_failover", "redis_reshard"]
     random.Random(seed).shuffle(faults)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, cast
 
 from tests.checker.cluster import Worker
@@ -47,8 +46,8 @@ class Injector:
     def inject(self, kind: FaultKind) -> None:
         """Give the workers something to lose, then inject a fault and return when it is over."""
         self.workload.require(self.cluster.is_ready, "all workers are ready")
-        if kind == "redis_full:drained":
-            self.drain_full_redis(kind)
+        if kind == "redis_full:results":
+            self.fill_with_backlog(kind)
         elif kind == "silent:outlasted":
             self.outlast_lease(kind)
         elif kind.startswith("redis"):
@@ -228,23 +227,19 @@ class Injector:
                 self.cluster.journal.record("stuck", text="a new worker did not become ready")
             self.cluster.broker.client.config_set("maxmemory", 0)
 
-    def drain_full_redis(self, kind: FaultKind) -> None:
-        """Fill the server of the broker and the results with a backlog. Only the workers can make room again."""
+    def fill_with_backlog(self, kind: FaultKind) -> None:
+        """Fill the server of the broker and the results with a backlog. Jobs must wait for room, and not fail."""
         workload = self.workload
         client: Any = self.cluster.broker.client
         base = client.info("memory")["used_memory"]
         fields: dict[str, Any] = {"task": "plain", "duration": 0.1, "padding": BALLAST_SIZE}
-        backlog = [workload.publish(workload.draw_job(**fields)) for _ in range(BALLAST_JOBS)]
+        for _ in range(BALLAST_JOBS):
+            workload.publish(workload.draw_job(**fields))
         with self._record_outage(kind) as carry_on:
             # As if the buffers of other clients had grown after the last job that Redis accepted.
             used = client.info("memory")["used_memory"]
             client.config_set("maxmemory", max(used - 6 * BALLAST_SIZE, base + 12 * BALLAST_SIZE))
-            carry_on(1)
-            while pending := {job.id for job in backlog} - workload.ended:
-                if not workload.wait(partial(pending.intersection, workload.ended), FULL_PATIENCE):
-                    if client.info("memory")["used_memory"] > client.info("memory")["maxmemory"]:
-                        self.cluster.journal.record("stuck", text="the backlog was not drained")
-                    break
+            carry_on(2.5)
             client.config_set("maxmemory", 0)
 
     def expire_keys(self) -> None:

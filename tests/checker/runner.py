@@ -22,7 +22,7 @@ from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
     r"_kombu\.binding.*|strategies:(layout|queues|partitions|(evictable|protected)_bytes|audit_log:\w+|"
-    r"\{\w+\}:(state|wakeup|dead|evictable|protected))"
+    r"\{\w+\}:(state|marker|dead|evictable|protected))"
 )
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (

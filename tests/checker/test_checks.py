@@ -278,13 +278,10 @@ def test_only_a_job_that_may_have_been_acked_is_lost_with_its_worker(fields):
     expect(history, "G7 blame", unless=not fields)
 
 
-def test_a_retry_is_a_dead_letter_only_if_a_fault_hits_its_publish():
+def test_a_refused_retry_must_not_become_a_dead_letter():
     history = Builder().publish("a", result="FAILURE Reject", retries=1).run("a", 0, 1)
-    history.dead_letter("a", 1.1, "rejected: OperationalError").add(
-        2, "fault", end=3, text="redis_full"
-    )
-    assert history.check() == {"G7 blame"}
-    assert not history.add(0.5, "fault", end=1.5, text="redis_full").check()
+    history.dead_letter("a", 1.1, "rejected: OperationalError")
+    assert history.add(0.5, "fault", end=1.5, text="redis_full").check() == {"G7 blame"}
 
 
 def test_a_job_waits_only_for_a_reason():
@@ -495,7 +492,7 @@ def test_an_offered_job_may_be_missing_only_if_its_call_has_not_returned():
 
 @pytest.mark.parametrize("result", ["SUCCESS", "FAILURE StrategiesError"])
 def test_a_full_redis_does_not_turn_a_success_into_a_failure(result):
-    history = Builder().add(0, "fault", end=5, text="redis_full:drained")
+    history = Builder().add(0, "fault", end=5, text="redis_full:results")
     history.publish("a", result=result, padding=1).run("a", 0, 1)
     assert ("G9 success lost" in history.check()) == (result != "SUCCESS")
 

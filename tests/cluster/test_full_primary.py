@@ -1,12 +1,12 @@
-"""A worker can start, and end its jobs, although the primary of its partition is full."""
+"""A worker can start, and keeps its jobs, although the primary of its partition is full."""
 
 from __future__ import annotations
 
-from contextlib import suppress
+import time
+from types import SimpleNamespace
 
 import pytest
 from celery import chord
-from redis.exceptions import ResponseError
 
 from celery_strategies.broker.full_redis import allow_declarations_when_full
 
@@ -25,7 +25,9 @@ def test_a_queue_is_declared_on_full_primaries(app, cluster, map_queues, queue):
             primary.client.config_set("maxmemory", 0)
 
 
-def test_a_chord_ends_on_full_primaries(app, cluster, map_queues, make_worker):
+def test_a_chord_ends_once_the_primaries_have_room(
+    app, cluster, map_queues, make_worker, monkeypatch
+):
     map_queues(jobs="a")
     app.conf.update(task_ignore_result=False, task_publish_retry=False)
 
@@ -35,17 +37,15 @@ def test_a_chord_ends_on_full_primaries(app, cluster, map_queues, make_worker):
 
     result = chord([echo.s(1), echo.s(2)], echo.s()).delay()
     worker = make_worker()
-    clients = [primary.client for primary in cluster.get_primaries()]
+
+    def limit_memory(size):
+        return [each.client.config_set("maxmemory", size) for each in cluster.get_primaries()]
+
+    fake = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: limit_memory(0))
+    monkeypatch.setattr("celery_strategies.execution.writes.time", fake)
     try:
-        for client in clients:
-            # Large enough for the margin to dwarf the buffers that come and go.
-            for key in map(str, range(100)):
-                with suppress(ResponseError):  # The key is another primary's.
-                    client.setrange(key, 30_000_000, "x")
-                    break
-            client.config_set("maxmemory", int(0.9 * client.info("memory")["used_memory"]))
-        worker.drain()
+        while limit_memory(1) and worker.step():
+            pass
         assert app.backend.get_result(result.id) == [1, 2]
     finally:
-        for client in clients:
-            client.config_set("maxmemory", 0)
+        limit_memory(0)

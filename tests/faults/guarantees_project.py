@@ -34,6 +34,8 @@ def hourly(name):
 
 @app.task(name="retry_when_full", bind=True)
 def retry_when_full(self):
+    if self.request.retries:
+        return write("retried")
     redis.Redis.from_url(app.conf.broker_url).config_set("maxmemory", 1)
     raise self.retry(countdown=0)
 
@@ -110,6 +112,8 @@ async def retry_async(self, marker, is_automatic):
 
 @app.task(name="retry_when_full_async", bind=True)
 async def retry_when_full_async(self):
+    if self.request.retries:
+        return write("retried")
     redis.Redis.from_url(app.conf.broker_url).config_set("maxmemory", 1)
     raise self.retry(countdown=0)
 

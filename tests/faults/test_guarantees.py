@@ -90,11 +90,15 @@ def test_a_poison_job_fails_its_chord_and_runs_the_errback(app, start, log):
     ("task", "acks_late"),
     [("retry_when_full", False), ("retry_when_full", True), ("retry_when_full_async", False)],
 )
-def test_a_job_whose_retry_a_full_redis_refuses_is_kept(app, broker, start, task, acks_late):
-    start(task_acks_late=acks_late, task_publish_retry=False)
+def test_a_job_whose_retry_a_full_redis_refuses_waits_for_room(
+    app, broker, start, log, task, acks_late
+):
+    worker = start(task_acks_late=acks_late, task_publish_retry=False)
     app.send_task(task)
-    [reason] = wait_until(lambda: get_dead_letter_reasons(broker), "the job is a dead letter")
-    assert "maxmemory" in reason
+    worker.wait_for_line("Redis is full")
+    broker.client.config_set("maxmemory", 0)
+    assert log.wait(1) == ["retried"]
+    assert get_dead_letter_reasons(broker) == []
 
 
 def test_a_retry_survives_a_reconnect_while_its_queue_is_declared(
@@ -113,11 +117,11 @@ def test_a_retry_survives_a_reconnect_while_its_queue_is_declared(
 
 def test_a_failure_is_reported_once_the_result_backend_is_back(redis, app, start_redis, start):
     backend = start_redis()
-    backend.client.config_set("maxmemory", 1)
+    backend.client.execute_command("ACL SETUSER default -@write")
     worker = start(result_backend=backend.url, strategies_stale_after=2)
     job = app.send_task("add", (1, 2))
     worker.wait_for_line("Cannot report the failure of dead letter")
-    backend.client.config_set("maxmemory", 0)
+    backend.client.execute_command("ACL SETUSER default +@write")
     assert "FAILURE" in wait_until(lambda: backend.client.get(f"celery-task-meta-{job.id}"))
     assert "cannot record the outcome" in get_dead_letter_reasons(redis)[0]
 

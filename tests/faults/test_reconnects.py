@@ -120,7 +120,6 @@ def test_short_timeouts_on_both_sides_make_a_worker_neither_spin_nor_stop(
     assert get_cpu_seconds(worker) - cpu_before < 2
     stats = broker.client.info("stats")
     assert stats["total_connections_received"] - connections_before < 20
-    assert broker.client.info("clients")["blocked_clients"] == 0  # So none can get UNBLOCKED.
     assert "Connection to broker lost" not in worker.log()
     send("next")
     assert log.wait(3)[2:] == ["next"]

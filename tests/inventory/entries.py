@@ -66,8 +66,8 @@ SETTINGS = {
         "refused", "Any transport but Redis, because jobs are fetched by Lua scripts."
     ),
     "broker_transport_options": different(
-        "`socket_timeout` defaults to 5 s and `health_check_interval` to 3 s. "
-        "A publish still waits for a stalled server, and for about two minutes to connect to a silent one. "
+        "On the main process's own connections, `socket_timeout` defaults to 5 s and `health_check_interval` to 3 s. "
+        "Those on which tasks publish are unchanged. "
         "See also the options below."
     ),
     "broker_host broker_port broker_user broker_password broker_vhost broker_use_ssl broker_failover_strategy": KOMBU,
@@ -109,7 +109,7 @@ SETTINGS = {
         "With any `strategies_*` setting, it enables that many priority levels, up to 9."
     ),
     "task_publish_retry_policy": different(
-        "Unless it is set, a worker tries for a minute to publish, because a retry that is not published fails its job."
+        "Unless it is set, a job tries to publish until Redis is back. A refusal, as by a full Redis, is always retried."
     ),
     "task_always_eager task_eager_propagates task_store_eager_result": Verdict(
         "untouched", "Eager tasks reach no worker, but get their tenant."

@@ -67,7 +67,7 @@ MUTATIONS = {
     ),
     "queue-limit-wakes-no-worker": Mutation(
         "broker/lua/limits/_limits.lua",
-        "queues.wake_workers(queue) -- The whole queue was blocked.",
+        "queues.wake_worker(queue) -- The whole queue was blocked.",
     ),
     "fetch-overlooks-other-tenants": Mutation(
         "broker/lua/core/fetch.lua",

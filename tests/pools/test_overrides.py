@@ -36,13 +36,3 @@ def test_an_autoscaler_that_does_not_extend_celerys_is_left_alone():
         pass
 
     assert BacklogAutoscaler.extending(Unrelated) is Unrelated
-
-
-@pytest.mark.parametrize(("policy", "expected"), [(None, 60), ({"max_retries": 1}, None)])
-def test_publishing_is_retried_for_longer_unless_the_app_has_its_own_policy(policy, expected):
-    app = Celery(set_as_current=False)
-    if policy:
-        app.conf.task_publish_retry_policy = policy
-    app.send_task = lambda name, retry_policy=None: (retry_policy or {}).get("max_retries")
-    with override_app(app):
-        assert app.send_task("work") == expected

@@ -2,70 +2,14 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 from redis import ResponseError
 
 from celery_strategies import debounce
-from celery_strategies.broker.connection import TrackingConnection
-from celery_strategies.broker.store.base import BaseStore
-from celery_strategies.consumer import slot
-from celery_strategies.ipc.table import Phase
-from celery_strategies.sidecar import main, waker
-
-
-class IdleWorker:
-    """An in-process worker with four slots. ``calls`` has the name of each script that it has called."""
-
-    def __init__(self, worker, monkeypatch):
-        self.worker, self.context, self.calls = worker, worker.context, []
-        self.sidecar = worker.create_sidecar()
-        connection, run_script = self.sidecar.context.connection, BaseStore.run_script
-        wait = connection.wait_for_invalidation
-
-        def record(client, name, *arguments, **options):
-            if name != "report_usage":  # It follows the real time, and not the jobs.
-                self.calls.append(name)
-            return run_script(client, name, *arguments, **options)
-
-        def read_invalidations(*_):
-            connection.execute("PING")  # Any notification precedes the reply.
-            return wait(0)
-
-        monkeypatch.setattr(BaseStore, "run_script", record)
-        monkeypatch.setattr(connection, "wait_for_invalidation", read_invalidations)
-        self.sidecar._connect()
-        self.run()
-
-    def run(self):
-        """Let the sidecar and the woken slots act until none has anything to do. Return their calls."""
-        self.calls.clear()
-        for _ in range(20):
-            self.sidecar._wait()
-            self.sidecar.run_duties()
-            for index, consumer in enumerate(self.worker.slots):
-                phase = self.context.table.phases[index]
-                if phase == Phase.IDLE and self.context.slot_wakeup.is_pending():
-                    consumer.slot.consume_wakeup()
-                elif phase != Phase.FINISHED:
-                    continue
-                self.step(index)
-        return self.calls
-
-    def step(self, index):
-        """Call ``step()`` of the worker, which would drop the wakeups of other slots."""
-        pending = sum(iter(self.context.slot_wakeup.drain, False))
-        self.worker.step(index)
-        self.context.slot_wakeup.notify(pending)
-
-
-@pytest.fixture
-def start(make_worker, clock, monkeypatch):
-    for module in (slot, main, waker):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=clock.time, sleep=None))
-    return lambda **settings: IdleWorker(make_worker(slots=4, **settings), monkeypatch)
+from celery_strategies.broker.markers import MarkerConnection
+from celery_strategies.sidecar import main
 
 
 @pytest.mark.parametrize("acks_late", [False, True])
@@ -88,7 +32,7 @@ def test_each_job_of_a_batch_wakes_one_slot(start, send, fair_share):
     send("a b c", "jobs", "work", 60, tenant="a")
     assert idle.run() == ["fetch"] * 3
     assert idle.worker.busy_slots == [0, 1, 2]
-    assert idle.context.table.worker.tracking
+    assert idle.context.table.worker.is_waiting
 
 
 def test_a_rate_is_reached_while_the_jobs_keep_their_slots(start, send, clock):
@@ -173,9 +117,7 @@ def test_jobs_start_while_redis_refuses_a_call_of_the_sidecar(start, send, log, 
 def test_a_due_job_does_not_wait_for_the_next_poll_where_redis_refuses_tracking(
     start, send, log, clock, monkeypatch
 ):
-    monkeypatch.setattr(
-        TrackingConnection, "enable_tracking", lambda self: not self.execute("PING")
-    )
+    monkeypatch.setattr(MarkerConnection, "_enable_tracking", lambda self: False)
     idle = start(strategies_polling_interval=1)
     send("soon", countdown=0.1)
     idle.step(0)

@@ -1,270 +1,169 @@
-"""The waker's decisions, step by step, with a real tracking connection and a slot that the test plays."""
+"""Idle workers take turns, and a turn that one of them cannot use goes to the next without a poll."""
 
 from __future__ import annotations
 
-import math
-from types import SimpleNamespace
-from unittest.mock import Mock
-
 import pytest
-from kombu import Connection
 
-from celery_strategies.broker.connect import Broker
-from celery_strategies.broker.connection import TrackingConnection
-from celery_strategies.broker.models import LockState, QueueSpec
-from celery_strategies.sidecar import waker as module
-from celery_strategies.sidecar.waker import MAX_COOLDOWN, MAX_DEFERRAL, RECHECK_DELAY, State, Waker
+from celery_strategies.sidecar import waker
 
-
-class IdleWorker:
-    """A worker of the queues ``shared`` and ``own``, which has just begun to track them. The time is always 0."""
-
-    def __init__(self, redis, competitors, locks):
-        self.client = redis.client
-        self.state = SimpleNamespace(
-            tracking=False,
-            has_fetched_job=False,
-            has_had_setback=False,
-            needs_promotion=False,
-            promote_at=math.inf,
-        )
-        self.store = Broker([Connection(redis.url)]).open_store(TrackingConnection)
-        self.notify = Mock()
-        context = SimpleNamespace(
-            table=SimpleNamespace(worker=self.state, has_idle_slot=lambda: True),
-            store=self.store,
-            connection=self.store.connection,
-            control_log=SimpleNamespace(queues=[QueueSpec("shared"), QueueSpec("own")]),
-            queue_names=("shared", "own"),
-            info=SimpleNamespace(polling_interval=1),
-            slot_wakeup=SimpleNamespace(notify=self.notify),
-        )
-        self.waker = Waker(context)
-        self.waker.on_connect()
-        self.waker.on_heartbeat(SimpleNamespace(competitors=competitors, locks=locks))
-        self.check()
-        assert self.state.tracking
-        self.notify.assert_not_called()
-
-    def check(self):
-        assert self.waker.next_run < math.inf
-        next_run, self.waker._check_at = self.waker.next_run, 0
-        self.waker.run_if_due(0)
-        return next_run
-
-    def listen(self):
-        """Pass the notifications of Redis to the waker, and return whether there were any."""
-        self.store.connection.execute("PING")  # Any notification precedes the reply.
-        if keys := self.store.connection.wait_for_invalidation(0):
-            self.waker.on_invalidation(keys)
-        return bool(keys)
-
-    def publish(self, queue="shared", *, is_taken=False):
-        """Push a job, which another worker may take at once. Return whether Redis notifies this worker."""
-        self.client.lpush(queue, "job")
-        if is_taken:
-            self.client.rpop(queue)
-        return self.listen()
-
-    def fetch(self, queue="shared"):
-        """Let the woken slot fetch, and report that no job is left."""
-        self.notify.assert_called_once()
-        self.notify.reset_mock()
-        self.state.has_fetched_job |= bool(self.client.rpop(queue))
-        self.listen()
-        self.waker.on_slot_report()
-
-    def lose_race(self):
-        assert self.publish(is_taken=True)
-        self.fetch()
-        assert self.check() == 0
+with_and_without_tenants = pytest.mark.parametrize("fair_share", [None, True])
 
 
 @pytest.fixture
-def start(redis, monkeypatch):
-    # Every cooldown is as long as it may be.
-    monkeypatch.setattr(module.random, "random", lambda: 1.0)
-    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 0.0))
-    workers = []
+def occupy(send):
+    """Publish jobs that keep their slots, one at a time, and return the number of busy slots of each worker."""
 
-    def start(competitors=99, locks=None):
-        workers.append(IdleWorker(redis, competitors, locks or LockState({}, ())))
-        return workers[-1]
+    def occupy(workers, count=1, queue="jobs", **options):
+        for _ in range(count):
+            send("a", queue, "work", 60, **options)
+            workers[0].run()
+        return [len(each.worker.busy_slots) for each in workers]
 
-    yield start
-    for worker in workers:
-        worker.store.close()
+    return occupy
 
 
-def test_a_leader_wakes_one_slot_for_each_job_and_then_tracks_again(start):
-    worker = start()
-    for _ in range(3):
-        assert worker.publish()
-        assert (worker.waker.state, worker.state.tracking) == (State.FETCHING, False)
-        worker.fetch()
-        assert worker.check() == 0
-        assert (worker.waker.state, worker.waker.next_run) == (State.TRACKING, math.inf)
+@with_and_without_tenants
+@pytest.mark.parametrize("prefix", ["", "app:"])
+def test_jobs_spread_evenly_for_one_fetch_each(app, start, occupy, fair_share, prefix):
+    app.conf.broker_transport_options = {"global_keyprefix": prefix}
+    workers = [start(strategies_fair_share=fair_share) for _ in range(3)]
+    occupy(workers)  # The first job goes to the worker that was watching while the others joined.
+    before = occupy(workers, 0)
+    for priority in (0, 3, 6, 9, 0, 0):
+        after = occupy(workers, tenant="a", priority=priority)
+        assert workers[0].calls == ["fetch"]
+    assert after == [count + 2 for count in before]
 
 
-@pytest.mark.parametrize(
-    ("consumers", "expected"),
-    [
-        (2, [0.04] * 6),
-        (5, [0.05] + [0.1] * 5),
-        (100, [0.05, 0.1, 0.2, 0.4, 0.8, MAX_COOLDOWN, MAX_COOLDOWN]),
-    ],
-)
-def test_the_cooldown_grows_without_a_fetch_while_others_take_the_jobs(start, consumers, expected):
-    worker = start(consumers - 1)
-    worker.lose_race()
-    delays = []
-    for _ in expected:
-        assert worker.publish(is_taken=True)
-        assert not worker.publish(is_taken=True)
-        delays.append(worker.check())
-    assert delays == pytest.approx(expected)
-    worker.notify.assert_not_called()
+@with_and_without_tenants
+def test_a_burst_spreads_evenly(start, send, occupy, fair_share):
+    workers = [start(slots=8, strategies_fair_share=fair_share) for _ in range(3)]
+    send("a " * 11, "jobs", "work", 60, tenant="a")
+    counts = occupy(workers)
+    assert sum(counts) == 12
+    assert min(counts) >= 3
 
 
-def test_a_job_that_no_other_worker_takes_makes_a_follower_the_leader(start):
-    worker = start()
-    worker.lose_race()
-    worker.publish()
-    worker.notify.assert_not_called()
-    worker.check()
-    worker.fetch()  # The notification of the slot's own fetch wakes no other slot.
-    assert worker.check() == 0
-    worker.publish()
-    worker.notify.assert_called_once()
+def test_a_worker_without_an_idle_slot_passes_its_turn_on(start, occupy):
+    workers = [start(slots=1), start(slots=6)]
+    assert occupy(workers, 6) == [1, 5]
+    workers[0].worker.finish(0)
+    workers[0].run()
+    assert occupy(workers, 2) == [1, 6]
 
 
-def test_a_job_that_a_busy_slot_has_taken_before_the_woken_one_is_no_lost_race(start):
-    worker = start()
-    worker.state.has_fetched_job = True
-    worker.lose_race()
-    worker.publish()
-    worker.notify.assert_called_once()
+@pytest.mark.parametrize("first", ["jobs", "other"])
+def test_a_slot_that_takes_another_queues_job_leaves_no_job_behind(start, send, first):
+    both = start("jobs,other", slots=1)
+    second = ({"jobs", "other"} - {first}).pop()
+    one = start("other")
+    send("a", first, "work", 60)
+    send("b", second, "work", 60)
+    both.run()
+    assert (both.worker.busy_slots, one.worker.busy_slots) == ([0], [0])
 
 
-def test_a_queue_does_not_wait_for_the_cooldown_of_another(start):
-    worker = start()
-    worker.lose_race()
-    worker.publish(is_taken=True)
-    assert worker.waker.next_run > MAX_DEFERRAL
-    assert worker.publish("own")
-    assert worker.check() <= MAX_DEFERRAL
-    worker.notify.assert_called_once()
+def test_a_queue_is_still_watched_after_a_stock_worker_has_taken_a_job(redis, start, send, occupy):
+    workers = [start()]
+    send("stock")
+    redis.client.rpop("jobs")
+    workers[0].run()
+    assert occupy(workers) == [1]
 
 
-def test_messages_that_may_not_start_are_checked_rarely_and_do_not_delay_another_queue(start):
-    worker = start()
-    worker.publish()
-    worker.fetch("nothing")  # As if the queue were paused.
-    worker.check()
-    for _ in range(3):
-        worker.fetch("nothing")
-        assert worker.waker.state is State.TRACKING
-        assert worker.check() == RECHECK_DELAY
-    worker.publish()  # While the slot is fetching.
-    worker.fetch("nothing")
-    assert worker.waker.next_run > MAX_DEFERRAL
-    worker.publish("own")
-    assert worker.check() <= MAX_DEFERRAL
-    worker.notify.assert_called_once()
+def test_a_queue_is_still_watched_after_a_job_that_a_limit_holds_back(start, occupy):
+    workers = [start(strategies_fair_share=True, strategies_limits={"tenants": {"a": {"to": 1}}})]
+    assert occupy(workers, 3, tenant="a") == [1]
+    assert occupy(workers, tenant="b") == [2]
 
 
-def test_another_slot_is_woken_if_the_first_never_reports(start):
-    worker = start()
-    worker.publish()
-    assert worker.check() == RECHECK_DELAY
-    assert worker.notify.call_count == 2
+def test_a_paused_queue_wakes_nobody_until_it_is_resumed(start, occupy, command):
+    workers = [start() for _ in range(3)]
+    command("pause jobs")
+    assert occupy(workers, 3) == [0, 0, 0]
+    assert workers[0].calls == []
+    command("resume jobs")
+    workers[0].run()
+    assert sum(occupy(workers, 0)) == 3
 
 
-@pytest.mark.parametrize("left", [None, "eligible", "blocked", "scheduled"])
-def test_a_changed_counter_makes_a_follower_act_only_on_what_is_left(start, left):
-    worker = start()
-    worker.lose_race()
-    keys = worker.store.keys
-    if left:
-        key = keys.scheduled("own") if left == "scheduled" else keys.subqueues("own", 0)
-        worker.client.zadd(key, {"job": math.inf if left == "blocked" else 1})
-    worker.client.incr(keys.wakeup("own"))
-    assert worker.listen()
-    worker.check()
-    assert worker.notify.called == (left == "eligible")
-    assert worker.state.needs_promotion == (left == "scheduled")
+def test_a_standby_takes_no_turn(start, occupy):
+    workers = [start(strategies_consumer_priority=priority) for priority in (5, 0)]
+    assert occupy(workers, 4) == [4, 0]
 
 
-@pytest.mark.parametrize("is_leader", [False, True])
-def test_a_follower_that_will_soon_promote_anyway_leaves_a_new_timer_to_the_leader(
-    start, is_leader
-):
-    worker = start()
-    worker.lose_race()
-    worker.state.promote_at, worker.state.has_fetched_job = RECHECK_DELAY, is_leader
-    worker.client.zadd(worker.store.keys.timers("own"), {"limit": 1})
-    worker.client.incr(worker.store.keys.wakeup("own"))
-    assert worker.listen()
-    worker.check()
-    assert worker.state.needs_promotion == is_leader
+def test_a_standby_polls_for_the_jobs_that_a_busy_worker_leaves(start, occupy, clock):
+    workers = [start(slots=1, strategies_consumer_priority=priority) for priority in (5, 0)]
+    assert occupy(workers, 2) == [1, 0]
+    clock.advance(0.31)
+    workers[0].run()
+    assert occupy(workers, 0) == [1, 1]
 
 
-def test_the_queues_are_tracked_again_after_a_flush(start):
-    worker = start()
-    worker.client.flushall()
-    assert worker.listen()
-    worker.fetch()
-    worker.check()
-    assert worker.publish()
+def test_every_turn_goes_to_the_single_active_consumer(start, send, log, clock):
+    workers = [start(strategies_single_active_consumer=["jobs"]) for _ in range(3)]
+    send("first")
+    workers[0].run()
+    clock.advance(0.5)  # The others learn of the lock from their heartbeats.
+    workers[0].run()
+    for number in range(2, 7):
+        send("next")
+        workers[0].run()
+        assert len(log.read()) == number
 
 
-@pytest.mark.parametrize(
-    ("held", "cooldown"), [({"shared": 1, "own": 1}, 0.02), ({"own": 1}, 0.05)]
-)
-def test_a_worker_that_holds_the_locks_of_all_its_queues_has_no_competitors(start, held, cooldown):
-    worker = start(locks=LockState(held, ()))
-    worker.lose_race()
-    worker.publish()
-    assert worker.check() == cooldown
+@pytest.mark.parametrize("leaving", [0, 1])
+def test_a_stopping_worker_passes_its_turn_on(start, occupy, leaving):
+    workers = [start(), start()]
+    workers.pop(leaving).context.table.worker.stopping = True
+    workers[0].run()
+    assert occupy(workers, 3) == [3]
 
 
-@pytest.mark.parametrize("queues", [("shared",), ("own", "shared")])
-def test_a_standby_defers_for_longer_than_any_active_worker_even_after_it_has_run_a_job(
-    start, queues
-):
-    worker = start(locks=LockState({}, queues))
-    worker.state.has_fetched_job = True
-    worker.waker.on_slot_report()
-    worker.publish()
-    worker.notify.assert_not_called()
-    assert len(queues) < worker.check() / MAX_DEFERRAL <= len(queues) + 1
-    worker.notify.assert_called_once()
+def test_a_worker_whose_slots_do_not_respond_holds_up_only_one_turn(start, occupy, clock):
+    workers = [start(), start(slots=8)]
+    workers[0].is_suspended = True
+    occupy(workers, 2)
+    clock.advance(waker.FETCH_TIMEOUT)
+    workers[0].run()
+    assert occupy(workers, 4) == [0, 6]
 
 
-def test_a_worker_defers_for_longer_than_a_follower_until_its_setback_is_over(start):
-    worker = start()
-    worker.state.has_had_setback = True
-    for _ in range(2):
-        worker.publish()
-        worker.notify.assert_not_called()
-        assert 1 < worker.check() / MAX_DEFERRAL <= 2
-        worker.fetch()
-        worker.check()
-    worker.state.has_fetched_job, worker.state.has_had_setback = True, False
-    worker.publish()
-    worker.notify.assert_called_once()
+def test_the_poll_replaces_a_lost_marker(start, occupy, clock):
+    [idle] = workers = [start()]
+    idle.sidecar.waker.connection.watched.clear()
+    assert occupy(workers) == [0]
+    clock.advance(0.5)
+    idle.run()
+    assert occupy(workers) == [2]
 
 
-@pytest.mark.parametrize("competitors", [0, 1])
-@pytest.mark.parametrize("has_had_setback", [False, True])
-def test_without_tracking_a_worker_leaves_a_job_that_it_promotes_to_others_only_after_a_setback(
-    start, has_had_setback, competitors
-):
-    worker = start(competitors=competitors)
-    worker.client.execute_command("ACL SETUSER default -client")
-    worker.waker.on_connect()
-    worker.client.execute_command("ACL SETUSER default +client")
-    worker.check()
-    worker.state.has_had_setback = has_had_setback
-    worker.waker.on_promotion()
-    assert worker.waker.next_run == (1 if has_had_setback and competitors else 0)
+def test_an_added_queue_is_watched_at_once(start, occupy):
+    workers = [start()]
+    workers[0].worker.control("add_consumer", queue="other")
+    workers[0].run()
+    assert occupy(workers, queue="other") == [1]
+
+
+@pytest.mark.parametrize("fault", ["closed", "silent"])
+def test_a_failed_connection_is_replaced(redis, start, occupy, clock, fault):
+    [idle] = workers = [start()]
+    old = idle.sidecar.waker.connection
+    if fault == "silent":
+        old._deadline = 0
+    else:
+        [blocked] = (each for each in redis.client.client_list() if each["cmd"] == "bzpopmin")
+        redis.client.client_kill_filter(_id=blocked["id"])
+    idle.run()
+    clock.advance(waker.RECONNECT_DELAY)
+    idle.run()
+    assert idle.sidecar.waker.connection is not old
+    assert occupy(workers) == [1]
+
+
+def test_the_last_worker_leaves_no_marker(redis, start, occupy):
+    [idle] = workers = [start(slots=1)]
+    occupy(workers, 2)
+    assert redis.client.exists("strategies:{jobs}:marker")
+    idle.worker.stop()
+    assert not redis.client.exists("strategies:{jobs}:marker")

@@ -57,7 +57,8 @@ class Workers:
                 self.threads.append(threading.Thread(target=slot.run))
                 self.threads[-1].start()
         wait_until(
-            lambda: all(context.table.worker.tracking for context in self.contexts), "all are idle"
+            lambda: all(context.table.worker.is_waiting for context in self.contexts),
+            "all are idle",
         )
 
     def count_fetches(self):
@@ -111,7 +112,7 @@ def test_one_job_wakes_few_of_many_idle_workers(redis, start_workers):
         redis.client.lpush("jobs", n)
         workers.fetched.get(timeout=20)
         time.sleep(0.02)
-    assert workers.count_fetches() - before < 100 * 12 / 2
+    assert workers.count_fetches() - before < 100 * 4
 
 
 def test_worker_polls_a_server_without_client_tracking(app, start_redis, start_worker, send, log):

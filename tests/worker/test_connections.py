@@ -7,7 +7,7 @@ import pytest
 from tests.support.waiting import wait_until
 
 #: Connections of a worker without gossip, not counting its slots.
-BASE_CONNECTIONS = 6
+BASE_CONNECTIONS = 7
 #: The most connections that the slots of one process share.
 MAX_POOL_SIZE = 32
 

@@ -35,7 +35,7 @@ from celery_strategies.settings import DEFAULT_PRIORITY_STEPS, Settings, read_se
 from celery_strategies.worker.differences import find_differences
 
 #: About how many connections a worker has besides those of its slots, and the most that a pool's slots share.
-WORKER_CONNECTIONS = 8
+WORKER_CONNECTIONS = 9
 MAX_SLOT_CONNECTIONS = {
     **dict.fromkeys(("threads", "gevent", "eventlet"), MAX_POOL_SIZE),
     "asyncio": 8,
@@ -174,7 +174,9 @@ def _check_permissions(store: PartitionStore) -> Iterator[Finding]:
         diagnostics.probe_client_tracking(store)
     except ResponseError as error:
         message = f"idle workers must poll: {error}"
-        yield Finding("permissions", message, "allow HELLO and CLIENT TRACKING", is_error=False)
+        yield Finding(
+            "permissions", message, "allow HELLO, CLIENT TRACKING and BZPOPMIN", is_error=False
+        )
 
 
 def _check_consumers(

@@ -53,6 +53,7 @@ from celery_strategies.broker.models.reservations import (
 from celery_strategies.broker.models.workers import (
     HeartbeatReply,
     LockState,
+    Marker,
     PendingWork,
     RecoveredJobs,
     WorkerInfo,
@@ -77,6 +78,7 @@ __all__ = [
     "LimitId",
     "LimitScope",
     "LockState",
+    "Marker",
     "PendingWork",
     "Placement",
     "QueueOptions",

@@ -33,8 +33,6 @@ class Reservation(NamedTuple):
     tenant: str | None = None
     #: Whether Redis has any revoked task id.
     has_revokes: bool = False
-    #: False only if the fetch has looked for more jobs, and another fetch from the same queues would have found none.
-    has_more: bool = True
 
 
 class ReservationRecord(NamedTuple):

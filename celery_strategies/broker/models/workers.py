@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import NamedTuple
 
 from celery_strategies.broker.models.queues import (
@@ -77,6 +78,8 @@ class HeartbeatReply(NamedTuple):
     #: The names, by id, of workers whose lease has expired.
     stale_workers: Mapping[str, str]
     locks: LockState
+    #: The queues whose single active consumer is another worker.
+    locked_by_others: list[str]
     #: Seconds until the next heartbeat. The shortest interval if a queue has a single active consumer.
     interval: float
     #: The most other consumers that any of the worker's queues has.
@@ -89,15 +92,26 @@ class HeartbeatReply(NamedTuple):
     queues_to_unblock: list[str]
 
 
+class Marker(Enum):
+    """What the idle worker that gets a queue's marker must do."""
+
+    #: Wake a slot.
+    JOB = "job"
+    #: Watch Kombu's lists, and wake a slot for the next message.
+    WATCH = "watch"
+    #: Plan the queue's next promotion, and watch.
+    TIMER = "timer"
+
+
 class PendingWork(NamedTuple):
-    """Whether any of a worker's queues has work that no wakeup announces."""
+    """Whether any of a worker's queues has work that may have no marker."""
 
     #: Jobs that wait for their ETA, or for a rate or a pause.
     has_timers: bool
     #: Dead letters that have not taken Celery's failure path.
     has_unreported_failures: bool
-    #: Jobs in subqueues.
-    has_classified_jobs: bool
+    #: Jobs in Kombu's lists or in subqueues.
+    has_jobs: bool
     #: Messages in Kombu's lists, in a queue with tenants.
     has_unclassified_jobs: bool
 

@@ -89,18 +89,19 @@ def probe_worker_commands(store: OperatorStore) -> None:
     store.unregister(worker_id)
     execute("PUBLISH", keys.kombu_list(PROBE_QUEUE), "")  # Events and remote control use Pub/Sub.
     execute("HDEL", keys.queues, PROBE_QUEUE)
-    execute("DEL", keys.state(PROBE_QUEUE), keys.wakeup(PROBE_QUEUE))
+    execute("DEL", keys.state(PROBE_QUEUE), keys.marker(PROBE_QUEUE))
 
 
 def probe_client_tracking(store: Store) -> None:
-    """Check that the server has ``HELLO``, for RESP3, and turn ``CLIENT TRACKING`` on and off again.
+    """Check that the server has ``HELLO``, for RESP3, and the commands with which idle workers wait.
 
     Raises:
         ResponseError: The server or a proxy refuses one of them.
     """
     store.connection.execute("HELLO")
-    store.connection.execute("CLIENT", "TRACKING", "ON", "OPTIN")
+    store.connection.execute("CLIENT", "TRACKING", "ON")
     store.connection.execute("CLIENT", "TRACKING", "OFF")
+    store.connection.execute("BZPOPMIN", store.keys.nothing, 0.01)
 
 
 def find_unindexed_subqueues(store: Store) -> dict[str, list[tuple[int, SubqueueId]]]:

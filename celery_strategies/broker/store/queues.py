@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import chain
 
 from celery_strategies.broker.connection import (
     Argument,
@@ -18,6 +19,7 @@ from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     Envelope,
     LimitId,
+    Marker,
     PendingWork,
     QueueSpec,
     decode_envelope,
@@ -129,20 +131,14 @@ class QueueOperations(BaseStore):
                 raise count
         return PendingWork(*map(bool, counts))
 
-    def explain_wakeup(self, queues: Sequence[QueueSpec]) -> tuple[bool, bool]:
-        """Return why the ``wakeup`` counters of these queues may have changed, without running a script.
+    def set_markers(self, markers: Mapping[QueueSpec, Marker]) -> None:
+        """Give the marker of each queue to the idle worker that has waited longest."""
+        pairs = ((queue.name, marker.value) for queue, marker in markers.items())
+        self.run_script("set_markers", *chain.from_iterable(pairs))
 
-        Returns:
-            Whether a queue may have an eligible tenant, and whether one may have jobs to promote.
-        """
-        keys = self.keys
-        timed = [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))]
-        indexes = [keys.subqueues(name, each) for name, priorities in queues for each in priorities]
-        # An error counts as yes. The script that follows repairs a damaged key.
-        has_timers, *counts = self.connection.pipeline(
-            ("EXISTS", *timed), *(("ZCOUNT", index, "-inf", "(inf") for index in indexes)
-        )
-        return any(counts), bool(has_timers)
+    def has_messages(self, queues: Sequence[QueueSpec]) -> bool:
+        """Return whether any of these queues has a message in Kombu's lists."""
+        return bool(self.connection.execute("EXISTS", *self.keys.kombu_lists(queues)))
 
     def find_queues_with_messages(self, queues: Sequence[QueueSpec]) -> list[QueueSpec]:
         """Return those queues that have messages in Kombu's lists."""
@@ -193,7 +189,8 @@ def _build_work_checks(
     groups = (
         [key for name, _ in queues for key in (keys.scheduled(name), keys.timers(name))],
         [keys.unreported(name) for name, _ in queues],
-        [keys.subqueues(name, each) for name, priorities in queues for each in priorities],
+        [keys.subqueues(name, each) for name, priorities in queues for each in priorities]
+        + keys.kombu_lists(queues),
         keys.kombu_lists(with_tenants),
     )
     return [("EXISTS", *(group or [keys.nothing])) for group in groups]

@@ -55,7 +55,7 @@ class ReservationOperations(BaseStore):
         ack: DeliveryTag | None = None,
         call_number: int = 0,
         stats_entry: bytes = b"",
-        look_for_more: bool = False,
+        woken_for: str = "",
         on_timer: Callable[[float], None] | None = None,
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
@@ -69,14 +69,14 @@ class ReservationOperations(BaseStore):
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
             stats_entry: How the acked job has ended, from ``stats.encode_stats_entry``.
-            look_for_more: Whether to find out if another slot might get a job too. See ``Reservation.has_more``.
+            woken_for: The queue whose marker has woken the slot. The call passes that marker on.
             on_timer: If the call has set timers of limits, this is called with the seconds until the first is due.
 
         Returns:
             The slot's reservation, or None if no job may run.
         """
         lists, queue_arguments = encode_queues(self.keys.names, tuple(queues))
-        job, has_more, timer_ms = self.run_script(
+        job, timer_ms = self.run_script(
             "fetch",
             worker_id,
             slot,
@@ -85,7 +85,7 @@ class ReservationOperations(BaseStore):
             call_number,
             stats_entry,
             "1" if priority_across_queues else "0",
-            "1" if look_for_more else "0",
+            woken_for,
             *queue_arguments,
             keys=lists,
         )
@@ -105,7 +105,6 @@ class ReservationOperations(BaseStore):
             paused_tasks,
             tenant,
             bool(has_revokes),
-            bool(has_more),
         )
 
     def acquire_limits(

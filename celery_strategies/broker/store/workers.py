@@ -64,6 +64,7 @@ class WorkerOperations(BaseStore):
             int(reply["lease_id"]),
             reply["stale_workers"],
             LockState(held, tuple(sorted(reply["standby"]))),
+            list(reply["locked_by_others"]),
             reply["interval_ms"] / 1000,
             reply["competitors"],
             reply["needs_refresh"],

@@ -159,11 +159,9 @@ class AsyncDelivery(CancellableDelivery):
         finally:
             self.coroutine_job = self.thread_job = None
 
-    def publish_retry(self, publish: Callable[[], object], *, has_eta: bool) -> object:
+    def publish_retry(self, publish: Callable[[], object]) -> object:
         """Publish in a thread, since an outage of Redis would otherwise block the event loop."""
-        return publish_off_loop(
-            self.request.app, partial(super().publish_retry, publish, has_eta=has_eta)
-        )
+        return publish_off_loop(self.request.app, partial(super().publish_retry, publish))
 
     def run_coroutine(self, job: coroutines.CoroutineJob) -> object:
         """Start a coroutine and return its result. Both time limits cancel it; the hard one also stops waiting."""

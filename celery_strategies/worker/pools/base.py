@@ -144,8 +144,6 @@ class SlotPool(BasePool, Generic[Handle]):
             self.context.supervise_sidecar()
             exited = [index for index, slot in self.slots.items() if not slot.is_alive()]
             for index in exited:
-                if self.table.phases[index] == Phase.RUNNING:
-                    self.table.worker.has_had_setback = True
                 self.context.runs.end(index)
                 self.report_exit(index)
             # An index is not reused until Redis has ended its last reservation. The next call retries.

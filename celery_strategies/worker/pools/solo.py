@@ -93,7 +93,7 @@ class SoloPool(SlotPool[TaskConsumer]):
 
         Unless the slot ran out of jobs, a wakeup makes the event loop call this again: after a Redis error, later.
         """
-        self.slot.consume_wakeup()
+        self.context.slot_wakeup.drain()
         deadline = time.monotonic() + MAX_BLOCKING_SECONDS
         try:
             while self.consumer.consume_one():

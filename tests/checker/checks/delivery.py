@@ -21,8 +21,6 @@ from tests.checker.spans import Span, advance, measure
 
 #: Seconds for which a job may outlive its time limit or a terminate command.
 KILL_DELAY = 1.5
-#: Faults during which Redis refuses to accept a retry.
-REFUSING_FAULTS = ("redis_full", "redis_failover")
 #: The exceptions with which a job that has run can fail.
 KEPT_ERRORS = ("PlannedError", "TimeLimitExceeded", "WorkerLostError")
 
@@ -191,10 +189,7 @@ def _is_letter_justified(history: History, job: Job, reason: str, time: float) -
         last = max(losses, key=lambda loss: loss.span.end)
         company = (run for run in history.runs if run.job != job and run.losses == [last])
         return last.part == "lease" or not any(run.end == last.span.start for run in company)
-    return reason.startswith("rejected") and any(
-        run.attempt < job.retries and history.ended_during(run, *REFUSING_FAULTS)
-        for run in history.runs_by_job[job.id]
-    )
+    return False
 
 
 def _count_leases(history: History, loss: Loss) -> int:
@@ -338,7 +333,7 @@ def check_workers(history: History) -> Iterator[Violation]:
                 yield Violation("worker exit", f"{worker} exited with {event.text}", (worker,))
         for event in history.select("log", worker):
             # The script that publishes a unique job is meant to be refused by a full Redis, as a plain publish is.
-            is_refusal = re.search("read only|Cannot publish the retry .*'maxmemory'", event.text)
+            is_refusal = re.search("read only|callback publish .*'maxmemory'", event.text)
             if "Unexpected error" in event.text or ("user_script" in event.text and not is_refusal):
                 yield Violation("internal error", event.text, (worker,))
 

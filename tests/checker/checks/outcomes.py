@@ -59,7 +59,7 @@ def check_lookups(history: History) -> Iterator[Violation]:
 
 
 def check_full_redis(history: History) -> Iterator[Violation]:
-    """Workers start on a full Redis and drain it, and a job that returns meanwhile has succeeded."""
+    """Workers start on a full Redis, and a job that returns meanwhile has succeeded."""
     for event in history.select("stuck"):
         yield Violation("G9 full Redis", event.text)
     for job in (job for job in history.jobs.values() if job.padding and not history.is_stock(job)):

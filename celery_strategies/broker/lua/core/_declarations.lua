@@ -41,7 +41,7 @@ function declarations.apply(queue, encoded, worker_id)
   else
     call('HDEL', keys.state(queue), 'share_by_time')
   end
-  queues.wake_workers(queue)
+  queues.wake_worker(queue)
   if call('ZCARD', keys.consumers(queue)) > (worker_id and 1 or 0) then
     commands.increment_revision()
   end

@@ -11,6 +11,17 @@ local workers = require('workers')
 
 local locks = {}
 
+-- Return whether the owner of a lock is registered, and has renewed the lock within its TTL.
+local function is_held(owner, renewed_at)
+  local is_fresh = owner and math.abs(clock.now_ms - (tonumber(renewed_at) or 0)) < constants.LOCK_TTL_MS
+  return is_fresh and call('EXISTS', keys.worker(owner)) == 1
+end
+
+-- Return whether any worker holds a queue's lock.
+function locks.is_held(queue)
+  return is_held(unpack(call('HMGET', keys.state(queue), 'lock_owner', 'lock_renewed_at')))
+end
+
 -- Return the fencing token (a string) under which a worker may fetch, or nil if a job is running, another worker holds
 -- the lock, or the worker is a standby. Writes nothing: the lock is acquired only together with a job.
 function locks.check(queue, worker_id)
@@ -22,8 +33,7 @@ function locks.check(queue, worker_id)
   elseif owner == worker_id and tonumber(token) then
     return token
   end
-  local is_fresh = owner and math.abs(clock.now_ms - (tonumber(renewed_at) or 0)) < constants.LOCK_TTL_MS
-  if is_fresh and call('EXISTS', keys.worker(owner)) == 1 then
+  if is_held(owner, renewed_at) then
     return nil
   end
   -- Using the time keeps tokens increasing even if Redis has lost its latest writes.
@@ -49,17 +59,17 @@ function locks.get_token(queue, worker_id)
   return owner == worker_id and tonumber(token) and token or nil
 end
 
--- Record that the queue's running job has ended, and wake idle workers. The owner keeps the lock.
+-- Record that the queue's running job has ended, and wake an idle worker. The owner keeps the lock.
 function locks.clear_active_job(queue)
   call('HDEL', keys.state(queue), 'active_tag')
-  queues.wake_workers(queue)
+  queues.wake_worker(queue)
 end
 
--- Give up a queue's lock, and wake idle workers. A running job still blocks the queue until it ends. The caller must
+-- Give up a queue's lock, and wake an idle worker. A running job still blocks the queue until it ends. The caller must
 -- check that its worker is the owner.
 function locks.release(queue)
   call('HDEL', keys.state(queue), 'lock_owner', 'lock_renewed_at')
-  queues.wake_workers(queue)
+  queues.wake_worker(queue)
 end
 
 return locks

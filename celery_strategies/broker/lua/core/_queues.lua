@@ -2,6 +2,7 @@
 local commands = require('commands')
 local ids = require('ids')
 local keys = require('keys')
+local markers = require('markers')
 
 local call = commands.call
 
@@ -69,11 +70,11 @@ end
 
 -- Make promote_scheduled.lua re-evaluate a limit's waiters in a queue at a time, in Unix milliseconds. The earliest
 -- such time of a call is `this_call.first_timer`. A script sets `this_call.caller_promotes` if its caller will plan the
--- promotion. Otherwise a new or earlier timer wakes the queue's idle workers, so that they plan it.
+-- promotion. Otherwise a new or earlier timer goes to an idle worker, which plans it.
 function queues.set_timer(queue, limit_id, due_ms)
   local key = keys.timers(queue)
   if not this_call.caller_promotes and due_ms < (tonumber(call('ZSCORE', key, limit_id)) or math.huge) then
-    queues.wake_workers(queue)
+    markers.set(queue, models.Marker.TIMER)
   end
   call('ZADD', key, due_ms, limit_id)
   this_call.first_timer = math.min(this_call.first_timer or due_ms, due_ms)
@@ -98,9 +99,9 @@ function queues.enable_limits(queue)
   return options
 end
 
--- Wake the idle workers of a queue. A push to one of Kombu's lists needs no wakeup, since workers track those too.
-function queues.wake_workers(queue)
-  call('INCR', keys.wakeup(queue))
+-- Wake an idle worker, whose fetch wakes the next one. A push to one of Kombu's lists needs none: those are watched.
+function queues.wake_worker(queue)
+  markers.set(queue, models.Marker.JOB)
 end
 
 return queues

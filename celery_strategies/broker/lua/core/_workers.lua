@@ -43,10 +43,13 @@ local function leave_queue(worker_id, queue)
   call('ZREM', keys.consumers(queue), worker_id)
   call('ZREM', keys.declarations(queue), worker_id)
   require('slots').recount(queue)
-  if call('EXISTS', keys.scheduled(queue), keys.timers(queue)) > 0 then
-    require('queues').wake_workers(queue) -- The others may not have planned to promote these jobs.
+  if call('EXISTS', keys.consumers(queue)) == 0 then
+    call('DEL', keys.marker(queue))
+    return
   end
-  if had_precedence and call('EXISTS', keys.consumers(queue)) == 1 then
+  -- The worker may have been the one that watched the queue, or that had planned its next promotion.
+  require('markers').set(queue, models.Marker.TIMER)
+  if had_precedence then
     commands.increment_revision()
   end
 end

@@ -1,11 +1,10 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
---   job (optional; see stats.py), 1 if priorities count across queues, 1 to look for more jobs, then for each queue in
---   rank order: name, priorities (digits, such as '0369')
--- Returns: {job, 1 unless the call has looked for more jobs and found none, milliseconds until the first timer that the
---   call has set}. The job is {delivery tag, queue, message, fencing token, subqueue, sequence id, paused tasks, 1 if
---   any task id is revoked}, or nil if no job may run.
+--   job (optional; see stats.py), 1 if priorities count across queues, the queue for whose marker the slot was woken
+--   (optional), then for each queue in rank order: name, priorities (digits, such as '0369')
+-- Returns: {job, milliseconds until the first timer that the call has set}. The job is {delivery tag, queue, message,
+--   fencing token, subqueue, sequence id, paused tasks, 1 if any task id is revoked}, or nil if no job may run.
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
 --   INVALID if _strategies.lua has no such strategy
 -- Safe to repeat: a reservation that the call does not ack is returned again, without its message if acked early.
@@ -19,7 +18,7 @@ local reservations = require('reservations')
 
 local call = commands.call
 
-local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues, looks_for_more = unpack(ARGV, 2, 9)
+local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues, woken_for = unpack(ARGV, 2, 9)
 local FIRST_QUEUE_ARGUMENT = 10
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
@@ -79,7 +78,7 @@ if previous and previous.tag ~= acked_tag then
   call('HSET', worker_key, call_field, call_number)
   -- An acked job has started. Its final ack was lost in a failover, or went to another server of a failover list.
   local message = reservations.get_message(previous)
-  return { describe_job(previous, not reservations.is_acked(previous.tag) and message), true, false }
+  return { describe_job(previous, not reservations.is_acked(previous.tag) and message), false }
 end
 
 if previous then
@@ -203,8 +202,8 @@ local function get_length(position)
   return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
 end
 
--- Reserve the next job that may run, and describe it. Returns nil if there is none. Also stores the call number and the
--- round robin position, and acquires the lock of a single-active queue.
+-- Reserve the next job that may run, and return its description and its queue, or nil. Also stores the call number and
+-- the round robin position, and acquires the lock of a single-active queue.
 local function reserve_next()
   local pop = across_queues == '1' and pop_by_priority or pop_by_queue
   local turns = across_queues == '1' and strategy == 'round_robin' and require('turns')
@@ -229,28 +228,38 @@ local function reserve_next()
   if reservation.fencing_token then
     require('locks').acquire(worker_id, reservation)
   end
-  return describe_job(reservation, message)
+  return describe_job(reservation, message), reservation.queue
 end
 
--- Return whether a queue has a message in Kombu's lists, or an eligible tenant. Such a job may still have to wait.
-local function has_more()
-  for position, queue in ipairs(queue_names) do
-    if not is_known_empty(position) then
-      if redis.call('EXISTS', unpack(KEYS, first_key[position], first_key[position + 1] - 1)) > 0 then
-        return true
-      end
-      local has_subqueues = encoded_options[position] and require('queues').has_subqueues(queue, priorities[position])
-      for priority in (has_subqueues and priorities[position] or ''):gmatch('%d') do
-        if require('fair_share').has_eligible(queue, priority) then
-          return true
-        end
-      end
+-- Return whether the queue at a position has a message in Kombu's lists, or an eligible tenant.
+local function has_jobs(position)
+  if redis.call('EXISTS', unpack(KEYS, first_key[position], first_key[position + 1] - 1)) > 0 then
+    return true
+  end
+  local queue, digits = queue_names[position], priorities[position]
+  local has_subqueues = encoded_options[position] and require('queues').has_subqueues(queue, digits)
+  for priority in (has_subqueues and digits or ''):gmatch('%d') do
+    if require('fair_share').has_eligible(queue, priority) then
+      return true
     end
   end
   return false
 end
 
-local job = reserve_next()
+-- Set the marker of the queue at a position, for the next idle worker. Jobs that an empty fetch has left behind may not
+-- start, and would wake one worker after another. Whatever lets them start sets the marker.
+local function pass_marker(position, has_fetched)
+  local queue = queue_names[position]
+  if redis.pcall('ZSCORE', keys.marker(queue), models.Marker.JOB) then
+    return -- As in every fetch while all workers are busy.
+  elseif not has_jobs(position) then
+    require('markers').set(queue, models.Marker.WATCH)
+  elseif has_fetched then
+    require('markers').set(queue, models.Marker.JOB)
+  end
+end
+
+local job, job_queue = reserve_next()
 if not job then
   if held then
     call('HDEL', worker_key, slot)
@@ -265,8 +274,9 @@ if this_call.changed_limits then
 elseif this_call.activated_queues then
   require('fair_share').wake_workers()
 end
-return {
-  job or false,
-  job ~= nil and (looks_for_more ~= '1' or has_more()),
-  this_call.first_timer and this_call.first_timer - clock.now_ms or false,
-}
+for position, queue in ipairs(queue_names) do
+  if queue == job_queue or queue == woken_for then
+    pass_marker(position, job)
+  end
+end
+return { job or false, this_call.first_timer and this_call.first_timer - clock.now_ms or false }

@@ -80,16 +80,19 @@ local function renew_lease(interval_ms)
 end
 
 -- Renew the locks that this worker holds, if the caller has asked for that. Returns their fencing tokens by queue.
+-- The second result lists the queues whose lock another worker holds.
 local function refresh_locks()
-  local held = {}
+  local held, locked_by_others = {}, {}
   for _, queue in ipairs(registration.single_active) do
     local locks = require('locks')
     held[queue] = locks.get_token(queue, worker_id)
     if held[queue] and renew_locks then
       locks.renew(queue)
+    elseif not held[queue] and locks.is_held(queue) then
+      locked_by_others[#locked_by_others + 1] = queue
     end
   end
-  return held
+  return held, locked_by_others
 end
 
 -- Return the names, by id, of up to MAX_STALE_WORKERS workers whose lease has expired. A worker with a long interval
@@ -141,11 +144,13 @@ local fleet_size = call('ZCARD', keys.workers)
 -- Locks expire after two seconds, and a standby for one of them must be ready as soon.
 local interval_ms = #registration.single_active > 0 and constants.MIN_HEARTBEAT_INTERVAL_MS or registration.interval_ms
 local may_recover = renew_lease(interval_ms)
+local held, locked_by_others = refresh_locks()
 return cjson.encode({
   lease_id = lease_id,
   interval_ms = interval_ms,
   stale_workers = may_recover and find_stale_workers(interval_ms) or {},
-  held = refresh_locks(),
+  held = held,
+  locked_by_others = locked_by_others,
   standby = registration.standby,
   competitors = math.min(registration.competitors or 0, fleet_size - 1),
   needs_refresh = needs_refresh,

@@ -89,7 +89,7 @@ local function delete_broadcast_queue()
   if dead_letters.abandon_reports(queue, constants.UNREGISTER_BATCH_SIZE) then
     return false
   end
-  call('DEL', keys.wakeup(queue), keys.timers(queue))
+  call('DEL', keys.marker(queue), keys.timers(queue))
   stats.delete(queue)
   if call('XLEN', keys.dead(queue)) > 0 then
     queues.enable_subqueues(queue) -- Commands list the queues that have options.

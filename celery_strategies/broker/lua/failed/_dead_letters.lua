@@ -56,7 +56,7 @@ local function delete_if_abandoned(queue)
   end
   -- The list has the copies that an operator has retried.
   if call('EXISTS', keys.worker(queue:sub(#prefix + 1)), keys.kombu_list(queue, 0)) == 0 then
-    call('DEL', keys.dead(queue), keys.state(queue), keys.wakeup(queue))
+    call('DEL', keys.dead(queue), keys.state(queue), keys.marker(queue))
     call('HDEL', keys.queues, queue)
   end
 end

@@ -212,7 +212,7 @@ function fair_share.wake_workers()
   for queue in pairs(this_call.activated_queues or {}) do
     for priority in (call('HGET', keys.state(queue), 'priorities') or constants.PRIORITY_DIGITS):gmatch('%d') do
       if get_first(queue, priority) then
-        require('queues').wake_workers(queue)
+        require('queues').wake_worker(queue)
         break
       end
     end

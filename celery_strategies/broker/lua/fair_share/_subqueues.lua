@@ -95,7 +95,7 @@ function subqueues.resume_sequence(queue, priority, tenant, cause)
   end
   call('HDEL', keys.state(queue), stopped_field(priority, tenant))
   unblock_sequences(queue, tenant)
-  queues.wake_workers(queue)
+  queues.wake_worker(queue)
   return true
 end
 
@@ -245,7 +245,7 @@ function subqueues.delete(queue, priority, subqueue)
   end
   if throttled_by then
     subqueues.remove_throttled(queue, priority, subqueue)
-    queues.wake_workers(queue) -- Jobs in Kombu's lists may have waited behind it to keep their order.
+    queues.wake_worker(queue) -- Jobs in Kombu's lists may have waited behind it to keep their order.
   end
   subqueues.remove_tenant_if_idle(queue, priority, tenant)
   if call('HEXISTS', keys.header_limits(queue), tenant) == 1 then

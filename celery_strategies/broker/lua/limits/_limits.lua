@@ -211,7 +211,7 @@ local function unblock_waiters(limit_id)
       -- while a job has paid toward its cost in advance, because that job must stay first.
       local by_load = state.saturated == false and (state.prepaid or 0) == 0
       if not wait_lists.unblock_next(limit_id, queue, by_load) then
-        queues.wake_workers(queue) -- The whole queue was blocked.
+        queues.wake_worker(queue) -- The whole queue was blocked.
       end
     elseif not state.saturated then
       queues.set_timer(queue, limit_id, state.available_at)

@@ -119,7 +119,7 @@ if request.mode == 'debounce' and request.kind == 'call' then
   local first = build_message(request.token, request.id)
   local tenant = require('messages').read_headers(first, queues.get_options(queue) or {})
   scheduled.add({ queue = queue, priority = request.priority, subqueue = tenant, tag = request.token }, first, due_at)
-  queues.wake_workers(queue) -- An idle worker then plans the promotion.
+  require('markers').set(queue, models.Marker.TIMER) -- An idle worker then plans the promotion.
   return { request.id, '' }
 end
 local destination = keys.kombu_list(queue, request.priority)

@@ -1,0 +1,129 @@
+"""The connection on which an idle worker waits for the markers of its queues. ``sidecar/waker.py`` has the rules."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from celery_strategies.broker import upstream
+from celery_strategies.broker.connect import Broker
+from celery_strategies.broker.connection import (
+    Command,
+    ConnectionLost,
+    Reply,
+    ResponseError,
+    pack_commands,
+)
+from celery_strategies.broker.keys import Keys
+from celery_strategies.broker.models import Marker, QueueSpec
+
+#: Seconds for which one ``BZPOPMIN`` blocks. The next one puts the worker at the end of the line.
+BLOCK_SECONDS = 30
+
+
+class MarkerConnection:
+    """Pop markers with ``BZPOPMIN``, and watch Kombu's lists with ``CLIENT TRACKING``.
+
+    Only the constructor, which connects, waits for Redis. It and the methods raise ConnectionLost for any failure.
+
+    Args:
+        broker: The worker's broker.
+        keys: The names of its keys.
+        queues: The queues whose markers to wait for.
+        timeout: The socket timeout, in seconds.
+    """
+
+    def __init__(
+        self, broker: Broker, keys: Keys, queues: Sequence[QueueSpec], timeout: float
+    ) -> None:
+        self._keys, self._timeout = keys, timeout
+        self._markers = {keys.marker(queue.name).encode(): queue for queue in queues}
+        self._lists = {key.encode(): queue for queue in queues for key in keys.kombu_lists([queue])}
+        #: The queues whose next message is this worker's to fetch.
+        self.watched: set[QueueSpec] = set()
+        #: The function for each reply that is still to come, and when the last one is overdue.
+        self._callbacks: deque[Callable[[Reply], object]] = deque()
+        self._deadline = 0.0
+        self._received: list[tuple[QueueSpec, Marker]] = []
+        self._push_count = 0
+        try:
+            self._raw = broker.connect(timeout, prefer_resp3=True)
+            #: False if RESP3 or tracking is refused, as by some proxies.
+            self.can_watch = self._raw.protocol == 3 and self._enable_tracking()
+        except Exception as error:  # Also from a credential provider.
+            raise ConnectionLost(str(error)) from error
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the worker is in line for a marker."""
+        return bool(self._callbacks)
+
+    def fileno(self) -> int:
+        """Return the descriptor that becomes readable when :meth:`receive` has something to read."""
+        return upstream.get_fileno(self._raw)
+
+    def start_waiting(self, watch: QueueSpec | None = None) -> None:
+        """Join the line for the next marker. In the same round trip, begin to watch a queue."""
+        commands: list[Command] = []
+        if watch:
+            # Reading a key makes Redis report its next change.
+            commands.append(("EXISTS", self._keys.marker(watch.name)))
+            commands.append(("EXISTS", *self._keys.kombu_lists([watch])))
+            self._callbacks += (lambda _: self.watched.add(watch), partial(self._on_lists, watch))
+        commands.append(("BZPOPMIN", *self._markers, BLOCK_SECONDS))
+        self._callbacks.append(self._on_marker)
+        self._deadline = time.monotonic() + BLOCK_SECONDS + self._timeout
+        try:
+            self._raw.send_packed_command([pack_commands(commands)], check_health=False)
+        except Exception as error:
+            raise ConnectionLost(str(error)) from error
+
+    def receive(self) -> list[tuple[QueueSpec, Marker]]:
+        """Return the markers that have arrived. A message in a watched queue counts as ``Marker.JOB``."""
+        try:
+            while self._raw.can_read(0):
+                push_count, reply = self._push_count, upstream.read_reply_or_push(self._raw)
+                if isinstance(reply, ResponseError):
+                    raise reply
+                if push_count == self._push_count:
+                    self._callbacks.popleft()(reply)
+        except Exception as error:
+            raise ConnectionLost(str(error)) from error
+        if self.is_waiting and time.monotonic() > self._deadline:
+            raise ConnectionLost("no reply")
+        received, self._received = self._received, []
+        return received
+
+    def close(self) -> None:
+        """Disconnect, which is the only way to leave the line."""
+        self._raw.disconnect()
+
+    def _enable_tracking(self) -> bool:
+        upstream.set_invalidation_handler(self._raw, self._on_invalidation)
+        self._raw.send_command("CLIENT", "TRACKING", "ON")
+        try:
+            self._raw.read_response()
+        except ResponseError:
+            return False
+        return True
+
+    def _on_marker(self, reply: Reply) -> None:
+        if reply:  # Otherwise the time has run out.
+            key, member, _ = reply
+            self._received.append((self._markers[key], Marker(member.decode())))
+
+    def _on_lists(self, queue: QueueSpec, has_messages: bool) -> None:
+        if has_messages and queue in self.watched:
+            self.watched.remove(queue)
+            self._received.append((queue, Marker.JOB))
+
+    def _on_invalidation(self, push: Reply) -> None:
+        """Handle a change of keys that this connection has read. After a flush, Redis names no keys."""
+        self._push_count += 1
+        for key in push[1] or self._lists:
+            if key in self._markers:  # The worker that pops the new marker takes over.
+                self.watched.discard(self._markers[key])
+            else:
+                self._on_lists(self._lists[key], has_messages=True)

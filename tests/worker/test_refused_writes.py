@@ -1,0 +1,219 @@
+"""A job waits while Redis cannot take its result or the tasks that it publishes, and then ends as usual."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery, chain, chord, group
+
+from celery_strategies import unique
+from celery_strategies.execution import writes
+from tests.faults.proxy import Proxy
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def server(app: Celery, start_redis):
+    """A server for the broker and the results."""
+    server = start_redis(keep=False)
+    app.conf.update(
+        broker_url=server.url,
+        result_backend=server.url,
+        task_ignore_result=False,
+        task_publish_retry=False,
+    )
+    return server
+
+
+@pytest.fixture
+def calls(app: Celery) -> list[object]:
+    """Define the tasks, and return the list to which they add."""
+    calls: list[object] = []
+
+    @app.task(name="note", shared=False)
+    def note(value):
+        calls.append(value)
+        return value
+
+    def retry_once(self):
+        calls.append(self.request.retries)
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+
+    app.task(name="retry", bind=True, shared=False)(retry_once)
+
+    @app.task(name="unique retry", bind=True, shared=False)
+    @unique(until="end")
+    def retry_unique(self):
+        retry_once(self)
+
+    @app.task(name="replace", bind=True, shared=False)
+    def replace(self, signature):
+        return self.replace(app.signature(signature))
+
+    @app.task(name="fan out", shared=False)
+    def fan_out(signature):
+        app.signature(signature).delay("own")
+        calls.append("done")
+
+    return calls
+
+
+@pytest.fixture
+def on_wait(monkeypatch):
+    """Call a function in place of each sleep between two attempts."""
+
+    def install(function):
+        fake = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: function())
+        monkeypatch.setattr(writes, "time", fake)
+
+    return install
+
+
+@pytest.mark.parametrize("prefix", ["", "app:"])
+@pytest.mark.parametrize(
+    ("build", "expected"),
+    [
+        (lambda task: chain(task("note", [1]), task("note").set(queue="other")), [1, 1]),
+        (lambda task: task("note", [1]).set(link=[task("note"), task("note")]), [1, 1, 1]),
+        (lambda task: chain(task("note", [1]), group(task("note"), task("note"))), [1, 1, 1]),
+        (lambda task: chord([task("note", [1]), task("note", [2])], task("note")), [1, 2, [1, 2]]),
+        (lambda task: task("retry"), [0, 1]),
+        (lambda task: task("unique retry"), [0, 1]),
+        (lambda task: task("replace", [task("note", [1])]), [1]),
+        (lambda task: task("replace", [chain(task("note", [1]), task("note"))]), [1, 1]),
+        (lambda task: task("replace", [group(task("note", [1]), task("note", [2]))]), [1, 2]),
+        (lambda task: task("fan out", [task("note")]), ["done", "own"]),
+    ],
+    ids=[
+        "chain",
+        "callbacks",
+        "group",
+        "chord",
+        "retry",
+        "unique",
+        "replaced",
+        "replaced by a chain",
+        "replaced by a group",
+        "own calls",
+    ],
+)
+def test_a_job_is_continued_once_redis_has_room(
+    app, server, calls, make_worker, on_wait, caplog, build, expected, prefix
+):
+    app.conf.broker_transport_options = {"global_keyprefix": prefix}
+    build(app.signature).delay()
+    worker = make_worker("jobs,other")
+    on_wait(lambda: server.client.config_set("maxmemory", 0))
+    while server.client.config_set("maxmemory", 1) and worker.step():
+        pass
+    assert calls == expected
+    assert server.client.keys("*:dead") == []
+    assert caplog.text.count("because Redis is full. The slot keeps the job") == 1
+
+
+@pytest.mark.parametrize(
+    ("task", "options", "state"),
+    [("work", {}, "SUCCESS"), ("fail", {}, "FAILURE"), ("work", {"expires": -1}, "REVOKED")],
+)
+@pytest.mark.parametrize("fault", ["maxmemory", "min-replicas-to-write", "down"])
+def test_a_slot_keeps_its_job_until_the_backend_takes_the_outcome(
+    app, redis, start_redis, make_worker, on_wait, task, options, state, fault
+):
+    backend, seen = start_redis(keep=False), []
+    app.conf.update(result_backend=backend.url, result_backend_always_retry=False)
+    app.tasks[task].ignore_result = False
+    ids = [app.tasks[task].apply_async((name,), **options).id for name in "ab"]
+    worker = make_worker()
+
+    def look_and_recover():
+        seen.append((redis.client.hlen("unacked"), redis.client.llen("jobs")))
+        if len(seen) == 3:
+            backend.start() if fault == "down" else backend.client.config_set(fault, 0)
+
+    on_wait(look_and_recover)
+    backend.stop() if fault == "down" else backend.client.config_set(fault, 1)
+    worker.drain()
+    assert seen == [(1, 1)] * 3
+    assert [app.backend.get_state(each) for each in ids] == [state] * 2
+
+
+@pytest.mark.parametrize(
+    ("options", "waits"),
+    [({}, True), ({"retry": False}, False), ({"retry_policy": {"max_retries": 0}}, False)],
+)
+def test_a_publish_outlasts_an_outage_unless_it_has_its_own_rule(
+    app, start_redis, make_worker, on_wait, log, options, waits
+):
+    other = start_redis(keep=False)
+    other.stop()
+
+    @app.task(name="forward", shared=False)
+    def forward():
+        with app.connection_for_write(other.url, connect_timeout=0.01) as connection:
+            app.tasks["work"].apply_async(("a",), connection=connection, **options)
+        app.tasks["work"]("sent")
+
+    on_wait(other.start)
+    forward.delay()
+    make_worker().drain()
+    assert log.read() == ["sent"] * waits
+
+
+def test_code_outside_a_job_gets_the_error(app, server, make_worker):
+    make_worker()
+    server.client.config_set("maxmemory", 1)
+    for write in (lambda: app.backend.mark_as_done("id", 1), lambda: app.send_task("work")):
+        with pytest.raises(Exception, match="maxmemory"):
+            write()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "asyncio"])
+def test_the_wait_does_not_count_toward_time_limits(app, server, start_worker, pool):
+    result = app.tasks["add"].apply_async((1, 2), soft_time_limit=3, time_limit=4)
+    server.client.config_set("maxmemory", 1)
+    start_worker(pool=pool, wait=False).wait_for_line("Redis is full")
+    limit_at = time.monotonic() + 4.5
+    wait_until(lambda: time.monotonic() > limit_at, "both limits would have passed")
+    server.client.config_set("maxmemory", 0)
+    assert result.get(30) == 3
+
+
+@pytest.mark.parametrize(
+    ("pool", "retry"), [("prefork", True), ("gevent", True), ("threads", False)]
+)
+def test_a_worker_leaves_a_primary_that_has_become_a_replica(
+    app, start_redis, start_worker, log, pool, retry
+):
+    """As in the maintenance of a hosted Redis, the address moves and the old server keeps its connections open."""
+    old, new = (start_redis("--repl-diskless-sync-delay", "0", keep=False) for _ in range(2))
+    new.client.replicaof("127.0.0.1", old.port)
+    wait_until(lambda: new.client.info("replication")["master_link_status"] == "up")
+
+    def run_jobs(server):
+        with Celery(broker=server.url, backend=server.url, set_as_current=False) as producer:
+            producer.conf.task_default_queue = "jobs"
+            task_id = (producer.signature("add", (1, 2)) | producer.signature("add", (4,)))().id
+            producer.send_task("again", ("a", 1), ignore_result=True)
+            wait_until(lambda: producer.backend.get_result(task_id) == 7, "the chain has ended")
+            producer.backend.result_consumer.stop()
+
+    with closing(Proxy(old.port)) as address, new.client.pubsub() as events:
+        urls = {"broker_url": address.url, "result_backend": address.url}
+        worker = start_worker(pool=pool, task_publish_retry=retry, **urls)
+        run_jobs(old)
+        log.wait(2)
+        old.client.execute_command("FAILOVER")
+        wait_until(lambda: old.client.info()["master_failover_state"] == "no-failover")
+        address.server_port = new.port
+        run_jobs(new)
+        assert log.wait(4) == ["a"] * 4
+        events.psubscribe("*celeryev/worker.heartbeat")
+        wait_until(lambda: events.get_message(ignore_subscribe_messages=True), "an event arrives")
+        wait_until(lambda: not old.client.pubsub_numpat(), "remote control has moved")
+        with Celery(broker=new.url, set_as_current=False) as operator:
+            wait_until(lambda: operator.control.ping([worker.name]), "remote control answers")
+    assert new.client.keys("*:dead") == []
