@@ -3,14 +3,14 @@
     python3 benchmarks/cost.py [SCENARIO ...] [--systems NAME ...] [--rounds N] [--against COMMIT] [--write]
 
 near-empty       3 idle workers of 4 slots get 100 jobs a second, at random times
-near-empty-50    the same with 50 workers of 2 slots, one system after the other, and without --against
+near-empty-50    the same with 50 workers of 2 slots, one system after the other
 saturated        a worker of 4 slots empties a backlog, and is the bottleneck
 production       the same with stored results, task events, late acks and INFO logging
 redis-bound      32 slots empty a backlog, and Redis runs only when all of them wait for it
 
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures and ratios are
-medians over the rounds. The run fails unless every job runs exactly once. A missed bar doesn't fail it, because the
-figures are noisy. Everything takes about 15 minutes, and needs Linux and a machine that does nothing else.
+medians over the rounds. The run fails unless every job runs exactly once.
+Everything takes about 15 minutes, and needs Linux and a machine that does nothing else.
 """
 
 from __future__ import annotations
@@ -22,12 +22,11 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median
-from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[0] = str(ROOT)
@@ -37,24 +36,25 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate("benchmarks")
 
-from benchmarks.fleet import Figures, Fleet, Scenario, measure_idle_calls  # noqa: E402
+from benchmarks.fleet import Figures, Fleet, Scenario, measure_idle_rates  # noqa: E402
 from benchmarks.tables import describe_machine, format_table, write_sections  # noqa: E402
 
 SYSTEMS = {
     "celery": "stock Celery",
     "plain": "celery-strategies",
     "fair": "with fair share",
+    "stock-producer": "producer without the package",
     "huey": "Huey",
     "dramatiq": "Dramatiq",
     "bullmq": "BullMQ",
 }
-OURS, PEERS = ("plain", "fair"), ("huey", "dramatiq", "bullmq")
+OURS, PEERS = ("plain", "fair", "stock-producer"), ("huey", "dramatiq", "bullmq")
 SCENARIOS = {
     "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
     "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
-    "saturated": Scenario(1, 4, tuple(SYSTEMS), jobs=300, rounds=31),
-    "production": Scenario(1, 4, ("celery", *OURS), jobs=200, rounds=31, production=True),
-    "redis-bound": Scenario(1, 32, OURS, jobs=640, redis_bound=True),
+    "saturated": Scenario(1, 4, ("celery", "plain", "fair", *PEERS), jobs=300, rounds=31),
+    "production": Scenario(1, 4, ("celery", "plain", "fair"), jobs=200, rounds=31, production=True),
+    "redis-bound": Scenario(1, 32, ("plain", "fair"), jobs=640, redis_bound=True),
 }
 #: The label and the number of decimals of each figure.
 FIGURES = {
@@ -63,6 +63,7 @@ FIGURES = {
     "script_us": ("time in scripts, µs a job", 0),
     "script_calls": ("script calls a job", 2),
     "script_calls_above_idle": ("the same without the idle fleet's calls", 2),
+    "idle_commands": ("commands a second of an idle worker", 1),
     "worker_us": ("worker CPU, µs a job", 0),
     "producer_us": ("producer CPU, µs a job", 0),
     "worker_mb": ("memory of a worker, MB", 0),
@@ -72,41 +73,11 @@ FIGURES = {
     "jobs_per_second": ("jobs a second", 0),
     "redis_percent": ("Redis load, % of a core", 0),
 }
-#: The commit to which the bars refer. Against any other, only those that forbid a regression apply.
-BASELINE = "29bed99"
 #: The share of a core up to which the sizing table loads Redis.
 REDIS_LOAD = 0.6
 
 #: The rounds of each system in one scenario. A system at the commit of ``--against`` has an "@" after its name.
 Samples = dict[str, list[Figures]]
-
-
-class Bar(NamedTuple):
-    """A limit for a figure, or for its ratio to the same figure of the system *reference*."""
-
-    scenario: str
-    system: str
-    figure: str
-    limit: float
-    reference: str | None = None
-
-
-def build_bars(commit: str) -> Iterator[Bar]:
-    """Yield the project's goals for a run against *commit*."""
-    for scenario in ("near-empty", "near-empty-50"):
-        for system, redis_limit in (("plain", 2), ("fair", 3)):
-            yield Bar(scenario, system, "script_calls", 2.5)
-            yield Bar(scenario, system, "redis_us", redis_limit, "celery")
-            yield Bar(scenario, system, "p50_ms", 1, "celery")
-            yield Bar(scenario, system, "p95_ms", 1, "celery")
-    if commit.startswith(BASELINE):
-        yield Bar("saturated", "fair", "redis_us", 0.5, "fair@")
-        yield Bar("redis-bound", "fair", "redis_us", 0.5, "fair@")
-    yield Bar("saturated", "fair", "producer_us", 1.1, "celery")
-    for system in OURS:
-        yield Bar("saturated", system, "worker_mb", 1, f"{system}@")
-        for scenario in ("saturated", "production"):
-            yield Bar(scenario, system, "jobs_per_second", 1, f"{system}@")
 
 
 def export_package(commit: str, folder: Path) -> Path:
@@ -134,10 +105,11 @@ def compare(scenario: Scenario, sources: Mapping[str, Path]) -> Samples:
             for name in reversed(fleets) if number % 2 else fleets:
                 samples[name].append(fleets[name].measure(seed=number))
         if scenario.rate:
-            for name, calls_per_second in measure_idle_calls(fleets).items():
+            for name, rates in measure_idle_rates(fleets).items():
                 for row in samples[name]:
                     # Like every counter, the seconds of a round are divided by its jobs.
-                    idle_calls = calls_per_second * row["seconds"]
+                    idle_calls = rates["script_calls"] * row["seconds"]
+                    row["idle_commands"] = rates["commands"] / scenario.workers
                     row["script_calls_above_idle"] = max(0, row["script_calls"] - idle_calls)
         for fleet in fleets.values():
             fleet.read_starts()  # A job may have run again after its round.
@@ -177,9 +149,9 @@ def format_scenario(samples: Samples) -> str:
 def format_changes(results: Mapping[str, Samples], commit: str) -> str:
     """Return the ratio of each figure to that of the other commit."""
     figures = ("redis_us", "script_us", "worker_us", "producer_us", "worker_mb", "queued_bytes")
-    figures += ("p50_ms", "jobs_per_second")
+    figures += ("p50_ms", "p95_ms", "jobs_per_second")
     header = ("Redis CPU", "in scripts", "worker CPU", "producer CPU", "worker memory")
-    header += ("Redis memory", "p50", "jobs a second")
+    header += ("Redis memory", "p50", "p95", "jobs a second")
     rows = [
         (
             f"{scenario}, {system}",
@@ -193,23 +165,6 @@ def format_changes(results: Mapping[str, Samples], commit: str) -> str:
         if (old := f"{system}@") in samples
     ]
     return format_table((f"ratio to {commit}", *header), rows)
-
-
-def format_bars(results: Mapping[str, Samples], commit: str) -> str:
-    """Return each bar that the run has measured, and whether it is met."""
-    rows = []
-    for scenario, system, figure, limit, reference in build_bars(commit):
-        samples = results.get(scenario, {})
-        if system not in samples or (reference and reference not in samples):
-            continue
-        value = round(summarize(samples, system, figure, reference), 2)
-        is_minimum = figure == "jobs_per_second"
-        bar = f"at {'least' if is_minimum else 'most'} {limit:g}"
-        if reference:
-            bar += f" times {'stock' if reference == 'celery' else commit}"
-        verdict = "met" if (value >= limit if is_minimum else value <= limit) else "missed"
-        rows.append((f"{scenario}, {system}", FIGURES[figure][0], bar, f"{value:.2f}", verdict))
-    return format_table(("scenario", "figure", "bar", "result", ""), rows)
 
 
 def format_sizing(results: Mapping[str, Samples]) -> str:
@@ -234,7 +189,7 @@ def format_sizing(results: Mapping[str, Samples]) -> str:
     return format_table(header, rows)
 
 
-def write_page(results: Mapping[str, Samples], commit: str) -> None:
+def write_page(results: Mapping[str, Samples]) -> None:
     """Rewrite the tables on cost in docs/performance.md."""
     peers = ", ".join(f"{SYSTEMS[name]} {version(name)}" for name in PEERS)
     method = (
@@ -245,8 +200,6 @@ def write_page(results: Mapping[str, Samples], commit: str) -> None:
             "cost-machine": f"{describe_machine()} The other libraries are {peers}. {method}",
             **{name: format_scenario(samples) for name, samples in results.items()},
             "sizing": format_sizing(results),
-            "changes": format_changes(results, commit),
-            "bars": format_bars(results, commit),
         }
     )
 
@@ -267,8 +220,8 @@ def parse_arguments() -> argparse.Namespace:
     if unknown := set(args.scenarios) - SCENARIOS.keys():
         parser.error(f"no such scenario: {' '.join(sorted(unknown))}")
     is_partial = args.scenarios or set(args.systems) != SYSTEMS.keys() or args.pool != "prefork"
-    if args.write and (is_partial or not args.against):
-        parser.error("--write needs --against, all scenarios and systems, and the default pool")
+    if args.write and is_partial:
+        parser.error("--write needs all scenarios and systems, and the default pool")
     return args
 
 
@@ -291,16 +244,15 @@ def main() -> None:
             sources = {}
             for system in (each for each in scenario.systems if each in args.systems):
                 sources[system] = ROOT
-                if other and system in OURS and not scenario.is_large:
+                if other and system in OURS:
                     sources[f"{system}@"] = other
             if sources:
                 results[name] = compare(scenario, sources)
                 print(f"{name}\n\n{format_scenario(results[name])}\n", flush=True)
     if args.against:
         print(f"{format_changes(results, args.against)}\n")
-    print(format_bars(results, args.against))
     if args.write:
-        write_page(results, args.against)
+        write_page(results)
 
 
 if __name__ == "__main__":

@@ -185,6 +185,8 @@ class Fleet:
             return process
 
         self._workers = [start(each, stdout=output) for each in build_commands(system, scenario)]
+        if system == "stock-producer":
+            env["BENCHMARK_LIBRARY"] = "celery"
         program = "import cost_jobs; cost_jobs.run_producer()"
         self._producer = start(("-c", program), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
@@ -234,6 +236,7 @@ class Fleet:
         return {
             "seconds": time.monotonic(),
             "redis_us": get_cpu_time(self._server.process.pid) * 1e6,
+            "commands": sum(each["calls"] for each in stats.values()),
             "script_calls": sum(each["calls"] for each in scripts),
             "script_us": sum(each["usec"] for each in scripts),
             "worker_us": sum(map(get_cpu_time, self._pids)) * 1e6,
@@ -330,14 +333,14 @@ class Fleet:
             raise
 
 
-def measure_idle_calls(fleets: Mapping[str, Fleet]) -> dict[str, float]:
-    """Return the script calls a second that each fleet makes while it has no jobs, such as its heartbeats."""
+def measure_idle_rates(fleets: Mapping[str, Fleet]) -> dict[str, Figures]:
+    """Return by how much the counters of each fleet grow in a second without jobs."""
     time.sleep(REPORT_SECONDS)
     before = {name: fleet.read_counters() for name, fleet in fleets.items()}
     time.sleep(IDLE_SECONDS)
     rates = {}
     for name, fleet in fleets.items():
         old, new = before[name], fleet.read_counters()
-        calls, seconds = (new[counter] - old[counter] for counter in ("script_calls", "seconds"))
-        rates[name] = calls / seconds
+        seconds = new["seconds"] - old["seconds"]
+        rates[name] = {counter: (new[counter] - old[counter]) / seconds for counter in old}
     return rates

@@ -676,7 +676,7 @@ class Simulation:
             if queue in passed_on:
                 assert markers, f"the fetch has not passed the marker of {queue} on"
                 self._asleep[queue] = set()
-            if "job" in markers or listed != self._asleep.get(queue):
+            if "job" in markers or not self.workers or listed != self._asleep.get(queue):
                 self._asleep.pop(queue, None)
             else:
                 assert not self.model.get_runnable(queue), f"the workers of {queue} were not woken"

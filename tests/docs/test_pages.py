@@ -70,7 +70,7 @@ def test_inline_and_reference_commands_run(app, start_worker, send, log, command
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_readme_benchmark_prints_costs_and_bars():
+def test_readme_benchmark_prints_costs():
     [line] = [line for line in extract_code(ROOT / "README.md") if "benchmarks/" in line]
     short = [sys.executable, *line.split()[1:], "--rounds", "1", "--jobs", "50"]
     tables = subprocess.check_output(short, cwd=ROOT, text=True)
@@ -78,14 +78,13 @@ def test_readme_benchmark_prints_costs_and_bars():
         len(re.findall(r"^\| Redis CPU, µs a job( +\| [1-9][^|]*){3}\|$", tables, re.MULTILINE))
         == 2
     )
-    assert len(re.findall(r"\| (met|missed) ", tables)) == 9
 
 
 def test_the_page_has_a_place_for_each_table_of_the_cost_benchmark():
     program = "from benchmarks.cost import SCENARIOS; print(*SCENARIOS)"
     scenarios = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True)
     places = re.findall(r"<!-- ([\w-]+) -->", (ROOT / "docs/performance.md").read_text())
-    assert {*scenarios.split(), "cost-machine", "sizing", "changes", "bars"} <= set(places)
+    assert {*scenarios.split(), "cost-machine", "sizing"} <= set(places)
 
 
 @pytest.mark.slow

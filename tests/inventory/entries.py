@@ -109,7 +109,7 @@ SETTINGS = {
         "With any `strategies_*` setting, it enables that many priority levels, up to 9."
     ),
     "task_publish_retry_policy": different(
-        "Unless it is set, a job tries to publish until Redis is back. A refusal, as by a full Redis, is always retried."
+        "Unless it is set, a job tries to publish until Redis is back. A refused publish is always retried."
     ),
     "task_always_eager task_eager_propagates task_store_eager_result": Verdict(
         "untouched", "Eager tasks reach no worker, but get their tenant."

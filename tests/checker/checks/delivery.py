@@ -96,8 +96,6 @@ def _is_result_justified(history: History, job: Job) -> bool:
             history, job
         ):
             return True
-        case ["FAILURE", "Reject"]:  # A worker without its lease cannot add the dead letter.
-            return any(run.losses and history.ended_during(run, *REFUSING_FAULTS) for run in runs)
         case ["FAILURE", "TimeLimitExceeded"]:
             return job.behavior == "overrun"
         case ["FAILURE", "WorkerLostError"]:
@@ -113,7 +111,7 @@ def _may_fail_chord(history: History, body: Job) -> bool:
         history.results[member] != "SUCCESS"
         or history.select("errback", member)
         or any(
-            run.losses or history.ended_during(run, *REFUSING_FAULTS, *NETWORK_FAULTS)
+            run.losses or history.ended_during(run, "redis_failover", *NETWORK_FAULTS)
             for run in history.runs_by_job[member]
         )
         for member in body.members
