@@ -28,21 +28,16 @@ from tests.support.waiting import wait_until
 from tests.support.worker import Worker
 from tools.environment import NO_VENV
 
-#: Markers that a test gets from the fixtures it uses, and from its directory.
-FIXTURE_MARKERS = {
-    "browser": "system",
-    "run_cli": "e2e",
-    "start_program": "e2e",
-    "shared_worker": "e2e",
-    "start_worker": "e2e",
+#: A test is marked slow if it uses one of these fixtures, which start programs, or is in one of these directories.
+SLOW_FIXTURES = {
+    "browser",
+    "run_cli",
+    "shared_worker",
+    "start_dashboard",
+    "start_program",
+    "start_worker",
 }
-DIRECTORY_MARKERS = {
-    "deploy": "system",
-    "compatibility": "slow",
-    "faults": "slow",
-    "neighbours": "system",
-    "sidecar": "slow",
-}
+SLOW_DIRECTORIES = {"cluster", "compatibility", "deploy", "faults", "neighbours", "smoke"}
 #: Collected only if named on the command line. Only the tox environments of that label have the neighbours' packages,
 #: and the random checker may fail without any change, so it is no gate.
 collect_ignore = ["neighbours", "checker/test_seeds.py"]
@@ -60,7 +55,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_xdist_auto_num_workers() -> int:
     """Make ``-n auto`` start two processes per CPU, because tests spend much of their time waiting."""
-    return min(2 * len(os.sched_getaffinity(0)), 16)
+    return min(2 * (os.cpu_count() or 1), 16)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
@@ -76,22 +71,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Add the markers that a test's fixtures and directory imply."""
-    for fixture in FIXTURE_MARKERS.keys() & item.fixturenames:
-        item.add_marker(FIXTURE_MARKERS[fixture])
-    if marker := DIRECTORY_MARKERS.get(item.path.parent.name):
-        item.add_marker(marker)
-    if item.path.parent.name == "docs" and item.get_closest_marker("e2e"):
+    """Mark a test as slow if its fixtures or its directory imply that."""
+    if SLOW_FIXTURES.intersection(item.fixturenames) or item.path.parent.name in SLOW_DIRECTORIES:
         item.add_marker("slow")
-    # The comparison with a stock worker, and each further pool, costs another worker start.
-    parameters = get_parameters(item)
-    is_variant = parameters.get("stock") or parameters.get("pool", "prefork") != "prefork"
-    if is_variant and item.get_closest_marker("e2e"):
-        item.add_marker("slow")
-        # A stock worker runs none of our code, and eventlet shares nearly all of it with gevent. Solo has one slot,
-        # and tests/compatibility compares that pool with Celery's.
-        if parameters.get("stock") or parameters.get("pool") in ("eventlet", "solo"):
-            item.add_marker("exhaustive")
 
 
 def get_parameters(item: pytest.Function) -> dict[str, Any]:

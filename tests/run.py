@@ -1,6 +1,6 @@
 """Install what the tests need into .venv, then run pytest. Other arguments are passed on to pytest.
 
-Without a path, all tests except those marked slow or system run in parallel.
+There are three tiers: quick, which is the default, gate and full. With a path, all tests under it run.
 """
 
 from __future__ import annotations
@@ -18,14 +18,9 @@ from tools import environment  # noqa: E402
 def main() -> None:
     """Replace this process with pytest."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    subset = parser.add_mutually_exclusive_group()
-    subset.add_argument("--fast", action="store_true", help="also skip the e2e and medium tests")
-    subset.add_argument("--all", action="store_true", help="include the slow and system tests")
-    subset.add_argument(
-        "--slow",
-        action="store_true",
-        help="run only the slow and system tests that are not exhaustive",
-    )
+    tier = parser.add_mutually_exclusive_group()
+    tier.add_argument("--gate", action="store_true", help="run the slow tests in tests/gate.txt")
+    tier.add_argument("--full", action="store_true", help="run all tests")
     options, arguments = parser.parse_known_args()
     environment.activate("test")
     os.chdir(environment.ROOT)
@@ -35,15 +30,16 @@ def main() -> None:
     has_paths = any(
         path.exists() and path.is_relative_to(environment.ROOT / "tests") for path in paths
     )
-    # The slow tests often wait, for leases and timeouts. More processes than these only add to the load.
-    processes = min((3 if options.slow or options.all else 2) * len(os.sched_getaffinity(0)), 16)
+    # Slow tests spend much of their time waiting, for leases and timeouts.
+    cpus = os.cpu_count() or 1
+    processes = min(3 * cpus if options.gate or options.full else cpus + 1, 16)
     defaults = [] if has_paths else ["-n", str(processes)]
-    if options.fast:
-        defaults += ["-m", "not (slow or system or e2e or medium)"]
-    elif options.slow:
-        defaults += ["-m", "(slow or system) and not exhaustive"]
-    elif not (options.all or has_paths):
-        defaults += ["-m", "not (slow or system)"]
+    if options.gate:
+        lines = Path("tests/gate.txt").read_text().splitlines()
+        defaults += [line for line in lines if line and not line.startswith("#")]
+    elif not (options.full or has_paths):
+        defaults += ["-m", "not slow"]
+        os.environ.setdefault("MODEL_SEEDS", "0:6")
     os.execv(sys.executable, [sys.executable, "-m", "pytest", *defaults, *arguments])
 
 

@@ -1,4 +1,4 @@
-# Checks that can fail without any change of ours, and so do not gate a pull request.
+# Checks that take too long to gate a pull request, or that can fail without any change of ours.
 name: Scheduled
 
 on:
@@ -10,6 +10,37 @@ permissions:
   contents: read
 
 jobs:
+  list:
+    name: list the tox environments
+    runs-on: ubuntu-24.04
+    outputs:
+      environments: ${{ steps.list.outputs.environments }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - id: list
+        shell: bash
+        run: |
+          names=$(uvx --with tox-uv tox list -d --no-desc | jq -Rnc '[inputs]')
+          echo "environments=$names" >> "$GITHUB_OUTPUT"
+
+  # `tox -e full`, the version matrix, and the other default environments.
+  tox:
+    name: ${{ matrix.environment }}
+    needs: list
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        environment: ${{ fromJSON(needs.list.outputs.environments) }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo .ci/install-packages
+      - run: uvx --with tox-uv tox run -e ${{ matrix.environment }}
+
   upstream:
     name: development branches of Celery, Kombu and billiard
     runs-on: ubuntu-24.04

@@ -79,6 +79,7 @@ def test_one_job_is_found_deep_in_a_list(app, store, backlog):
     assert list_numbers(jobs) == [number for number in range(COUNT) if number != 2000]
 
 
+@pytest.mark.slow
 def test_workers_fetch_in_order_during_a_delete(app, store, backlog, fetch):
     fetched = []
     result = Jobs(app, store).delete(UNWANTED, on_progress=lambda _: fetched.extend(fetch(30)))
@@ -88,6 +89,7 @@ def test_workers_fetch_in_order_during_a_delete(app, store, backlog, fetch):
     assert result.changed == COUNT - len(fetched) > COUNT // 4
 
 
+@pytest.mark.slow
 def test_a_killed_move_loses_and_doubles_nothing_and_can_be_repeated(
     app, store, backlog, fetch, monkeypatch
 ):

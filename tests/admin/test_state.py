@@ -144,6 +144,7 @@ def test_job_states_refuse_what_would_report_every_job_as_missing(queues, send):
     [{}, {"strategies_fair_share": True}, {"strategies_single_active_consumer": ["jobs"]}],
     ids=["plain", "fair share", "ordered"],
 )
+@pytest.mark.slow
 def test_a_job_that_never_ends_is_never_missing(
     app, queues, make_worker, clock, monkeypatch, settings, seed
 ):

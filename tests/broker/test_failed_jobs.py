@@ -102,6 +102,7 @@ def test_only_a_job_that_has_run_and_was_reported_is_dropped(fleet: Fleet, start
 
 
 @pytest.mark.parametrize(("count", "size"), [(25, 8200), (150, 600)])
+@pytest.mark.slow
 def test_all_queues_share_a_tenth_of_maxmemory(small_fleet: Fleet, count, size):
     for number in range(5):
         fail(small_fleet, f"a*{count}", "x" * size, f"q{number}")

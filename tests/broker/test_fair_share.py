@@ -195,7 +195,7 @@ def test_in_one_slot_no_tenant_falls_behind_another_by_more_than_a_job_each(
             waiting[name[0]] -= 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_tenants_share_the_time_of_the_slots_not_the_jobs(fleet: Fleet, set_clock) -> None:
     fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=True))
     fleet.publish("long*100 short*500")

@@ -489,6 +489,7 @@ def test_weights_of_3_1_1_hold_within_3_percent(fleet: Fleet, slot_count: int, s
 @pytest.mark.parametrize(
     ("slot_count", "concurrency"), [(4, 4), (4, 50), (7, 7), (16, 16), (5, 4), (8, 7), (17, 16)]
 )
+@pytest.mark.slow
 def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(
     fleet: Fleet, slot_count: int, concurrency: int
 ):

@@ -82,7 +82,7 @@ PERMANENT_FIELDS = (
 )
 
 #: The simulation replaces the time itself.
-pytestmark = [pytest.mark.medium, pytest.mark.real_time, pytest.mark.timeout(120 + 10 * len(SEEDS))]
+pytestmark = [pytest.mark.real_time, pytest.mark.timeout(120 + 10 * len(SEEDS))]
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from celery_strategies.broker.models import QueueOptions
 from tests.broker.fleet import Fleet
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize("minutes", [-1, 1], ids=["back", "forward"])
 def test_a_standby_waits_and_takes_over_after_a_step_of_the_clock(
     fleet: Fleet, clock, set_clock, minutes

@@ -139,7 +139,7 @@ def test_the_wait_of_a_light_tenant_shows_among_the_others(ledger):
     assert counters.others.mean_wait == intervals[-1].others.mean_wait == 3600
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_day_with_100_000_tenants_takes_bounded_memory_and_names_last_nights_whale(
     ledger, fleet, clock
 ):

@@ -82,7 +82,7 @@ def test_doctor_and_repair_report_a_healthy_system(fair_share, run_cli, command,
     assert command("repair") == "Nothing to repair.\n"
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_the_exporter_serves_metrics(app, redis, send):
     send("a b")
     port = free_port()
@@ -112,7 +112,7 @@ def test_the_simulation_needs_no_redis(app, run_cli):
     ]
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_status_watch_refreshes(app, redis, send):
     command = [sys.executable, "-m", "celery", "-A", "tests.support.project", "strategies"]
     process = subprocess.Popen(

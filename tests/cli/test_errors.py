@@ -22,7 +22,7 @@ def test_an_unusable_broker_is_a_one_line_error(command, app, url, why):
     assert output.count("\n") == 1
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_commands_time_out_on_a_frozen_redis(command, app, start_redis):
     server = start_redis()
     app.conf.update(broker_url=server.url, broker_transport_options={"socket_timeout": 0.1})

@@ -275,7 +275,6 @@ def test_a_cancel_reaches_every_partition(map_queues, store, send, command):
     assert all(store(name).is_revoked("a") for name in "abc")
 
 
-@pytest.mark.exhaustive
 def test_a_job_is_terminated_during_a_warm_shutdown(
     cluster, map_queues, send, log, start_worker, command
 ):
@@ -330,7 +329,6 @@ def test_doctor_names_a_partition_that_lacks_the_retention(map_queues, store, co
     assert get_findings(command, 0) == {}
 
 
-@pytest.mark.slow
 def test_doctor_warns_if_one_shard_can_stop_the_others(start_cluster, map_queues, store, command):
     start_cluster("--cluster-require-full-coverage", "yes").wait_until_replicas_are_listed()
     map_queues(jobs=["a", "b"])
@@ -445,7 +443,6 @@ def test_a_move_skips_the_jobs_of_other_partitions(cluster, app, map_queues, com
     assert "already in jobs" in command("jobs move -Q jobs --to jobs -f", 1)
 
 
-@pytest.mark.slow
 def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     start_cluster, app, map_queues, send, command, tmp_path
 ):

@@ -70,7 +70,6 @@ def test_a_migrating_slot_refuses_a_script_before_it_has_changed_anything(
         assert get_name(store.fetch("worker", 0, queues).message) == "job"
 
 
-@pytest.mark.exhaustive
 def test_20_reshardings_and_20_failovers_lose_and_double_nothing(
     start_cluster, app, map_queues, start_worker, log
 ):

@@ -159,7 +159,6 @@ def test_a_single_server_shows_no_partitions(app, send, command):
         ("redis-cluster://{server}", {"failover_timeout": "long"}, "failover_timeout"),
     ],
 )
-@pytest.mark.slow
 def test_a_wrong_url_or_option_stops_a_worker(redis, start_worker, url, options, message):
     url = url.format(server=f"127.0.0.1:{redis.port}")
     worker = start_worker(broker_url=url, broker_transport_options=options, wait=False)

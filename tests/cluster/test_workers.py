@@ -47,10 +47,7 @@ def run_canvas(app):
     "pool",
     [
         "prefork",
-        *(
-            pytest.param(pool, marks=pytest.mark.slow)
-            for pool in ("threads", "solo", "asyncio", "gevent", "eventlet")
-        ),
+        *(pool for pool in ("threads", "solo", "asyncio", "gevent", "eventlet")),
     ],
 )
 def test_canvas_remote_control_and_events_work_in_another_partition(
@@ -77,7 +74,6 @@ def test_canvas_remote_control_and_events_work_in_another_partition(
     assert "ERROR" not in worker.log()
 
 
-@pytest.mark.slow
 def test_the_url_alone_suffices_also_for_a_stock_worker(cluster, app, start, stock):
     app.conf.broker_url = app.conf.result_backend = cluster.url.split(";")[0]
     # The command loads the package through its entry point.
@@ -87,7 +83,6 @@ def test_the_url_alone_suffices_also_for_a_stock_worker(cluster, app, start, sto
     assert worker.end() == 0
 
 
-@pytest.mark.system
 def test_tls_and_an_acl_work(start_cluster, app, map_queues, start, command, tmp_path):
     pem, key = tmp_path / "server.pem", tmp_path / "server.key"
     request = f"openssl req -x509 -newkey rsa:2048 -nodes -out {pem} -keyout {key} -subj /CN=tests"
@@ -114,7 +109,6 @@ def test_tls_and_an_acl_work(start_cluster, app, map_queues, start, command, tmp
     assert refused <= {"client", "config", "config|get"}
 
 
-@pytest.mark.slow
 def test_each_partition_of_a_spread_queue_shares_by_weight(
     cluster, app, map_queues, start, log, command
 ):
@@ -156,7 +150,6 @@ def test_unique_and_debounced_calls_meet_in_one_partition_of_a_spread_queue(
     assert sorted(log.wait(21)) == sorted([*names, "draft 9"])
 
 
-@pytest.mark.slow
 def test_a_unique_canvas_step_in_another_partition_runs_and_hides_no_call(
     cluster, app, map_queues, start, log
 ):
@@ -183,7 +176,6 @@ def test_a_limited_job_in_another_partition_than_its_limit_is_kept_with_the_reas
     assert "partition b" in command("jobs errors")
 
 
-@pytest.mark.slow
 def test_a_worker_refuses_queues_and_limits_of_other_partitions(cluster, app, map_queues, start):
     map_queues(jobs=["a", "b"], reports="c")
     worker = start("jobs", "--partition", "a")
@@ -200,7 +192,6 @@ def test_a_worker_refuses_queues_and_limits_of_other_partitions(cluster, app, ma
     assert "Traceback" not in refused.log()
 
 
-@pytest.mark.slow
 def test_a_revoke_reaches_a_partition_whose_first_worker_starts_later(
     cluster, app, map_queues, start, send, log
 ):
@@ -214,7 +205,6 @@ def test_a_revoke_reaches_a_partition_whose_first_worker_starts_later(
 
 
 @pytest.mark.parametrize("prefix", ["", "app:"])
-@pytest.mark.slow
 def test_a_revoke_frees_a_unique_key_in_a_partition_without_workers(
     cluster, app, map_queues, start, prefix
 ):
@@ -226,7 +216,6 @@ def test_a_revoke_frees_a_unique_key_in_a_partition_without_workers(
     assert app.tasks["once"].delay("x").id != first.id
 
 
-@pytest.mark.slow
 def test_the_remote_limit_command_reaches_a_partition_without_workers(
     cluster, app, map_queues, start
 ):
@@ -252,7 +241,6 @@ def test_the_unique_key_of_an_event_handler_is_in_the_partition_of_its_queue(
     assert cluster.get_primary("a").client.llen("{a}:billing") == 1
 
 
-@pytest.mark.slow
 def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
     cluster, app, map_queues, start_worker, send, log
 ):
@@ -283,7 +271,6 @@ def test_exchanges_priorities_and_broadcasts_reach_other_partitions(
     wait_until(lambda: send("copy", news) or "copy" in log.read(), interval=0.5)
 
 
-@pytest.mark.slow
 def test_purge_reaches_every_partition_of_a_queue(cluster, app, map_queues, start, send, command):
     map_queues(jobs=["a", "b"])
     send(" ".join("x" * 30), countdown=3600)

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.compatibility.base import StockComparison
 
 
-@pytest.mark.exhaustive
 class TestEventlet(StockComparison):
     pool = "eventlet"

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.compatibility.base import StockComparison
 from tests.compatibility.deployment import Variant
 from tests.support.worker import MACOS
 
 
-@pytest.mark.exhaustive
 class TestMacOS(StockComparison):
     pool = "prefork"
     # A spawned child imports everything anew, on a machine that may be busy.

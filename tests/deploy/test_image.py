@@ -27,7 +27,6 @@ def copy(source: Path, target: Path) -> None:
         shutil.copy(source, target)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("project", ["example", "own"])
 def test_the_image_runs_a_job(start, tmp_path, tmp_path_factory, project):
     text, context = (DEPLOY / "Dockerfile").read_text(), ROOT

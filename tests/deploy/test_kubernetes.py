@@ -83,7 +83,6 @@ def run_steps(run: Callable[[str], Program], lines: list[str]) -> str:
     return output
 
 
-@pytest.mark.slow
 def test_deploy_update_and_roll_back(run, start, command, tmp_path):
     (build, push), deploy, inspect, update, undo, stock = get_doc_commands("kubernetes.md")
     folder = shutil.copytree(DEPLOY, tmp_path / "deploy") / "kubernetes"

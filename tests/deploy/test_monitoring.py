@@ -70,7 +70,6 @@ def query(prometheus) -> Callable[[str], list[float]]:
     return query
 
 
-@pytest.mark.slow
 def test_a_due_job_scales_workers_up_from_zero(start, query):
     """KEDA starts workers when this is above 0."""
     wanted = load_yaml("kubernetes/scale.yaml")[0]["spec"]["triggers"][0]["metadata"]["query"]

@@ -38,7 +38,6 @@ def test_page_examples_run(runner: PageRunner, page: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "page",
     [page for page in PAGES if "$ pip install" in page.read_text() and page.name != "tutorial.md"],
@@ -69,7 +68,6 @@ def test_inline_and_reference_commands_run(app, start_worker, send, log, command
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_readme_benchmark_prints_costs():
     [line] = [line for line in extract_code(ROOT / "README.md") if "benchmarks/" in line]
     short = [sys.executable, *line.split()[1:], "--rounds", "1", "--jobs", "50"]

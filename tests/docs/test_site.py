@@ -26,7 +26,6 @@ RESULTS_SCRIPT = "return [...document.querySelectorAll('.md-search-result__item 
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_search_ranks_the_relevant_guide_in_the_top_three(site):
     files = partial(SimpleHTTPRequestHandler, directory=site)
     with ThreadingHTTPServer(("127.0.0.1", 0), files) as server, start_browser() as browser:

@@ -20,7 +20,7 @@ from tests.web.client import get_text
 from tools import environment
 from tools.environment import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.slow
 
 
 def read_documented_output() -> str:
@@ -33,7 +33,6 @@ def is_on_overview(port: int, pattern: str) -> bool:
         return bool(re.search(pattern, get_text(response.read().decode())))
 
 
-@pytest.mark.slow
 def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(tmp_path):
     port, log = free_port(), tmp_path / "output"
     command = [sys.executable, ROOT / "example_project/run.py", "--dashboard", f"--port={port}"]
@@ -64,7 +63,6 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
         urlopen(f"http://127.0.0.1:{port}/")
 
 
-@pytest.mark.slow
 def test_example_runs_every_job_on_a_changing_cluster():
     command = [sys.executable, ROOT / "example_project/run.py", "--cluster"]
     output = subprocess.check_output(command, text=True)
@@ -72,8 +70,6 @@ def test_example_runs_every_job_on_a_changing_cluster():
     assert "A:30 B:30 C:30" in output
 
 
-@pytest.mark.exhaustive
-@pytest.mark.system
 def test_example_runs_in_a_fresh_clone_without_redis_or_conda(tmp_path):
     clone, programs = tmp_path / "clone", tmp_path / "bin"
     shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "__pycache__", "*.egg-info"))

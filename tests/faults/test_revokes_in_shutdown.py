@@ -51,8 +51,8 @@ def store_results(app, redis):
     "pool",
     [
         "prefork",
-        pytest.param("asyncio", marks=pytest.mark.exhaustive),
-        pytest.param("gevent", marks=pytest.mark.exhaustive),
+        "asyncio",
+        "gevent",
         "eventlet",
     ],
 )
@@ -85,7 +85,6 @@ def test_the_only_worker_stores_revokes_and_terminates_jobs(app, broker, start_w
     assert "Error on stopping" not in worker.log()
 
 
-@pytest.mark.exhaustive
 def test_the_listener_connects_again_and_does_not_delay_a_cold_shutdown(
     app, broker, start_worker, log
 ):
@@ -106,7 +105,6 @@ def test_the_listener_connects_again_and_does_not_delay_a_cold_shutdown(
 
 
 @pytest.mark.parametrize("pool", ["asyncio"])
-@pytest.mark.exhaustive
 def test_a_thread_that_cannot_be_terminated_is_waited_for(
     app, redis, broker, start_worker, log, pool
 ):

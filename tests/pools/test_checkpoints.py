@@ -21,7 +21,7 @@ PROJECT = "tests.pools.long_project"
         ("asyncio", "async_steps"),
         ("gevent", "steps"),
         *(
-            pytest.param(pool, task, marks=pytest.mark.exhaustive)
+            (pool, task)
             for pool, task in [
                 ("threads", "steps"),
                 ("solo", "steps"),
@@ -60,8 +60,8 @@ def test_a_job_gives_way_moves_in_a_deploy_and_is_cancelled(
     ("pool", "task"),
     [
         ("prefork", "hang"),
-        pytest.param("gevent", "hang", marks=pytest.mark.exhaustive),
-        pytest.param("asyncio", "async_hang", marks=pytest.mark.exhaustive),
+        ("gevent", "hang"),
+        ("asyncio", "async_hang"),
     ],
 )
 def test_a_job_without_checkpoints_ends_at_its_timeout(app, start_worker, log, pool, task):

@@ -40,7 +40,7 @@ def test_batch_raises_the_same_errors_as_delay(app: Celery, redis: RedisServer) 
     assert asyncio.run(publish()) == []
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_unreachable_redis_raises_operational_error(app: Celery) -> None:
     app.conf.update(
         broker_url="redis://127.0.0.1:1/0",

@@ -14,7 +14,7 @@ import pytest
 from tests.publishing.conftest import Broker
 from tests.support.worker import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.slow
 
 
 def run_django(code: str, **settings: Any) -> subprocess.CompletedProcess[str]:

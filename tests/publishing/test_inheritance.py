@@ -12,12 +12,12 @@ import pytest
 from tests.publishing.conftest import Broker
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.slow
 
 PROJECT = "tests.publishing.project"
 
 
-@pytest.fixture(params=["strategies", pytest.param("prefork", marks=pytest.mark.slow)])
+@pytest.fixture(params=["strategies", "prefork"])
 def worker(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Iterator[None]:

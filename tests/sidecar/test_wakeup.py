@@ -20,6 +20,8 @@ from celery_strategies.consumer.slot import Slot
 from celery_strategies.settings import Settings
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class PlainConsumer(StrategyConsumerMixin):
     """The fetch loop of a slot that records and acks each message."""

@@ -11,7 +11,7 @@ from pytest_celery import RESULT_TIMEOUT, CeleryTestSetup, CeleryWorkerCluster
     "worker_options",
     [
         pytest.param({"pool": "prefork"}, id="prefork"),
-        pytest.param({"pool": "threads"}, id="threads", marks=pytest.mark.slow),
+        pytest.param({"pool": "threads"}, id="threads"),
     ],
 )
 def test_canvas_returns_its_result(celery_setup: CeleryTestSetup):
@@ -28,8 +28,6 @@ def test_worker_replies_to_remote_control(celery_setup: CeleryTestSetup):
     assert "strategies" in stats[hostname]
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("worker_options", "order"),
     [
@@ -59,7 +57,6 @@ def test_job_of_a_killed_worker_runs_after_the_restart(celery_setup: CeleryTestS
     assert log.wait(2) == ["interrupted", "interrupted"]
 
 
-@pytest.mark.slow
 def test_broker_restart_neither_loses_nor_repeats_jobs(celery_setup: CeleryTestSetup, send, log):
     send("a b c", "jobs", "late", 0.3)
     log.wait(1)
@@ -68,7 +65,6 @@ def test_broker_restart_neither_loses_nor_repeats_jobs(celery_setup: CeleryTestS
     assert log.wait(7) == ["a", "a done", "b", "b done", "c", "c done", "d"]
 
 
-@pytest.mark.slow
 class TestSingleActiveConsumer:
     @pytest.fixture
     def worker_options(self):

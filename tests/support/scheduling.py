@@ -7,9 +7,8 @@ from collections import defaultdict
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
-#: The typical seconds that a test takes: with one of these markers, and without.
-MARKER_SECONDS = {"medium": 5, "system": 5, "e2e": 2, "slow": 2}
-DEFAULT_SECONDS = 0.05
+#: The typical seconds that a test takes: if it is marked slow, and if not.
+SLOW_SECONDS, QUICK_SECONDS = 2, 0.05
 
 
 def get_scope(nodeid: str) -> str:
@@ -22,8 +21,8 @@ def sort_longest_first(items: list[pytest.Item]) -> None:
     """Sort scopes by their estimated time, so that short ones fill the end of a run. A scope keeps its order."""
     seconds: dict[str, float] = defaultdict(float)
     for item in items:
-        estimates = (MARKER_SECONDS.get(mark.name, 0) for mark in item.iter_markers())
-        seconds[get_scope(item.nodeid)] += max([DEFAULT_SECONDS, *estimates])
+        is_slow = item.get_closest_marker("slow")
+        seconds[get_scope(item.nodeid)] += SLOW_SECONDS if is_slow else QUICK_SECONDS
     items.sort(key=lambda item: (-seconds[get_scope(item.nodeid)], get_scope(item.nodeid)))
 
 

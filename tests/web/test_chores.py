@@ -8,7 +8,7 @@ from celery_strategies.admin import Jobs, JobSelector, collect_snapshot
 from tests.support.waiting import wait_until
 
 #: test_actions.py tests the actions without a browser, and test_browser.py the dialogs.
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.slow
 
 
 def test_see_what_failed_and_retry_it(page, send, start_worker, log):

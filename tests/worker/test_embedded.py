@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.worker import project_environment
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.slow
 
 #: Runs in a subprocess, because a worker changes signal handlers, logging and the environment.
 PROGRAM = """

@@ -12,7 +12,7 @@ from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +28,7 @@ def redis(tmp_path_factory):
     autouse=True,
     params=[
         ("prefork", "mixed"),
-        pytest.param(("prefork", "early"), marks=pytest.mark.slow),
+        ("prefork", "early"),
         ("threads", "early"),
         ("solo", "mixed"),
         ("gevent", "mixed"),

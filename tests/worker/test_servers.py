@@ -66,9 +66,7 @@ def sentinel(start_redis, app, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "server", ["valkey", pytest.param("managed", marks=pytest.mark.system), "one_shard", "sentinel"]
-)
+@pytest.mark.parametrize("server", ["valkey", "managed", "one_shard", "sentinel"])
 def test_fair_share_and_admin_commands_work(server, request, app, send, start_worker, log, command):
     request.getfixturevalue(server)
     app.conf.strategies_fair_share = True

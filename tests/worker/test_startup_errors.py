@@ -10,7 +10,7 @@ import pytest
 from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.slow
 
 INVALID_SETTINGS = {"strategies_strategy": "fastest"}
 ERROR_MESSAGE = (
@@ -45,7 +45,6 @@ def test_invalid_setting_is_reported_without_a_traceback(start, arguments):
     assert "Traceback" not in result.stderr
 
 
-@pytest.mark.slow
 def test_celery_multi_has_the_reason_in_its_log(start, tmp_path):
     files = ("--pidfile=%n.pid", "--logfile=%n.log")
     start(*CELERY, "multi", "start", "w1", "-P", "strategies", *files)
@@ -55,7 +54,6 @@ def test_celery_multi_has_the_reason_in_its_log(start, tmp_path):
     assert "Traceback" not in output
 
 
-@pytest.mark.slow
 def test_a_green_pool_needs_its_own_pool_option(start_worker):
     worker = start_worker(strategies_pool="gevent", wait=False)
     assert worker.wait() == 1
