@@ -19,7 +19,7 @@ from celery_strategies.errors import (
     StrategiesError,
     UniqueKeyError,
 )
-from celery_strategies.install import install
+from celery_strategies.patches import install
 from celery_strategies.publishing.batch import publish
 from celery_strategies.publishing.current import current_tenant, tenant
 from celery_strategies.publishing.limits import limit, limits_concurrency

@@ -12,8 +12,7 @@ from contextlib import contextmanager
 from typing import Any, TypeAlias
 
 from celery import Celery
-from celery._state import _task_stack  # type: ignore[attr-defined]
-from celery.app.amqp import AMQP
+from celery._state import _get_active_apps, _task_stack  # type: ignore[attr-defined]
 from celery.backends.base import DisabledBackend
 from kombu.utils.json import dumps
 
@@ -27,18 +26,9 @@ TaskSender: TypeAlias = Callable[..., object]
 task_stack = _task_stack
 
 
-def patch_task_sender(wrap: Callable[[Celery, TaskSender], TaskSender]) -> None:
-    """Wrap the function through which every app in this process publishes tasks.
-
-    No public hook can both modify and abort a publish in every app: ``before_task_publish``
-    swallows exceptions, and ``Celery.amqp_cls`` is copied when an app is created.
-
-    Args:
-        wrap: Called on an app's first publish with the app and its sender. Returns the sender to
-            use instead.
-    """
-    create_sender = AMQP._create_task_sender
-    AMQP._create_task_sender = lambda amqp: wrap(amqp.app, create_sender(amqp))
+def get_apps() -> list[Celery]:
+    """Return the apps that exist in this process."""
+    return list(_get_active_apps())
 
 
 def has_queue_selection(app: Celery) -> bool:

@@ -6,11 +6,12 @@ FROM python:3.13-slim
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /app
-# For your own project, clone celery-strategies into it and replace the next four lines with:
+# For your own project, clone celery-strategies into it and replace the next five lines with:
 #   COPY . .
 #   RUN pip install --no-cache-dir -r requirements.txt "./celery-strategies[metrics,web]"
-COPY pyproject.toml setup.cfg README.md LICENSE pytest_celery_strategies.py /celery-strategies/
+COPY pyproject.toml setup.cfg README.md LICENSE /celery-strategies/
 COPY celery_strategies /celery-strategies/celery_strategies
+COPY celery_strategies_plugins /celery-strategies/celery_strategies_plugins
 RUN pip install --no-cache-dir "/celery-strategies[metrics,web]"
 COPY deploy/proj.py .
 

@@ -126,3 +126,6 @@ UNREGISTER_BATCH_SIZE = 25
 SCAN_BATCH_SIZE = 500
 #: How far from the front of a list a job can be removed directly. The time for that grows with the distance.
 MAX_LREM_DEPTH = 1000
+
+#: The URL schemes of a cluster, and whether each uses TLS.
+CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}

@@ -1,7 +1,6 @@
 """The ``celery strategies`` command group: argument parsing and output around :mod:`celery_strategies.admin`.
 
-Celery imports this module for every ``celery`` command, even in projects that do not use the package. It therefore
-only extends the options of ``celery worker``, and imports subcommands (and Rich) on demand.
+Subcommands (and Rich) are imported on demand. Celery finds the group through ``celery_strategies_plugins.command``.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from importlib import import_module
 import click
 
 from celery_strategies.errors import StrategiesError, suggest_name
-from celery_strategies.install import add_worker_options
 
 #: Subcommand name -> the module of this package that defines it.
 COMMANDS = {
@@ -47,8 +45,5 @@ class LazyGroup(click.Group):
 
 
 @click.group(cls=LazyGroup)
-def strategies() -> None:
+def strategies(**_preload_options: object) -> None:
     """Inspect and control the queues of workers that run with -P strategies."""
-
-
-add_worker_options()

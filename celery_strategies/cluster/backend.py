@@ -18,9 +18,9 @@ from celery.backends import redis as celery_redis
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.url import maybe_sanitize_url
 
+from celery_strategies.broker.constants import CLUSTER_SCHEMES
 from celery_strategies.cluster.clients import RoutingClient, skipping_unavailable
 from celery_strategies.cluster.nodes import Cluster
-from celery_strategies.cluster.partitions import CLUSTER_SCHEMES
 from celery_strategies.cluster.transport import parse_seeds
 
 #: The shortest time between two polls of the results that a process waits for, in seconds.

@@ -14,7 +14,7 @@ from typing import Any
 
 from kombu import Connection
 
-from celery_strategies.broker.constants import KEY_ROOT
+from celery_strategies.broker.constants import CLUSTER_SCHEMES, KEY_ROOT
 from celery_strategies.errors import invalid_setting
 from celery_strategies.settings import validate_partition_name
 from celery_strategies.settings.models import NEEDS_CLUSTER
@@ -25,8 +25,6 @@ DEFAULT_PARTITION = "default"
 PARTITION_OPTION = "_partition"
 #: The internal transport option that keeps the user's ``global_keyprefix`` in such a channel.
 BASE_PREFIX_OPTION = "_base_keyprefix"
-#: The URL schemes of a cluster, and whether each uses TLS.
-CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
 MAPPING_SETTING = "broker_transport_options['partitions']"
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import closing
 from typing import Any
 
+from celery import current_app
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
@@ -14,11 +14,10 @@ from celery_strategies.broker.operations import audit
 from celery_strategies.broker.publish import get_plain_client
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster.stores import open_partitions
+from celery_strategies.publishing.sender import get_used_priorities
 
 
-def purge_hidden_jobs(
-    channel: Any, queue: str, used_priorities: Iterable[int], already_deleted: int
-) -> int:
+def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
     """Delete the jobs of a queue that Kombu does not see, record the purge in the audit log, and return their number.
 
     These are the scheduled, throttled and classified jobs, and those in additional priority levels. For a queue that
@@ -27,12 +26,12 @@ def purge_hidden_jobs(
     Args:
         channel: A channel of Kombu's Redis transport.
         queue: The name of the queue.
-        used_priorities: The priorities for which the queue's app has lists.
         already_deleted: The number of jobs that Kombu has deleted.
 
     Raises:
         OperationalError: The connection failed.
     """
+    used_priorities = get_used_priorities(current_app, queue, channel.priority_steps)
     with closing(open_partitions(channel.connection.client)) as partitions:
         priorities = partitions.own.keys.get_own_priorities(used_priorities)
         stores = partitions.get_mapped(queue)

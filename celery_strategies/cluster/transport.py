@@ -24,6 +24,7 @@ from kombu.transport import redis as kombu_redis
 from kombu.utils.url import url_to_parts
 
 from celery_strategies.broker.connection import REDIRECT_DELAY, RefusedError
+from celery_strategies.broker.constants import CLUSTER_SCHEMES
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.cluster import routes
 from celery_strategies.cluster.clients import RetryingClient
@@ -35,7 +36,6 @@ from celery_strategies.cluster.nodes import (
     get_slot,
 )
 from celery_strategies.cluster.partitions import (
-    CLUSTER_SCHEMES,
     PARTITION_OPTION,
     PartitionMap,
     get_partition,

@@ -7,26 +7,24 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cached_property
-from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from billiard import common
 from celery import Celery, Task, states
 from celery.app import trace
-from celery.worker.consumer import Consumer
-from celery.worker.consumer import consumer as consumer_module
 from celery.worker.request import Request
 from kombu import serialization
 from kombu.transport.virtual.base import Message
-from kombu.utils import functional
 
+from celery_strategies import patches
 from celery_strategies.upstream import task_stack
+
+if TYPE_CHECKING:  # Task modules import this one: see worker/selection.py.
+    from celery.worker.consumer import Consumer
 
 #: Kombu's registry, which the stubs lack.
 _serializers: Any = vars(serialization)["registry"]
@@ -166,10 +164,10 @@ class ContextStorage:
 
 def install_context_storage(task: Task) -> None:
     """Let :func:`copy_stacks_to_context` carry the current task, and the requests of this one."""
-    for stack in (task_stack, task.request_stack):
-        storage = vars(stack).get("_local")  # None with USE_FAST_LOCALS.
-        if storage is not None and not isinstance(storage, ContextStorage):
-            vars(stack)["_local"] = ContextStorage(storage)
+    storage = vars(task.request_stack).get("_local")  # None with USE_FAST_LOCALS.
+    if storage is not None and not isinstance(storage, ContextStorage):
+        vars(task.request_stack)["_local"] = ContextStorage(storage)
+        patches.apply_once(patches.When.ASYNC_TASK)
 
 
 @contextmanager
@@ -197,11 +195,6 @@ def is_terminating() -> bool:
     return common._should_have_exited[0]
 
 
-def reset_terminating() -> None:
-    """Forget a signal that the parent process has received. billiard does so itself from version 4.3.1 on."""
-    common._should_have_exited[0] = False
-
-
 def disable_prefetch_restore(consumer: Consumer) -> None:
     """Keep a consumer's task handler from adjusting the prefetch count after each ack."""
     consumer._maximum_prefetch_restored = True
@@ -210,40 +203,3 @@ def disable_prefetch_restore(consumer: Consumer) -> None:
 def install_tracer(task: Task, app: Celery, hostname: str) -> None:
     """Build the function through which Celery runs a task's jobs, as its consumer does."""
     vars(task)["__trace__"] = trace.build_tracer(task.name, task, app.loader, hostname, app=app)
-
-
-def look_up_tracer_late() -> None:
-    """Make Celery's consumer use the current ``trace.build_tracer``, and not the one from the time of its import.
-
-    Sentry replaces that function, often in ``celeryd_init`` or ``worker_init``. Celery imports its consumer only after
-    those signals, but this package imports it earlier, also in a stock worker.
-    """
-
-    def build_tracer(*args: Any, **kwargs: Any) -> object:
-        """Call whichever function ``trace.build_tracer`` is now."""
-        return trace.build_tracer(*args, **kwargs)
-
-    module: Any = consumer_module
-    if module.build_tracer.__module__ == trace.__name__:
-        module.build_tracer = build_tracer
-
-
-def use_patched_sleep() -> None:
-    """Make Kombu's wait between two connection attempts let other greenlets run.
-
-    gevent imports Kombu by accident while it patches the process, so Kombu gets the original ``time.sleep``.
-    """
-    vars(functional)["sleep"] = time.sleep
-
-
-def renew_property_locks() -> None:
-    """Replace the locks of the cached properties that a slot uses to connect. Call this first in a forked child.
-
-    All instances of a class share such a lock, and another thread of the parent may have held it during the fork.
-    """
-    for name, module in list(sys.modules.items()):
-        if name.startswith(("kombu.", "celery_strategies.")):
-            classes = [each for each in vars(module).values() if issubclass(type(each), type)]
-            for attribute in chain.from_iterable(vars(each).values() for each in classes):
-                if issubclass(type(attribute), cached_property) and hasattr(attribute, "lock"):
-                    attribute.lock = threading.RLock()

@@ -15,7 +15,7 @@ from celery import Task
 from celery.local import Proxy, maybe_evaluate
 
 from celery_strategies.errors import ImproperlyConfigured, truncate_line
-from celery_strategies.publishing.signatures import check_functions
+from celery_strategies.publishing.signatures import check_functions, check_task
 
 Target = TypeVar("Target")
 
@@ -57,13 +57,14 @@ def build_decorator(
 
 
 def get_declaration(task: Task, attribute: str) -> Any:
-    """Return what was attached to a task under an attribute, or None."""
+    """Return what was attached to a task under an attribute, or None. Raise ImproperlyConfigured if it is unusable."""
     if _pending:
         with _lock:
             while _pending:
                 proxy, attach = _pending[0]
                 attach(maybe_evaluate(proxy))
                 del _pending[0]  # Only now, so that no other thread misses the declaration.
+    check_task(task)
     function = django_task.func if (django_task := _find_django_task(task)) else task.run
     # A test may have replaced ``run`` by a mock, which answers to any attribute. The class still has the function.
     own = getattr(function, "__dict__", {}).get(attribute)

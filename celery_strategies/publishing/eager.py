@@ -47,14 +47,6 @@ class _Canvas:
 _current_canvas: ContextVar[_Canvas | None] = ContextVar("eager_canvas", default=None)
 
 
-def extend_apply() -> None:
-    """Wrap the ``apply`` methods of tasks and canvases, for all apps of the process."""
-    classes: Any = Task, canvas._chain, canvas.chord, canvas.group
-    classes[0].apply = _wrap_task_apply(Task.apply)
-    for each in classes[1:]:
-        each.apply = _wrap_canvas_apply(each.apply, is_sequence=each is not canvas.group)
-
-
 @contextmanager
 def _enter(current: _Canvas | None) -> Iterator[None]:
     """Set the current canvas inside the block."""
@@ -65,7 +57,9 @@ def _enter(current: _Canvas | None) -> Iterator[None]:
         _current_canvas.reset(token)
 
 
-def _wrap_canvas_apply(apply: Callable[..., object], *, is_sequence: bool) -> Callable[..., object]:
+def wrap_canvas_apply(
+    apply: Callable[..., object], *, is_sequence: bool = True
+) -> Callable[..., object]:
     """Return an ``apply`` whose steps can inherit from each other."""
 
     @wraps(apply)
@@ -81,7 +75,12 @@ def _wrap_canvas_apply(apply: Callable[..., object], *, is_sequence: bool) -> Ca
     return apply_steps
 
 
-def _wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
+def wrap_group_apply(apply: Callable[..., object]) -> Callable[..., object]:
+    """Return an ``apply`` whose members inherit from the step before the group, and not from each other."""
+    return wrap_canvas_apply(apply, is_sequence=False)
+
+
+def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
     """Return a ``Task.apply`` that adds the tenant and the group. Without those, it changes no argument."""
     positional = list(inspect.signature(apply).parameters)[1:]
 

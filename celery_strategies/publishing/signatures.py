@@ -1,14 +1,13 @@
 """Refuse a ``key`` or ``cost`` function that no call of its task could work with.
 
-A decorator sees only the task's function, and not whether the task has ``bind=True``. So the check runs when Celery
-creates the task.
+A decorator sees only the task's function, and not whether the task has ``bind=True``. So the check runs when the
+task's declarations are first read: as a worker starts, or at the first call of a unique task.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, wraps
 from inspect import Parameter, Signature
 from typing import Any
 
@@ -23,28 +22,21 @@ FUNCTIONS_ATTRIBUTE = "strategies_functions"
 def check_functions(
     target: Any, holder: Any, decorator: str, functions: Mapping[str, object]
 ) -> None:
-    """Check the callables among a decorator's arguments: now if *target* is a task, and else once it has become one."""
+    """Check the callables among a decorator's arguments: now if *target* is a task, and else in :func:`check_task`."""
     new = [(f"{name} of @{decorator}", each) for name, each in functions.items() if callable(each)]
     if isinstance(target, Task):
         _validate(type(target), new)
     elif new:
-        _extend_bind()
         setattr(holder, FUNCTIONS_ATTRIBUTE, (*vars(holder).get(FUNCTIONS_ATTRIBUTE, ()), *new))
 
 
-@cache
-def _extend_bind() -> None:
-    """Check each task that is added to an app from now on."""
-    bind = vars(Task)["bind"].__func__
-
-    @wraps(bind)
-    def bind_and_check(task_class: type[Task], app: object) -> object:
-        result = bind(task_class, app)
+def check_task(task: Task) -> None:
+    """Check the functions that were declared before a task was created, unless they have passed already."""
+    if "strategies_checked" not in vars(task):
+        task_class = task.__class__
         for holder in (task_class.run, task_class):
             _validate(task_class, getattr(holder, "__dict__", {}).get(FUNCTIONS_ATTRIBUTE, ()))
-        return result
-
-    Task.bind = classmethod(bind_and_check)  # type: ignore[method-assign,assignment]
+        vars(task)["strategies_checked"] = True
 
 
 def _validate(task_class: type[Task], functions: Sequence[tuple[str, Any]]) -> None:

@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -21,7 +21,7 @@ from celery.result import AsyncResult
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
-from celery_strategies import upstream
+from celery_strategies import patches, upstream
 from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_PROPERTY, UNRESOLVED_HEADER
 from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
 from celery_strategies.broker.publish import (
@@ -161,19 +161,17 @@ def _declare(name: str, declaration: UniqueDeclaration) -> Callable[[Target], Ta
             )
         setattr(function, UNIQUE_ATTRIBUTE, declaration)
 
-    _extend_send_task()
+    patches.apply_once(patches.When.UNIQUE_TASK)
     return build_decorator(name, attach, key=declaration.key)
 
 
 def has_unique_tasks() -> bool:
     """Return whether this process has declared a unique or debounced task."""
-    return _extend_send_task.cache_info().currsize > 0
+    return patches.When.UNIQUE_TASK in patches.applied
 
 
-@cache
-def _extend_send_task() -> None:
-    """Route the calls of declared tasks through :class:`_Publisher`. Only ``send_task`` can return another result."""
-    send_task = Celery.send_task
+def wrap_send_task(send_task: Callable[..., object]) -> Callable[..., object]:
+    """Return a ``Celery.send_task`` that routes the calls of declared tasks through :class:`_Publisher`."""
     positional = list(inspect.signature(send_task).parameters)[2:]
 
     @wraps(send_task)
@@ -185,7 +183,7 @@ def _extend_send_task() -> None:
         options.update(zip(positional, args, strict=False))
         return _Publisher(app, task, declaration, options).publish(partial(send_task, app, name))
 
-    Celery.send_task = send_task_unless_duplicate  # type: ignore[method-assign,assignment]
+    return send_task_unless_duplicate
 
 
 class _Publisher:

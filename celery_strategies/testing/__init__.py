@@ -1,4 +1,4 @@
-"""Run an app's jobs in a test's own process, on a temporary Redis. The fixtures are in ``pytest_celery_strategies``.
+"""Run an app's jobs in a test's own process, on a temporary Redis. The fixtures are in ``celery_strategies_plugins``.
 
 Producers and workers never import this package.
 """

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 
 import cloudpickle
-from celery import Celery, Task, bootsteps, concurrency, signals
+from celery import Celery, Task, bootsteps
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
@@ -24,19 +24,17 @@ from celery_strategies.broker.connect import (
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.cluster.placement import (
     place_worker,
-    validate_stock_worker,
 )
 from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
-from celery_strategies.errors import ImproperlyConfigured, invalid_setting
+from celery_strategies.errors import invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.checkpointer import get_checkpoint_timeout, get_time_slice
 from celery_strategies.execution.coroutines import has_async_function
-from celery_strategies.execution.upstream import look_up_tracer_late
 from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
-from celery_strategies.settings import POOLS, Settings, load_settings
+from celery_strategies.settings import POOLS, Settings
 from celery_strategies.system import validate_platform
 from celery_strategies.topics import get_subscription_ranks
 from celery_strategies.worker import upstream
@@ -44,52 +42,32 @@ from celery_strategies.worker.autoscaler import BacklogAutoscaler
 from celery_strategies.worker.differences import DifferencesStep
 from celery_strategies.worker.locks import RedisLockStep
 from celery_strategies.worker.pools.base import is_revoking
-from celery_strategies.worker.pools.prefork import ProcessPool, get_start_method
+from celery_strategies.worker.pools.prefork import get_start_method
 from celery_strategies.worker.shutdown import RevokeListenerStep
 from celery_strategies.worker.slots import SlotsStep
 
 logger = get_logger(__name__)
 
-GREEN_POOLS = ("gevent", "eventlet")
 
+def install_pool(worker: WorkController, settings: Settings) -> None:
+    """Install the pool, the bootsteps and the autoscaler in a starting worker.
 
-def configure_worker(worker: WorkController) -> None:
-    """Install the pool, the bootsteps and the autoscaler in a starting worker. A stock worker only frees unique keys.
-
-    Celery only logs what a ``worker_init`` receiver raises. An invalid configuration therefore installs a pool that
-    ends the worker with the error.
+    Raises:
+        ImproperlyConfigured: The worker cannot run with these settings, tasks or queues, or on this broker.
     """
-    look_up_tracer_late()
-    try:
-        settings = load_settings(
-            worker.app.conf,
-            worker.options.get("strategy"),
-            worker.options.get("rank") or (),
-            worker.options.get("consumer_priority"),
-            worker.options.get("partition"),
-        )
-        if not _uses_strategies(worker, settings):
-            validate_stock_worker(settings)
-            if unique.has_unique_tasks():
-                signals.task_received.connect(unique.release_on_stock_worker)
-            return
-        validate_platform()
-        settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
-        validate_tasks(worker.app, settings)
-        validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
-        _validate_redis(worker.app, settings)
-        with worker.app.connection_for_read() as connection:
-            queues = worker.app.amqp.queues.consume_from.values()
-            settings = place_worker(settings, connection, queues, worker.app)
-        if settings.pool == "prefork":
-            _validate_start_method(worker)
-            upstream.resolve_auto_concurrency(worker)
-        consumer_class = symbol_by_name(worker.consumer_cls)
-        worker.pool_cls = _create_pool_class(settings, consumer_class)
-    except ImproperlyConfigured as error:
-        worker.pool_cls = _create_failing_pool_class(error)
-        return
-
+    validate_platform()
+    settings = replace(settings, ranks={**get_subscription_ranks(worker.app), **settings.ranks})
+    validate_tasks(worker.app, settings)
+    validate_strategy(worker.app.amqp.queues.consume_from.values(), settings)
+    _validate_redis(worker.app, settings)
+    with worker.app.connection_for_read() as connection:
+        queues = worker.app.amqp.queues.consume_from.values()
+        settings = place_worker(settings, connection, queues, worker.app)
+    if settings.pool == "prefork":
+        _validate_start_method(worker)
+        upstream.resolve_auto_concurrency(worker)
+    consumer_class = symbol_by_name(worker.consumer_cls)
+    worker.pool_cls = _create_pool_class(settings, consumer_class)
     worker.Blueprint = _add_steps(
         worker.Blueprint, RedisLockStep, RevokeListenerStep, DifferencesStep
     )
@@ -148,21 +126,6 @@ def validate_tasks(app: Celery, settings: Settings) -> None:
     validate_wrappers(app.tasks.values(), (LIMITS_ATTRIBUTE, unique.UNIQUE_ATTRIBUTE))
 
 
-def _uses_strategies(worker: WorkController, settings: Settings) -> bool:
-    """Return whether the worker has ``-P strategies``, or a green ``-P`` that matches ``strategies_pool``.
-
-    Raises:
-        ImproperlyConfigured: ``-P strategies`` is combined with a green ``strategies_pool``.
-    """
-    selected = concurrency.get_implementation(worker.pool_cls)
-    if settings.pool not in GREEN_POOLS:
-        return selected is ProcessPool
-    if selected is ProcessPool:
-        rule = f"needs `celery worker -P {settings.pool}`, so that Celery monkey-patches the process first"
-        raise invalid_setting("strategies_pool", settings.pool, rule)
-    return bool(selected.__module__ == f"celery.concurrency.{settings.pool}")
-
-
 def _validate_redis(app: Celery, settings: Settings) -> None:
     """Raise ImproperlyConfigured for an unsupported broker. An unreachable server is accepted: it may start later."""
     with app.connection_for_read() as connection:
@@ -213,15 +176,3 @@ def _create_pool_class(settings: Settings, consumer_class: type[Consumer]) -> ty
         rule = f"needs `pip install {error.name}`"
         raise invalid_setting("strategies_pool", settings.pool, rule) from error
     return _subclass(base, settings=settings, consumer_class=consumer_class)
-
-
-def _create_failing_pool_class(error: ImproperlyConfigured) -> type[BasePool]:
-    """Return a pool class that logs *error* and exits. Celery constructs the pool after it has set up logging."""
-
-    class FailingPool(BasePool):
-        def __init__(self, *_: object, **__: object) -> None:
-            """Log the configuration error, and raise SystemExit with status 1."""
-            logger.critical("%s", error)
-            raise SystemExit(1)
-
-    return FailingPool

@@ -15,7 +15,7 @@ from celery.utils.functional import maybe_list
 from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.consumer import Consumer
-from celery.worker.control import Panel, control_command, nok
+from celery.worker.control import Panel, nok
 from kombu import Queue
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
@@ -54,9 +54,6 @@ REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate")
 FLEET_COMMANDS = ("limit", "pause_tenant", "resume_tenant", *REVOKE_COMMANDS)
 
 
-@control_command(
-    signature="[name=NAME | queue=QUEUE [tenant=TENANT]] [to=N|N%] [rate=N/s] [burst=N]"
-)
 def limit(
     panel: AttributeDict,
     name: str | None = None,
@@ -79,7 +76,6 @@ def limit(
     return store.override_limit(panel["app"], limit_id, override)
 
 
-@control_command(args=[("tenant", str), ("seconds", float)], signature="<tenant> [seconds]")
 def pause_tenant(
     panel: AttributeDict, tenant: object = None, seconds: object = None
 ) -> Mapping[str, object]:
@@ -92,10 +88,31 @@ def pause_tenant(
     return _set_tenant_pause(panel, tenant, round(min(INDEFINITELY, now_ms + 1000 * seconds)))
 
 
-@control_command(args=[("tenant", str)], signature="<tenant>")
 def resume_tenant(panel: AttributeDict, tenant: object = None) -> Mapping[str, object]:
     """End the pause of a tenant in all queues."""
     return _set_tenant_pause(panel, tenant, 0)
+
+
+#: Not in Celery's registry, where they would reach stock workers, and replace an app's commands of the same names.
+OWN_COMMANDS: dict[str, Callable[..., object]] = {
+    "limit": limit,
+    "pause_tenant": pause_tenant,
+    "resume_tenant": resume_tenant,
+}
+
+
+def _get_handler(command: str) -> Callable[..., object]:
+    """Return Celery's or the app's handler of a command, or else ours. Raise KeyError if there is none."""
+    return Panel.data.get(command) or OWN_COMMANDS[command]
+
+
+def warn_about_hidden_commands() -> None:
+    """Log each of our commands whose name the app uses."""
+    for command in sorted(OWN_COMMANDS.keys() & Panel.data.keys()):
+        logger.warning(
+            "The app's remote control command %s hides that of celery-strategies. `celery strategies` is not affected",
+            command,
+        )
 
 
 def _set_tenant_pause(panel: AttributeDict, tenant: object, until_ms: int) -> Mapping[str, object]:
@@ -133,7 +150,7 @@ class ControlHandlers:
 
     def __getitem__(self, command: str) -> Callable[..., object]:
         """Return the handler of a command. Raise KeyError for an unknown command."""
-        return partial(self._run, command, Panel.data[command])
+        return partial(self._run, command, _get_handler(command))
 
     def _run(
         self,
@@ -181,7 +198,10 @@ class ControlHandlers:
                 return
             arguments = {**arguments, **reply}
         # The arguments of an app's own command may be secret.
-        is_known = getattr(Panel.data[command], "__module__", None) in (Panel.__module__, __name__)
+        is_known = getattr(_get_handler(command), "__module__", None) in (
+            Panel.__module__,
+            __name__,
+        )
         details = {
             name: value if isinstance(value, int | float | None) else truncate_line(str(value))
             for name, value in (arguments if is_known else {}).items()
@@ -323,12 +343,14 @@ def get_task_limits(app: Celery) -> dict[str, UpdateTask]:
 def _is_audited(command: str) -> bool:
     """Return whether a command is one with which operators change something."""
     meta = Panel.meta.get(command)
-    return meta is not None and meta.type == "control" and command not in ROUTINE_COMMANDS
+    if meta is None:
+        return command in OWN_COMMANDS
+    return meta.type == "control" and command not in ROUTINE_COMMANDS
 
 
 def _is_builtin_inspect_command(command: str) -> bool:
     """Return whether a command, or the one that it is an alias of, is one of Celery's that change nothing."""
-    handler = Panel.data[command]
+    handler = _get_handler(command)
     return getattr(handler, "__module__", None) == Panel.__module__ and any(
         meta.type == "inspect" and Panel.data[name] is handler for name, meta in Panel.meta.items()
     )

@@ -27,7 +27,11 @@ from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.table import WorkerState
 from celery_strategies.utils import override_item
 from celery_strategies.worker import upstream
-from celery_strategies.worker.control import ControlHandlers, get_task_limits
+from celery_strategies.worker.control import (
+    ControlHandlers,
+    get_task_limits,
+    warn_about_hidden_commands,
+)
 from celery_strategies.worker.queue_declarer import QueueDeclarer
 from celery_strategies.worker.reconnect import (
     add_timeouts,
@@ -88,6 +92,7 @@ class SlotsStep(bootsteps.StartStopStep):
 
         consumer.ensure_connected = connect_and_select
         upstream.call_after(consumer, "on_ready", partial(self._release_slots, consumer))
+        warn_about_hidden_commands()
         self.task_limits = get_task_limits(consumer.app)  # Before the children inherit them.
         upstream.call_after(consumer, "reset_rate_limits", self._propagate_changes)
         upstream.call_after(consumer, "update_strategies", consumer.pool.rebuild_handlers)

@@ -31,7 +31,7 @@ def copy(source: Path, target: Path) -> None:
 def test_the_image_runs_a_job(start, tmp_path, tmp_path_factory, project):
     text, context = (DEPLOY / "Dockerfile").read_text(), ROOT
     if project == "own":  # Follow the instructions in the Dockerfile's comment.
-        text, found = re.subn(r"# +(COPY .*\n)# +(RUN .*\n)(?:.+\n){4}", r"\1\2", text)
+        text, found = re.subn(r"# +(COPY .*\n)# +(RUN .*\n)(?:.+\n){5}", r"\1\2", text)
         assert found
         context = tmp_path_factory.mktemp("project")
         copy(DEPLOY / "proj.py", context)
@@ -41,10 +41,10 @@ def test_the_image_runs_a_job(start, tmp_path, tmp_path_factory, project):
             "setup.cfg",
             "README.md",
             "LICENSE",
-            "pytest_celery_strategies.py",
         ):
             copy(ROOT / name, context / "celery-strategies")
-        copy(ROOT / "celery_strategies", context / "celery-strategies/celery_strategies")
+        for name in ("celery_strategies", "celery_strategies_plugins"):
+            copy(ROOT / name, context / "celery-strategies" / name)
 
     (tmp_path / "proj.py").unlink()
     image = tmp_path_factory.mktemp("image")

@@ -117,7 +117,7 @@ class PageRunner:
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "PYTHONPATH": PYTHONPATH,
             # The installed metadata, which has the entry point, may be older than the source.
-            "PYTEST_PLUGINS": "pytest_celery_strategies",
+            "PYTEST_PLUGINS": "celery_strategies_plugins.fixtures",
             "PYTHONUNBUFFERED": "1",
             # Most modules are never imported, so compiling on first import is much faster.
             "PIP_COMPILE": "false",
@@ -156,13 +156,13 @@ class PageRunner:
             self.activate()
         clone = self.directory / "celery-strategies"
         if not clone.exists():
-            shutil.copytree(ROOT / "celery_strategies", clone / "celery_strategies")
+            for name in ("celery_strategies", "celery_strategies_plugins"):
+                shutil.copytree(ROOT / name, clone / name)
             for name in (
                 "pyproject.toml",
                 "setup.cfg",
                 "README.md",
                 "LICENSE",
-                "pytest_celery_strategies.py",
                 ".gitignore",
             ):
                 shutil.copy(ROOT / name, clone)

@@ -18,7 +18,7 @@ import celery_strategies
 from celery_strategies.admin.exporter import HISTOGRAMS, METRICS
 from celery_strategies.cli import COMMANDS, strategies
 from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.install import OPTION_GROUP
+from celery_strategies.patches import OPTION_GROUP, add_worker_options
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.settings.validators import VALIDATORS
 from tests.support.worker import ROOT
@@ -94,6 +94,7 @@ def test_every_log_message_is_documented() -> None:
 
 
 def test_every_worker_option_is_documented() -> None:
+    add_worker_options()
     assert [option for option, _ in read_table("commands.md")] == [
         f"`{option.opts[0]} {option.metavar}`"
         for option in worker.params

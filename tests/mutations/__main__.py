@@ -38,7 +38,7 @@ def build_command(mutation: Mutation) -> list[str]:
 def detect(mutation: Mutation, *, plant: bool) -> list[str]:
     """Run the detector in a copy of the project, and return its findings."""
     with tempfile.TemporaryDirectory(prefix="mutation-") as copy:
-        for name in ("celery_strategies", "tests", "tools"):
+        for name in ("celery_strategies", "celery_strategies_plugins", "tests", "tools"):
             shutil.copytree(ROOT / name, Path(copy, name))
         shutil.copy(ROOT / "pyproject.toml", copy)
         if plant:

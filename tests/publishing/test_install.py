@@ -28,8 +28,8 @@ def test_import_loads_neither_redis_nor_worker_code() -> None:
 
 def test_worker_options_are_added_once() -> None:
     help_text = run_python(
-        "from celery.bin.worker import worker\n"
-        "from celery_strategies.install import install, add_worker_options\n"
+        "from celery.bin.celery import worker\n"
+        "from celery_strategies.patches import install, add_worker_options\n"
         "for _ in range(2): install(); add_worker_options()\n"
         "print(worker.get_help(worker.make_context('worker', [], resilient_parsing=True)))"
     )
@@ -40,7 +40,7 @@ def test_worker_options_are_added_once() -> None:
 def test_app_without_strategies_settings_is_unaffected(
     broker: Broker, make_app: Callable[..., Celery]
 ) -> None:
-    # Every `celery` command loads this package, even for apps that do not use it.
+    # Another app in the same process may use the package.
     app = make_app(task_queue_max_priority=5)
     app.send_task("add", priority=5, headers={"fair_key": ["anything"]})
     app.send_task("add")

@@ -1,4 +1,4 @@
-"""A key or cost function that cannot take its task's arguments is refused when the task is created."""
+"""A key or cost function that cannot take its task's arguments is refused before the task runs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from celery import Celery, Task
 from celery_strategies import ImproperlyConfigured, debounce, limit, limits_concurrency, unique
 from celery_strategies.publishing import declarations
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE
+from celery_strategies.settings import Settings
+from celery_strategies.worker.boot import validate_tasks
 
 
 @pytest.fixture
@@ -22,7 +24,14 @@ def app():
 
 def define(app, function, key, **options):
     function.__name__ = "sync"
-    return app.task(limit(to=1, key=key)(function), name="sync", shared=False, **options)
+    task = app.task(limit(to=1, key=key)(function), name="sync", shared=False, **options)
+    return check(task)
+
+
+def check(task):
+    """Do what a starting worker does."""
+    validate_tasks(task.app, Settings())
+    return task
 
 
 @pytest.mark.parametrize(
@@ -44,7 +53,7 @@ def test_every_decorator_names_the_task_and_both_signatures(app, declare, descri
     if is_above:
         inner, outer = outer, inner
     with pytest.raises(ImproperlyConfigured) as raised:
-        outer(inner(sync))
+        check(outer(inner(sync)))
     assert f"task proj.sync takes (account, region), but the {description} takes (account)." in str(
         raised.value
     )
@@ -104,7 +113,7 @@ def test_a_function_that_some_call_fits_is_accepted(app, function, key, options)
     assert define(app, function, key, **options).name == "sync"
 
 
-def test_a_task_class_is_checked_when_it_is_registered(app):
+def test_a_task_class_is_checked_with_its_own_function(app):
     @limit(to=1, key=lambda account: account)
     class Sync(Task):
         name = "sync"
@@ -116,9 +125,9 @@ def test_a_task_class_is_checked_when_it_is_registered(app):
 
         def run(self, account): ...
 
-    app.register_task(Fitting)
+    check(app.register_task(Fitting))
     with pytest.raises(ImproperlyConfigured, match="task sync takes"):
-        app.register_task(Sync)
+        check(app.register_task(Sync))
 
 
 @pytest.mark.parametrize("is_above", [False, True])

@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 
 # Imported, because the installed metadata may be older than the source. `tox -e build` checks the entry point.
-from pytest_celery_strategies import (  # noqa: F401
+from celery_strategies_plugins.fixtures import (  # noqa: F401
     _strategies_guard,
     _strategies_redis,
     strategies_worker,

@@ -8,23 +8,23 @@ import sys
 
 import pytest
 
-import pytest_celery_strategies
+import celery_strategies_plugins.fixtures
 from tests.support.worker import ROOT
 
 
 def test_the_entry_point_has_the_name_of_the_module():
-    """Otherwise ``-p pytest_celery_strategies`` would register it twice. ``tox -e build`` checks the wheel."""
+    """Otherwise ``-p`` with that name would register it twice. ``tox -e build`` checks the wheel."""
     setup = configparser.ConfigParser()
     setup.read(ROOT / "setup.cfg")
-    name = pytest_celery_strategies.__name__
+    name = celery_strategies_plugins.fixtures.__name__
     assert setup["options.entry_points"]["pytest11"].strip() == f"{name} = {name}"
 
 
 @pytest.mark.slow
 def test_the_plugin_imports_no_celery_and_a_worker_imports_no_testing():
     code = """
-import sys, pytest_celery_strategies
-assert not [name for name in sys.modules if name.startswith(("celery", "kombu", "redis"))]
+import sys, celery_strategies_plugins.fixtures
+assert not [name for name in sys.modules if name in ("celery", "celery_strategies", "kombu", "redis")]
 import celery_strategies.cli, celery_strategies.worker.boot
 assert "celery_strategies.testing" not in sys.modules
 """
@@ -32,4 +32,6 @@ assert "celery_strategies.testing" not in sys.modules
 
 
 def test_the_plugin_has_no_hook():
-    assert not [name for name in vars(pytest_celery_strategies) if name.startswith("pytest_")]
+    assert not [
+        name for name in vars(celery_strategies_plugins.fixtures) if name.startswith("pytest_")
+    ]

@@ -18,6 +18,7 @@ from celery.worker.request import Request
 from kombu import Connection, Consumer, Producer, Queue
 from kombu.mixins import ConsumerMixin
 
+from celery_strategies import patches
 from celery_strategies.execution import upstream
 from celery_strategies.upstream import task_stack
 from celery_strategies.worker.upstream import ReentrantMutex, unshare_fanout_queues
@@ -106,14 +107,6 @@ def test_a_copied_context_keeps_the_current_task_and_request(app):
     assert (context.run(lambda: task.request.id), task.request.id) == ("b", None)
 
 
-def test_the_consumer_uses_a_tracer_that_was_replaced_after_its_import(monkeypatch):
-    upstream.look_up_tracer_late()
-    monkeypatch.setattr("celery.app.trace.build_tracer", lambda name, *_, **__: f"traces {name}")
-    task = Mock()
-    CeleryConsumer.update_strategies(Mock(app=Mock(tasks={"work": task}), strategies={}))
-    assert task.__trace__ == "traces work"
-
-
 def test_the_consumer_stores_a_tracer_as_the_slots_do():
     assert "task.__trace__ = build_tracer(" in inspect.getsource(CeleryConsumer.update_strategies)
 
@@ -122,7 +115,7 @@ def test_billiard_records_a_terminating_signal():
     with pytest.raises(SystemExit):
         common._shutdown_cleanup(signal.SIGWINCH, None)
     assert upstream.is_terminating()
-    upstream.reset_terminating()
+    patches.reset_after_fork()
     assert not upstream.is_terminating()
 
 

@@ -11,13 +11,14 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, TypeVar
 
-from celery import Celery, canvas
+from celery import Celery
 from greenlet import getcurrent
 
+from celery_strategies import patches
 from celery_strategies.execution import coroutines, django
 from celery_strategies.utils import override_item
 from celery_strategies.worker.pools.greenlet_bridge import await_result
@@ -105,17 +106,14 @@ def offload_publishing(app: Celery) -> Iterator[None]:
     A group or chord moves to the thread as a whole. It holds one of Kombu's few producers while it calls the backend,
     so a slot that waited in between could leave another blocking the loop for that producer.
     """
-    with ExitStack() as stack:
-        stack.enter_context(override_item(vars(app), "send_task", _offload(app, app.send_task)))
-        # chain() returns an instance of its private base class, which defines the method.
-        for kind in (canvas.Signature, canvas.group, canvas.chord, *canvas.chain.__bases__):
-            method = vars(kind)["apply_async"]
-            stack.callback(setattr, kind, "apply_async", method)
-            setattr(kind, "apply_async", _offload(app, method))  # noqa: B010  # mypy forbids the assignment.
+    with (
+        override_item(vars(app), "send_task", offload(app.send_task, app)),
+        patches.apply(patches.When.ASYNCIO_POOL, app),
+    ):
         yield
 
 
-def _offload(app: Celery, publish: Callable[..., T]) -> Callable[..., T]:
+def offload(publish: Callable[..., T], app: Celery) -> Callable[..., T]:
     """Wrap a function that publishes tasks."""
 
     @wraps(publish)

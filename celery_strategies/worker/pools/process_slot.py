@@ -26,11 +26,12 @@ from celery.utils.log import get_logger
 from celery.worker.consumer import Consumer
 from kombu.asynchronous import set_event_loop
 
+from celery_strategies import patches
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.context import SlotContext
 from celery_strategies.consumer.slot import Slot
-from celery_strategies.execution import coroutines, upstream
+from celery_strategies.execution import coroutines
 from celery_strategies.execution.delivery import TaskDelivery, TimeLimits, Trace, TraceResult
 from celery_strategies.execution.overrides import override_app
 from celery_strategies.execution.runner import TaskConsumer, TaskRunner
@@ -183,8 +184,7 @@ class SlotWorker(Worker):
             # Collections skip the inherited objects from now on. Otherwise they would copy the memory that the
             # processes share, and could finalize a connection of the main process.
             gc.freeze()
-        upstream.renew_property_locks()
-        upstream.reset_terminating()
+        patches.reset_after_fork()
         set_event_loop(None)
         super().after_fork()
 

@@ -13,6 +13,7 @@ from typing import Literal, TypeVar
 from billiard.exceptions import WorkerLostError
 from celery.worker import state
 
+from celery_strategies import patches
 from celery_strategies.broker.models import FailureCause, RequeueReason
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.consumer.outcomes import DeadLettered, Outcome, Requeued
@@ -115,7 +116,7 @@ class GreenPool(CancellablePool):
 
     def on_start(self) -> None:
         """Start the slots, and run Celery's shutdown signal handlers in greenlets, since the hub must not block."""
-        upstream.use_patched_sleep()
+        patches.apply_once(patches.When.GREEN_POOL)
         super().on_start()
         for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
             signal.signal(signum, partial(self.spawn_n, signal.getsignal(signum)))

@@ -1,7 +1,6 @@
 """The pytest plugin of celery-strategies. See ``docs/how-to/testing.md``.
 
-pytest loads this module in every project that has the package installed. It therefore lives outside the package, whose
-import loads Celery and changes it, and imports the package only when a test requests a fixture.
+It imports the package only when a test requests a fixture.
 """
 
 from __future__ import annotations

@@ -1,0 +1,251 @@
+"""Every process-wide change to Celery, Kombu, billiard and redis-py. No other module may make one.
+
+:data:`PATCHES` lists the attributes that are replaced. ``tests/test_patches.py`` compares it with live processes.
+
+Registered through extension points:
+
+* by installation alone: the command ``strategies`` and that choice of ``-P`` (``celery_strategies_plugins``);
+* on import: the pool alias, the URL schemes and a ``worker_init`` receiver (:func:`install`);
+* in ``celery worker``, for an app that uses the package: four options (:func:`add_worker_options`);
+* in our workers, receivers of ``task_failure`` and ``worker_shutting_down``; in a stock worker with unique tasks, one
+  of ``task_received``.
+
+Overridden on single objects, which other apps do not see:
+
+* a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``), and its tasks
+  (``execution/tasks.py``, ``execution/coroutines.py``);
+* the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``);
+* a producer and its channel, during one publish (``upstream.py``).
+
+A forked child also resets inherited state (:func:`reset_after_fork`). The mocks in ``testing/`` last for one test.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from enum import Enum
+from functools import cache, cached_property, wraps
+from itertools import chain
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from billiard import common
+from celery import Celery, concurrency, signals
+from celery.app.backends import BACKEND_ALIASES
+from kombu.transport import TRANSPORT_ALIASES
+from kombu.utils.imports import symbol_by_name
+
+from celery_strategies.broker.constants import CLUSTER_SCHEMES
+from celery_strategies.errors import unsupported_broker
+from celery_strategies.settings import POOLS
+from celery_strategies.strategies import STRATEGIES
+from celery_strategies.upstream import TaskSender, get_apps
+
+if TYPE_CHECKING:
+    from celery.worker import WorkController
+
+
+class When(Enum):
+    """The occasions on which patches are applied."""
+
+    IMPORT = "the package is imported"
+    UNIQUE_TASK = "a unique or debounced task is declared"
+    ASYNC_TASK = "a slot is set up for an async def task"
+    GREEN_POOL = "the gevent or eventlet pool starts"
+    ASYNCIO_POOL = "the asyncio pool starts, until it stops"
+
+
+class Patch(NamedTuple):
+    """One replaced attribute.
+
+    Attributes:
+        owner: The import path of the class, module or object that has the attribute.
+        attribute: Its name.
+        factory: The path, within this package, of a function that takes the original and returns the replacement.
+    """
+
+    owner: str
+    attribute: str
+    factory: str
+
+
+PATCHES = {
+    When.IMPORT: (
+        # Adds priority, tenant and group to each message. No public hook can both modify and abort a publish:
+        # before_task_publish swallows exceptions, and Celery.amqp_cls is copied when an app is created.
+        Patch("celery.app.amqp:AMQP", "_create_task_sender", "patches:_wrap_sender_factory"),
+        # An eager job never reaches the sender, and needs the same headers. A step inherits them from the one before.
+        Patch("celery.app.task:Task", "apply", "publishing.eager:wrap_task_apply"),
+        Patch("celery.canvas:_chain", "apply", "publishing.eager:wrap_canvas_apply"),
+        Patch("celery.canvas:_chord", "apply", "publishing.eager:wrap_canvas_apply"),
+        Patch("celery.canvas:group", "apply", "publishing.eager:wrap_group_apply"),
+        # Also deletes the jobs that workers have moved out of Kombu's lists. All of Celery's ways to purge call it.
+        Patch("kombu.transport.virtual.base:Channel", "queue_purge", "patches:_wrap_queue_purge"),
+    ),
+    When.UNIQUE_TASK: (
+        # Only this method can return the result of an existing job.
+        Patch("celery.app.base:Celery", "send_task", "publishing.unique:wrap_send_task"),
+    ),
+    When.ASYNC_TASK: (
+        # Celery stores the current task by thread, but a coroutine runs in another thread than its tracer.
+        Patch("celery._state:_task_stack", "_local", "execution.upstream:ContextStorage"),
+    ),
+    When.GREEN_POOL: (
+        # gevent imports Kombu while it patches the process, so a wait to reconnect would block all greenlets.
+        Patch("kombu.utils:functional", "sleep", "patches:_get_current_sleep"),
+    ),
+    When.ASYNCIO_POOL: (
+        # The tracer publishes callbacks through these, which must not block the event loop.
+        Patch("celery.canvas:Signature", "apply_async", "worker.pools.offload:offload"),
+        Patch("celery.canvas:_chain", "apply_async", "worker.pools.offload:offload"),
+        Patch("celery.canvas:_chord", "apply_async", "worker.pools.offload:offload"),
+        Patch("celery.canvas:group", "apply_async", "worker.pools.offload:offload"),
+    ),
+}
+
+OPTION_GROUP = "Strategies Options"
+WORKER_OPTIONS: dict[str, dict[str, Any]] = {
+    "strategy": {
+        "metavar": "NAME",
+        "help": f"How the worker chooses the next queue: {', '.join(STRATEGIES)}, "
+        "or the import path of a function. Overrides strategies_strategy.",
+    },
+    "rank": {
+        "metavar": "QUEUE=N",
+        "multiple": True,
+        "help": "Rank of a queue, lowest first. Can be repeated. Overrides strategies_ranks.",
+    },
+    "consumer-priority": {
+        "metavar": "N",
+        "type": int,
+        "help": "Stay on standby while a worker with a higher priority consumes the queue. "
+        "Overrides strategies_consumer_priority.",
+    },
+    "partition": {
+        "metavar": "NAME",
+        "help": "On a Redis Cluster, the partition that the worker serves: one of a spread queue, or a former "
+        "one to drain. Overrides strategies_partition.",
+    },
+}
+
+#: The occasions whose patches this process has for good.
+applied: set[When] = set()
+
+
+def apply(when: When, *arguments: object) -> ExitStack:
+    """Apply an occasion's patches, and return a context manager that undoes them. The factories get *arguments* too."""
+    undo = ExitStack()
+    for patch in PATCHES[when]:
+        owner = symbol_by_name(patch.owner)
+        original = getattr(owner, patch.attribute)
+        setattr(owner, patch.attribute, _load(patch.factory)(original, *arguments))
+        undo.callback(setattr, owner, patch.attribute, original)
+    return undo
+
+
+def apply_once(when: When) -> None:
+    """Apply an occasion's patches for the life of the process. Idempotent."""
+    if when not in applied:
+        applied.add(when)
+        apply(when)
+
+
+@cache
+def install() -> None:
+    """Register the pool, URL schemes and hooks in this process. Names that are taken keep their meaning. Idempotent."""
+    concurrency.ALIASES.setdefault("strategies", POOLS["prefork"])
+    for aliases in (TRANSPORT_ALIASES, BACKEND_ALIASES):
+        aliases.setdefault("valkey", aliases["redis"])
+    for scheme in CLUSTER_SCHEMES:
+        TRANSPORT_ALIASES.setdefault(scheme, "celery_strategies.cluster.transport:Transport")
+        BACKEND_ALIASES.setdefault(scheme, "celery_strategies.cluster.backend:ClusterBackend")
+    TRANSPORT_ALIASES.setdefault("valkeys", _reject_valkeys_scheme)  # type: ignore[arg-type]
+    signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid="celery_strategies")
+    apply_once(When.IMPORT)
+    for app in get_apps():
+        if "amqp" in vars(app) and "send_task_message" in vars(app.amqp):
+            _wrap_existing_sender(app)
+
+
+def add_worker_options() -> None:
+    """Add our options to ``celery worker``. If the app has its own ``--x``, ours is ``--strategies-x``. Idempotent."""
+    from celery.bin.base import CeleryOption
+    from celery.bin.worker import worker
+
+    params = worker.params
+    params[:] = [each for each in params if getattr(each, "help_group", None) != OPTION_GROUP]
+    taken = {flag for each in params for flag in (*each.opts, *each.secondary_opts)}
+    for name, attributes in WORKER_OPTIONS.items():
+        flag = f"--strategies-{name}" if f"--{name}" in taken else f"--{name}"
+        # The app's bootsteps receive all options as keywords.
+        keyword = f"strategies_{name.replace('-', '_')}"
+        params.append(CeleryOption([flag, keyword], help_group=OPTION_GROUP, **attributes))
+
+
+def reset_after_fork() -> None:
+    """Give inherited state the values that it has in a new process. Call this first in a forked child."""
+    # The parent may have received a terminating signal. billiard forgets it by itself from version 4.3.1 on.
+    common._should_have_exited[0] = False
+    # All instances of a class share the lock of a cached property, and a thread may have held it during the fork.
+    for name, module in list(sys.modules.items()):
+        if name.startswith(("kombu.", "celery_strategies.")):
+            classes = [each for each in vars(module).values() if issubclass(type(each), type)]
+            for attribute in chain.from_iterable(vars(each).values() for each in classes):
+                if issubclass(type(attribute), cached_property) and hasattr(attribute, "lock"):
+                    attribute.lock = threading.RLock()
+
+
+def _load(path: str) -> Any:
+    """Import a name of this package when it is needed, so that producers load neither redis-py nor worker code."""
+    return symbol_by_name(f"celery_strategies.{path}")
+
+
+def _wrap_sender_factory(create: Callable[[Any], TaskSender]) -> Callable[[Any], TaskSender]:
+    """Return the method that creates an app's sender at its first publish."""
+    wrap = _load("publishing.sender:wrap_task_sender")
+    return lambda amqp: wrap(amqp.app, create(amqp))
+
+
+def _wrap_existing_sender(app: Celery) -> None:
+    """Make an app that has published before this package was imported use our sender from its next publish on."""
+    send = app.amqp.send_task_message
+    get_sender = cache(lambda: _load("publishing.sender:wrap_task_sender")(app, send))
+
+    def send_task_message(*args: object, **kwargs: object) -> object:
+        return get_sender()(*args, **kwargs)
+
+    vars(app.amqp)["send_task_message"] = send_task_message
+
+
+def _wrap_queue_purge(queue_purge: Callable[..., int]) -> Callable[..., int]:
+    """Return a method that runs Kombu's purge and then, on Redis, ours, and that adds up the deleted jobs."""
+
+    @wraps(queue_purge)
+    def purge_all_jobs(channel: Any, queue: str, **options: object) -> int:
+        deleted = queue_purge(channel, queue, **options)
+        if channel.connection.driver_type != "redis":
+            return deleted
+        return deleted + _load("cluster.purge:purge_hidden_jobs")(channel, queue, deleted)
+
+    return purge_all_jobs
+
+
+def _get_current_sleep(_original: object) -> Callable[[float], None]:
+    """Return the ``time.sleep`` that the green library has installed."""
+    return time.sleep
+
+
+def _reject_valkeys_scheme() -> NoReturn:
+    """Reject ``valkeys://``, since Kombu enables TLS only for ``rediss://``.
+
+    Kombu's own error would suggest ``valkey://``, which sends the password unencrypted.
+    """
+    raise unsupported_broker("valkeys")
+
+
+def _on_worker_init(sender: WorkController, **_: object) -> None:
+    """Set up a starting worker."""
+    _load("worker.selection:configure_worker")(sender)
