@@ -17,6 +17,9 @@ from celery_strategies.errors import ImproperlyConfigured, invalid_setting, trun
 from celery_strategies.settings.models import Settings
 from celery_strategies.settings.validators import VALIDATORS
 
+#: The settings that turn a feature on. For these, False means off, as None does.
+SWITCHES = ("fair_share", "event_fair_share", "group_mode", "group_key")
+
 
 class _Entry(NamedTuple):
     """A configuration key and its validated value."""
@@ -121,7 +124,14 @@ def _collect_entries(
                 message = f"{key} cannot be read: {truncate_line(repr(error))}"
                 errors.append(ImproperlyConfigured(message))
         entries = {**layer_entries, **entries}
-    return {name: entry for name, entry in entries.items() if entry.value is not None}, errors
+    return {
+        name: entry for name, entry in entries.items() if not _is_off(name, entry.value)
+    }, errors
+
+
+def _is_off(name: str, value: object) -> bool:
+    """Return whether a value leaves a setting at its default."""
+    return value is None or (value is False and name in SWITCHES)
 
 
 def _find_setting_keys(layer: Mapping[Any, object], namespace: str) -> Iterator[tuple[str, str]]:
@@ -143,7 +153,7 @@ def _validate_entry(key: str, name: str, value: object) -> _Entry:
     """Check that a setting exists and run its validator. None means unset and is always valid."""
     if name not in VALIDATORS or not (key.islower() or key.isupper()):
         raise ImproperlyConfigured(f"{key} is not a setting; {_suggest_key(key, name)}")
-    return _Entry(key, None if value is None else VALIDATORS[name](key, value))
+    return _Entry(key, value if _is_off(name, value) else VALIDATORS[name](key, value))
 
 
 def _suggest_key(key: str, name: str) -> str:

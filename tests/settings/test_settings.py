@@ -281,3 +281,17 @@ def test_priority_steps_include_those_of_stock_producers() -> None:
 
 def test_each_setting_has_a_validator() -> None:
     assert set(vars(Settings())) == {*VALIDATORS, "placement"}  # A worker derives that one.
+
+
+@pytest.mark.parametrize("name", ["fair_share", "event_fair_share", "group_mode", "group_key"])
+def test_false_means_off(name: str) -> None:
+    assert load_settings({f"strategies_{name}": False}) == Settings()
+
+
+def test_false_overrides_the_configuration_module_but_not_another_spelling() -> None:
+    with Celery(set_as_current=False) as app:
+        app.config_from_object({"strategies_fair_share": True})
+        app.conf.strategies_fair_share = False
+        assert load_settings(app.conf) == Settings()
+    with pytest.raises(ImproperlyConfigured, match="two spellings"):
+        load_settings({"strategies_fair_share": False, "STRATEGIES_FAIR_SHARE": True})
