@@ -88,6 +88,7 @@ class Checkpointer:
         stores: The connections on which the task's own threads may call Redis.
         on_checkpoint: Called at each checkpoint, until :meth:`close`.
         may_yield: Returns False if nothing could, or must, resume the job.
+        may_interrupt: Returns False before the task's function is called, and once it has returned or failed.
     """
 
     #: Whether the job has begun a ``checkpointed`` loop.
@@ -109,9 +110,11 @@ class Checkpointer:
         stores: StorePool,
         on_checkpoint: Callable[[], None],
         may_yield: Callable[[], bool],
+        may_interrupt: Callable[[], bool],
     ) -> None:
         self._delivery, self._stores = delivery, stores
         self._on_checkpoint, self._may_yield = on_checkpoint, may_yield
+        self._may_interrupt = may_interrupt
         self._task_id = str(request.id)
         self._time_slice = get_time_slice(request.task, delivery.context.settings)
         self._serializer = upstream.select_serializer(request.task, delivery.message)
@@ -249,7 +252,7 @@ class Checkpointer:
 
     def _interrupt_if_told(self) -> None:
         """Raise if Redis has told the job to stop. A task that catches that gets it again at each checkpoint."""
-        if not self._must_stop() or is_ending():
+        if not self._must_stop() or not self._may_interrupt() or is_ending():
             return
         self._has_interrupted = True
         if self.is_cancelled:
@@ -332,7 +335,6 @@ def is_ending() -> bool:
         is_exit
         or isinstance(error, (TaskPredicate, SoftTimeLimitExceeded))
         or upstream.is_terminating()
-        or upstream.has_task_ended()
     )
 
 

@@ -110,6 +110,8 @@ class TaskDelivery(Delivery):
     unique_marker: UniqueMarker | None = None
     #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
     superseded_by: str | None = None
+    #: Whether the tracer has called the task's function, and whether that call is still without an outcome.
+    has_called_function = is_interruptible = False
     #: Whether the job has published a retry.
     has_retried = False
     #: The exception that the task has raised. Celery reports another if this one cannot be pickled.
@@ -150,6 +152,7 @@ class TaskDelivery(Delivery):
             on_checkpoint=partial(TaskDelivery._set_hard_deadline, job),
             # A broadcast copy has no other worker to go to, and a retry has taken over already.
             may_yield=lambda: not job.is_broadcast_copy and not job.has_retried,
+            may_interrupt=lambda: job.is_interruptible,
         )
         if self._has_ended:
             created.close()

@@ -17,6 +17,7 @@ from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import describe_retry
 from celery_strategies.execution.results import patch_store_result, unpatch_store_result
+from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.utils import override_item
 
@@ -65,7 +66,7 @@ def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) 
     # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
     sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
     options = {**options, "headers": with_sequence_header(options.get("headers"), sequence_id)}
-    if (cause := upstream.find_retry_cause()) is not None:
+    if (cause := get_retry_cause()) is not None:
         options[LAST_ERROR_PROPERTY] = describe_retry(delivery.request.task, cause)
     if delivery.checkpointer is not None:
         options[CHECKPOINT_PROPERTY] = delivery.checkpointer.get_latest()._asdict()

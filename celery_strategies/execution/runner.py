@@ -70,6 +70,7 @@ from celery_strategies.execution.events import SlotEventDispatcher
 from celery_strategies.execution.failures import report_failure
 from celery_strategies.execution.forks import reset_signals_in_forks
 from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
+from celery_strategies.execution.tasks import observe_task
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -241,11 +242,12 @@ class TaskRunner(Consumer):
     def _build_handler(self, task: Task) -> MessageHandler:
         """Return a task's handler. A custom Strategy is not called, because it would expect a real consumer.
 
-        Any other task is also changed: it gets its tracer and, if it is ``async def``, a wrapper.
+        Any other task is also changed: it gets its wrappers and its tracer.
         """
         if has_custom_strategy(task):
             return partial(self._offer_to_stock_workers, task.name)
         coroutines.wrap_async_task(task)
+        observe_task(task)
         upstream.install_tracer(task, self.app, self.hostname)
         celery_strategy = task.start_strategy(self.app, self)
         return partial(self._admit, task, self._build_limit_function(task), celery_strategy)

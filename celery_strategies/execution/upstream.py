@@ -5,16 +5,14 @@
 
 from __future__ import annotations
 
-import sys
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from billiard import common
-from celery import Celery, Task, states
+from celery import Celery, Task
 from celery.app import trace
 from celery.worker.request import Request
 from kombu import serialization
@@ -28,32 +26,6 @@ if TYPE_CHECKING:  # Task modules import this one: see worker/selection.py.
 
 #: Kombu's registry, which the stubs lack.
 _serializers: Any = vars(serialization)["registry"]
-
-
-def find_retry_cause() -> BaseException | None:
-    """Return the *exc* of the ``Task.retry()`` call that is publishing, or else the exception that is being handled.
-
-    Celery announces the exception only after the retry has been published, so it is read from the call's frame.
-    """
-    for frame, _ in traceback.walk_stack(None):
-        if frame.f_code.co_name == "retry" and frame.f_globals.get("__name__") == Task.__module__:
-            if isinstance(cause := frame.f_locals.get("exc"), BaseException):
-                return cause
-            break
-    return sys.exc_info()[1]
-
-
-def has_task_ended() -> bool:
-    """Return whether the caller is a handler or a receiver that Celery's tracer calls after the task's function."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_globals.get("__name__") == trace.__name__:
-            if frame.f_code.co_name == "trace_task":
-                # With worker_deduplicate_successful_tasks, `state` is at first that of an earlier attempt.
-                names = frame.f_locals
-                return names.get("state") == states.SUCCESS or names.get("I") is not None
-            if frame.f_code.co_name == "on_error":
-                return True
-    return False
 
 
 def is_nested(task: Task) -> bool:

@@ -38,8 +38,16 @@ def skip_system_checks() -> AbstractContextManager[None]:
 
 @contextmanager
 def restore_tasks(app: Celery) -> Iterator[None]:
-    """Remove the tracers and the wrappers of async tasks that a worker installs inside the block."""
-    names = ("run", "_orig_run", "update_state", "replace", "strategies_async", "__trace__")
+    """Remove the tracers and the wrappers that a worker installs inside the block."""
+    names = (
+        "run",
+        "_orig_run",
+        "update_state",
+        "replace",
+        "retry",
+        "strategies_async",
+        "__trace__",
+    )
     saved = [
         (vars(task), {name: vars(task)[name] for name in names if name in vars(task)})
         for task in app.tasks.values()

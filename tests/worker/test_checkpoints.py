@@ -10,6 +10,8 @@ import sys
 import time
 import weakref
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -810,6 +812,46 @@ def test_a_task_that_has_retried_or_ended_is_not_interrupted(app, make_worker):
     while worker.step():
         worker.context.table.worker.stopping = False
     assert runs == ["return", "fail", "retry", "replace", "retry", "replacement"]
+
+
+@pytest.mark.parametrize("has_own_call", [False, True])
+@pytest.mark.parametrize("handler", ["on_success", "after_return"])
+@pytest.mark.parametrize("how", ["directly", "in a thread", "in the task's function"])
+def test_a_job_yields_in_its_function_but_never_after_it(
+    app, make_worker, has_own_call, handler, how
+):
+    runs = []
+
+    class OwnCall(app.Task):
+        def __call__(self):
+            return super().__call__()
+
+    def save():
+        worker.context.table.worker.stopping = True
+        checkpoint(len(runs))
+
+    def handle(task, *_):
+        if how == "directly":
+            save()
+        elif how == "in a thread":
+            with ThreadPoolExecutor(1) as threads:
+                threads.submit(copy_context().run, save).result()
+        else:
+            task.run(is_job=False)
+
+    @app.task(name="end", shared=False, base=OwnCall if has_own_call else None, **{handler: handle})
+    def end(is_job=True):
+        if is_job:
+            runs.append(last_checkpoint())
+        if not is_job or len(runs) == 1:
+            save()
+
+    worker = make_worker()
+    end.delay()
+    for _ in range(3):
+        worker.step()
+        worker.context.table.worker.stopping = False
+    assert runs == [None, 1]
 
 
 def test_a_job_runs_on_while_redis_is_unreachable(make_worker, define, steps, monkeypatch):

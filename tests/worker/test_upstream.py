@@ -11,7 +11,6 @@ import pytest
 from billiard import common
 from celery import Task
 from celery.app import trace
-from celery.exceptions import Retry
 from celery.worker import WorkController, loops
 from celery.worker.consumer import Consumer as CeleryConsumer
 from celery.worker.request import Request
@@ -33,25 +32,6 @@ def test_the_users_function_is_found_with_and_without_autoretry(app):
     retried = app.task(name="retried", shared=False, autoretry_for=(OSError,))(function)
     for task in (plain, retried):
         assert getattr(task, upstream.get_function_attribute(task)) is function
-
-
-@pytest.mark.parametrize("error", [None, KeyError, Retry])
-def test_the_tracers_frames_show_whether_the_task_has_ended(app, error):
-    seen = {}
-
-    def note(name):
-        return lambda *_, **__: seen.setdefault(name, upstream.has_task_ended())
-
-    handler = {None: "on_success", KeyError: "on_failure", Retry: "on_retry"}[error]
-
-    @app.task(name="end", shared=False, before_start=note("before"), **{handler: note("after")})
-    def end():
-        note("during")()
-        if error:
-            raise error
-
-    trace.build_tracer(end.name, end, app=app, eager=True)("id", (), {}, {})
-    assert seen == {"before": False, "during": False, "after": True}
 
 
 @pytest.mark.parametrize("is_protected", [False, True])

@@ -1,0 +1,86 @@
+"""Wrap a task's public methods, to learn two things of which Celery's signals tell too late.
+
+These are that the task's function has ended, and with which exception it retries. The wrappers stay on the task, since
+Celery and other libraries rebuild its tracer.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import wraps
+from inspect import unwrap
+from typing import Any
+
+from celery import Task
+
+from celery_strategies.execution.checkpointer import is_interruption
+from celery_strategies.execution.current import get_current_delivery
+from celery_strategies.execution.delivery import TaskDelivery
+
+_retry_cause: ContextVar[BaseException | None] = ContextVar("retry_cause", default=None)
+
+
+def observe_task(task: Task) -> None:
+    """Install the wrappers, unless the task has them."""
+    task_class = task.__class__
+    if unwrap(task_class.__call__).__module__.startswith("celery."):
+        _wrap_once(task, "run", _observe_function, task_class)
+    else:  # The app's own method may do the work itself, for example by running a coroutine.
+        _wrap_once(task_class, "__call__", _observe_function, task_class)
+    _wrap_once(task, "retry", _observe_retry)
+
+
+def get_retry_cause() -> BaseException | None:
+    """Return the *exc* of the ``Task.retry()`` call that is publishing, or else the exception that is being handled."""
+    cause = _retry_cause.get()
+    return sys.exc_info()[1] if cause is None else cause
+
+
+def _wrap_once(owner: object, name: str, wrap: Callable[..., Any], *arguments: object) -> None:
+    """Wrap a method. ``functools.wraps`` passes the mark on to the wrappers that other libraries add later."""
+    method = getattr(owner, name)
+    if getattr(method, "strategies_owner", None) is not owner:
+        wrapper = wraps(method)(wrap(method, *arguments))
+        vars(wrapper)["strategies_owner"] = owner
+        setattr(owner, name, wrapper)
+
+
+def _observe_function(function: Callable[..., object], task_class: type) -> Callable[..., object]:
+    """Return a function that lets checkpoints interrupt a job only during the first call, which is the tracer's."""
+
+    def call(*args: object, **kwargs: object) -> object:
+        job = get_current_delivery()
+        if (
+            not isinstance(job, TaskDelivery)
+            or job.has_called_function
+            or job.request.task.__class__ is not task_class
+        ):
+            return function(*args, **kwargs)
+        job.has_called_function = True
+        try:
+            job.is_interruptible = True
+            result = function(*args, **kwargs)
+            job.is_interruptible = False
+        except BaseException as error:
+            # The other threads and coroutines of an interrupted job must stop at their next checkpoints.
+            job.is_interruptible = is_interruption(error)
+            raise
+        return result
+
+    return call
+
+
+def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
+    """Return a ``Task.retry`` whose exception :func:`get_retry_cause` can see."""
+
+    def retry_with_cause(*args: object, **kwargs: object) -> object:
+        causes = (each for each in (kwargs.get("exc"), *args) if isinstance(each, BaseException))
+        token = _retry_cause.set(next(causes, None))
+        try:
+            return retry(*args, **kwargs)
+        finally:
+            _retry_cause.reset(token)
+
+    return retry_with_cause
