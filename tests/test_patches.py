@@ -135,9 +135,7 @@ async def other(): ...
         wait_until(lambda: redis.client.exists("main", "child") == 2, "reports", STARTUP_TIMEOUT)
         process.terminate()
         wait_for_exit(process)
-        return [
-            without_aliases(each.decode().split()) for each in redis.client.mget("main", "child")
-        ]
+        return [without_aliases(each.split()) for each in redis.client.mget("main", "child")]
 
     # Celery changes some of its own attributes.
     stock = set().union(*find("prefork"))

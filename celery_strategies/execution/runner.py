@@ -25,9 +25,8 @@ from typing import Any, TypeAlias, cast
 from celery import Celery, Task
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import TaskRevokedError
-from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
-from celery.worker import state, strategy
+from celery.worker import state
 from celery.worker.consumer import Consumer
 from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed, DecodeError
@@ -70,7 +69,7 @@ from celery_strategies.execution.events import SlotEventDispatcher
 from celery_strategies.execution.failures import report_failure
 from celery_strategies.execution.forks import reset_signals_in_forks
 from celery_strategies.execution.requests import clear_expiry, get_task_fields, verify_body
-from celery_strategies.execution.tasks import observe_task
+from celery_strategies.execution.tasks import has_custom_strategy, observe_task
 from celery_strategies.ipc.control_log import (
     ControlCommand,
     RevokeStamps,
@@ -451,11 +450,6 @@ def get_required_header(settings: Settings) -> str | None:
     if settings.group_mode:
         return settings.group_key_header if settings.group_key else None
     return settings.fair_key_header if callable(settings.fair_share) else None
-
-
-def has_custom_strategy(task: Task) -> bool:
-    """Return whether a task handles its own messages, as those of celery-batches do. That needs prefetching."""
-    return symbol_by_name(task.Strategy) is not strategy.default
 
 
 def keep_if_rejected(

@@ -14,6 +14,8 @@ from inspect import unwrap
 from typing import Any
 
 from celery import Task
+from celery.utils.imports import symbol_by_name
+from celery.worker import strategy
 
 from celery_strategies.execution.checkpointer import is_interruption
 from celery_strategies.execution.current import get_current_delivery
@@ -84,3 +86,8 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
             _retry_cause.reset(token)
 
     return retry_with_cause
+
+
+def has_custom_strategy(task: Task) -> bool:
+    """Return whether a task handles its own messages, as those of celery-batches do. That needs prefetching."""
+    return symbol_by_name(task.Strategy) is not strategy.default

@@ -10,10 +10,9 @@ from celery.app.defaults import DEFAULTS
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
 from celery.worker import WorkController
-from celery.worker.consumer import Consumer
 
 from celery_strategies.execution.coroutines import has_async_function, is_awaited_by_worker
-from celery_strategies.execution.runner import has_custom_strategy
+from celery_strategies.execution.tasks import has_custom_strategy
 from celery_strategies.settings import Settings
 
 logger = get_logger(__name__)
@@ -100,7 +99,9 @@ def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Differen
             if getattr(signals, name).receivers:
                 message = f"receivers of {name} run in the child that has fetched the job, not in the main process"
                 yield Difference(message, "keep no state in the main process for them")
-    if (consumer_class := symbol_by_name(app.conf.worker_consumer)) is not Consumer:
+    # By name, because apps import this module with the admin API: see selection.py.
+    consumer_class = symbol_by_name(app.conf.worker_consumer)
+    if consumer_class is not symbol_by_name(DEFAULTS["worker_consumer"]):
         message = f"slots call the message hooks of {consumer_class.__name__}, without having called its __init__"
         yield Difference(message, "use no instance attributes of your own in those hooks")
 

@@ -9,6 +9,8 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
+from celery.local import Proxy
+
 PACKAGES = ("celery", "kombu", "billiard", "redis")
 #: With their own imports, these cover what the package uses.
 MODULES = (
@@ -59,19 +61,19 @@ def _iter_attributes() -> Iterator[tuple[str, object]]:
             continue
         for key, value in list(vars(module).items()):
             yield from _iter_entries(f"{name}:{key}", value)
-            if issubclass(type(value), type):
-                is_defined_here, key = value.__module__ == name, value.__name__  # noqa: PLW2901
-            else:
-                is_defined_here = name in (
-                    "celery._state",
-                    "celery.bin.worker",
-                    "kombu.serialization",
-                )
-                is_defined_here &= str(type(value).__module__).startswith(PACKAGES)
-            if is_defined_here and id(value) not in seen:
+            if (owner := _name_owner(name, key, value)) and id(value) not in seen:
                 seen.add(id(value))
                 for attribute, member in list(getattr(value, "__dict__", {}).items()):
-                    yield from _iter_entries(f"{name}:{key}.{attribute}", member)
+                    yield from _iter_entries(f"{name}:{owner}.{attribute}", member)
+
+
+def _name_owner(module: str, key: str, value: Any) -> str | None:
+    """Return the name of a module's own class or global object. None for anything else, such as a lazy proxy."""
+    if issubclass(type(value), type):
+        return value.__name__ if value.__module__ == module else None
+    has_objects = module in ("celery._state", "celery.bin.worker", "kombu.serialization")
+    is_object = str(type(value).__module__).startswith(PACKAGES) and type(value) is not Proxy
+    return key if has_objects and is_object else None
 
 
 def _iter_entries(path: str, value: Any) -> Iterator[tuple[str, object]]:
