@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 
@@ -147,7 +146,7 @@ async def other(): ...
         main, child = (changes - stock for changes in find("strategies", more))
         assert main == get_listed(When.IMPORT, *in_main)
         # See reset_after_fork.
-        child = {path for path in child if not re.fullmatch(r"kombu\..*<lock>", path)}
+        child = {path for path in child if not path.endswith("<lock>")}
         assert child == get_listed(When.IMPORT, *in_main, *in_child)
         assert len(child) <= 8
 

@@ -101,7 +101,7 @@ def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Differen
                 yield Difference(message, "keep no state in the main process for them")
     # By name, because apps import this module with the admin API: see selection.py.
     consumer_class = symbol_by_name(app.conf.worker_consumer)
-    if consumer_class is not symbol_by_name(DEFAULTS["worker_consumer"]):
+    if consumer_class is not symbol_by_name("celery.worker.consumer:Consumer"):
         message = f"slots call the message hooks of {consumer_class.__name__}, without having called its __init__"
         yield Difference(message, "use no instance attributes of your own in those hooks")
 

@@ -13,6 +13,7 @@ from celery.bin.celery import celery
 
 from celery_strategies.cli import strategies
 from celery_strategies.cli.jobs import jobs
+from celery_strategies.patches import add_worker_options
 from celery_strategies.settings.validators import VALIDATORS
 from tests.docs.page import BLOCK, PAGES, extract_code
 from tests.support.worker import ROOT
@@ -72,7 +73,10 @@ def test_mentioned_settings_exist(page: Path) -> None:
 
 
 @every_page
-def test_mentioned_commands_and_options_exist(page: Path) -> None:
+def test_mentioned_commands_and_options_exist(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The plugin does both only when a command runs.
+    monkeypatch.setitem(celery.commands, "strategies", strategies)
+    add_worker_options()
     commands = [
         command.get_command(click.Context(command), name)
         for command in (celery, strategies)

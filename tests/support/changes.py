@@ -9,6 +9,7 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
+from celery import Celery
 from celery.local import Proxy
 
 PACKAGES = ("celery", "kombu", "billiard", "redis")
@@ -68,11 +69,13 @@ def _iter_attributes() -> Iterator[tuple[str, object]]:
 
 
 def _name_owner(module: str, key: str, value: Any) -> str | None:
-    """Return the name of a module's own class or global object. None for anything else, such as a lazy proxy."""
+    """Return the name of a module's own class or global object. None for anything else, such as an app or a proxy."""
     if issubclass(type(value), type):
         return value.__name__ if value.__module__ == module else None
     has_objects = module in ("celery._state", "celery.bin.worker", "kombu.serialization")
-    is_object = str(type(value).__module__).startswith(PACKAGES) and type(value) is not Proxy
+    is_object = str(type(value).__module__).startswith(PACKAGES) and not issubclass(
+        type(value), (Proxy, Celery)
+    )
     return key if has_objects and is_object else None
 
 
