@@ -110,6 +110,13 @@ def test_tenants_take_turns(publish, run_program, log):
     assert log.read() == ["a:0", "a:2", "a:1", "a:3"]
 
 
+def test_false_turns_fair_share_off(publish, run_program, log):
+    for number, tenant in enumerate("xxyy"):
+        publish("a", str(number), headers={"fair_key": tenant})
+    run_program(fair_share=False)
+    assert log.read() == ["a:0", "a:1", "a:2", "a:3"]
+
+
 def test_no_ack_consumer_receives_each_message_once(redis, publish, run_program, log):
     publish("a", "1 2", "ignore")
     run_program(no_ack=True)
