@@ -83,13 +83,13 @@ def without_aliases(changes):
     return {path for path in changes if "ALIASES[" not in path}
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_the_entry_point_adds_only_a_choice_of_pool(run):
     code = "import celery.bin.celery, sys; print(*find_changes(), *{'celery_strategies'} & sys.modules.keys())"
     assert set(run(RECORD + code).split()) == POOL_CHOICE
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_producer_has_the_listed_patches(run):
     code = """
 import celery_strategies
@@ -103,7 +103,7 @@ print(*find_changes())
     ]
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_prefork_worker_has_the_listed_patches_and_at_most_eight(start, redis):
     project = """
 import redis
@@ -151,7 +151,7 @@ async def other(): ...
         assert len(child) <= 8
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_worker_of_another_app_loads_nothing_and_keeps_its_options(run):
     # The option chooses the configuration, which must therefore not be loaded before.
     project = """
@@ -165,7 +165,7 @@ app.user_options["worker"].add(click.Option(["--partition"], callback=choose))
     assert report == {"loaded": [], "options": {"partition": "eu"}, "settings": None}
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("choice", "config"),
     [
@@ -183,13 +183,13 @@ def test_the_pool_and_its_options_need_no_import_and_leave_the_apps_own(run, cho
     assert report["options"]["rank"] == "gold"
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_stock_worker_does_not_import_the_consumer_before_sentry_can_replace_the_tracer(run):
     report = json.loads(run(CELERY, "-A proj worker", "from celery_strategies import *" + REPORT))
     assert report["loaded"] == ["celery_strategies"]
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 @pytest.mark.parametrize("project", ["", "app.send_task('early', queue='other')"])
 def test_call_and_purge_use_the_settings_without_an_import(run, redis, project):
     config = "strategies_priority_levels = 3"
