@@ -24,7 +24,6 @@ TEMPLATES = {
     "revision": "revision",
     "layout": "layout",
     "running_pruned": "running_pruned",
-    "pruned_v1": "pruned",
     "overrides": "overrides",
     "retention": "retention",
     "evictable_bytes": "evictable_bytes",

@@ -16,7 +16,7 @@ COMMANDS = {
     **dict.fromkeys(("status", "tasks"), "inspect"),
     "tenants": "tenants",
     **dict.fromkeys(("limits", "explain", "audit-log"), "inspect"),
-    **dict.fromkeys(("jobs", "dead-letters"), "jobs"),
+    "jobs": "jobs",
     **dict.fromkeys(("pause", "resume", "weight", "limit", "purge"), "control"),
     **dict.fromkeys(("retention", "rollback"), "control"),
     **dict.fromkeys(("doctor", "alive", "repair", "simulate"), "diagnostics"),

@@ -384,10 +384,3 @@ def _run(
         raise StrategiesError(f"{format_count(sum(result.not_terminated.values()))} not terminated")
 
 
-@click.command("dead-letters", hidden=True)
-@click.argument("queue", required=False)
-@json_option
-@click.pass_context
-def dead_letters(context: click.Context, queue: str | None, as_json: bool) -> None:
-    """The former name of `jobs list --state failed`."""
-    context.invoke(list_jobs, queue=queue, states=("failed",), ids=(), as_json=as_json)

@@ -53,12 +53,6 @@ CREATE TABLE IF NOT EXISTS peaks (
     PRIMARY KEY (resolution, subject, time)
 ) WITHOUT ROWID;
 """
-# Older files lack the period of 7 days. It begins with the points of the next coarser one.
-FILL_WEEK = """
-INSERT OR IGNORE INTO points
-SELECT 3600, subject, time, follows_gap, count, waiting, running, latency_count, latency, seconds, attempts, failed
-FROM points WHERE resolution = 10800 AND NOT EXISTS (SELECT 1 FROM points WHERE resolution = 3600)
-"""
 # Each sample is summed into one point per period, so no roll-up job is needed.
 UPSERT_POINT = """
 INSERT INTO points VALUES (
@@ -174,7 +168,7 @@ class History:
         self._last_cleanup = 0
         #: The peaks include the rates of the finest points before this time.
         self._rates_until = 0
-        self.create_tables(SCHEMA + FILL_WEEK)
+        self.create_tables(SCHEMA)
 
     def create_tables(self, script: str) -> None:
         """Run an SQL script that sets up the database."""

@@ -510,11 +510,3 @@ def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(
     assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
 
 
-def test_a_running_job_that_was_recorded_without_its_tenant_frees_its_limit(fleet: Fleet):
-    """Earlier workers have written such members. Their waiters would stay blocked for ever."""
-    limit, slot = TaskLimit("mail", LimitRule(1)), fleet.slot()
-    fleet.client.zadd(KEYS.running, {"task:mail\0gone:0:1": 0})
-    fleet.publish("a*1")
-    assert slot.start(limit) is None
-    assert fleet.store.reconcile_running() == 1
-    assert slot.start(limit) == "a1"

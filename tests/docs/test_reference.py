@@ -106,7 +106,7 @@ def test_every_worker_option_is_documented() -> None:
 def test_site_documents_every_command_and_public_name(site: Path) -> None:
     page = html.unescape((site / "reference/commands/index.html").read_text())
     sections = split_sections(page, r'<h3 id="([\w-]+)"')
-    assert set(sections) == set(COMMANDS) - {"dead-letters"}  # A hidden alias.
+    assert set(sections) == set(COMMANDS)
     for name, text in sections.items():
         command = strategies.get_command(click.Context(strategies), name)
         assert (command.epilog or "").partition("Example: ")[2] in page

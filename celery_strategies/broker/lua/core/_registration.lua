@@ -95,7 +95,7 @@ function registration.register(worker_id, request)
   call('HSET', keys.worker(worker_id), 'info', request.encoded_info)
   call('SADD', keys.worker_ids(info.name), worker_id)
   if info.slots > 0 then -- The probe of `doctor` has none, and must change nothing.
-    require('layout').upgrade(worker_id)
+    call('SET', keys.layout, constants.LAYOUT_VERSION)
   end
   if request.clock_stepped then
     expire_deadlines(worker_id, info.queues)

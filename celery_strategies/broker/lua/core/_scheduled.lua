@@ -33,8 +33,8 @@ function scheduled.add(reservation, message, due_ms, for_kombu)
   end
 end
 
--- Stop counting a member that has been removed. A count that is wrong, because a worker of layout 1 has removed
--- members, lasts until the set is empty.
+-- Stop counting a member that has been removed. A count that is wrong, because members were deleted from outside,
+-- lasts until the set is empty.
 local function uncount(queue, entry)
   local key, field = keys.scheduled_counts(queue), entry:match('^%S*#(%x+)')
   if call('EXISTS', keys.scheduled(queue)) == 0 then

@@ -152,7 +152,7 @@ return cjson.encode({
   held = held,
   locked_by_others = locked_by_others,
   standby = registration.standby,
-  competitors = math.min(registration.competitors or 0, fleet_size - 1),
+  competitors = math.min(registration.competitors, fleet_size - 1),
   needs_refresh = needs_refresh,
   problems = call('ZRANGEBYSCORE', keys.problems, now - PROBLEM_WINDOW_MS, now),
   queues_to_unblock = queues_to_unblock,

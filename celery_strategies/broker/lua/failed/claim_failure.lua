@@ -1,7 +1,7 @@
 -- Claim a dead letter that has not taken Celery's failure path. The claim expires unless confirm_failure.lua follows,
 -- and lasts twice as long with each attempt.
 -- ARGV: prefix, the worker's time (Unix ms), duration of the first claim (ms), queue, ...
--- Returns: {queue, entry id, message, reason, cause, attempt, started, ms since the job's fetch (optional)}, or nil
+-- Returns: {queue, entry id, message, reason, cause, attempt, started, ms since the job's fetch}, or nil
 --   if no dead letter can be claimed
 -- Safe to repeat: a claim whose reply is lost expires.
 local call = require('commands').call
@@ -29,8 +29,8 @@ for i = 4, #ARGV do
         call('DEL', keys.report_attempts(queue, entry_id))
         dead_letters.on_reported(queue, entry_id, letter)
       end
-      local age_ms = letter.fetched_at and clock.now_ms - tonumber(letter.fetched_at) or false
-      return { queue, entry_id, letter.message, letter.reason, letter.cause, attempt, letter.started or '0', age_ms }
+      local age_ms = clock.now_ms - letter.fetched_at
+      return { queue, entry_id, letter.message, letter.reason, letter.cause, attempt, letter.started, age_ms }
     end
   end
 end

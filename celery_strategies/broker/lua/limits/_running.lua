@@ -38,10 +38,9 @@ function running.remove(limit_id, tenant, tag)
   call('ZREM', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag)
 end
 
--- Return the limit id and the delivery tag in a member of the set, or nils if it is malformed. The tenant may be
--- missing: such a member still counts toward its limit, whose waiters must be unblocked when it is removed.
+-- Return the limit id and the delivery tag in a member of the set, or nils if it is malformed.
 function running.parse(member)
-  return member:match(member:find('%z.*%z') and '^(.*)%z%Z*%z(%Z*)$' or '^(.*)%z(%Z*)$')
+  return member:match('^(.*)%z%Z*%z(%Z*)$')
 end
 
 -- Return the ids of the limits that begin with a prefix, once for each of their running jobs.
