@@ -4,6 +4,8 @@ After ``SENTINEL FAILOVER``, the old primary accepts writes for about ten more s
 run again on the new primary, and new messages and results vanish. It is not enough for slots to leave, since producers
 would then write where nobody reads. The sidecar therefore does what Redis's own ``FAILOVER`` command does. It pauses
 writes before the replica is promoted, and disconnects the clients once every Sentinel sends them to the new primary.
+
+That affects the server's other applications too, so it happens only with ``strategies_sentinel_pause``.
 """
 
 from __future__ import annotations
@@ -47,6 +49,8 @@ def watch_sentinels(broker: Broker) -> None:
         watcher = FailoverWatcher(broker)
         for sentinel in watcher.sentinels:
             threading.Thread(target=watcher.watch, args=(sentinel,), daemon=True).start()
+    else:
+        logger.warning("strategies_sentinel_pause has no effect, because the broker has no Sentinels")
 
 
 class FailoverWatcher:

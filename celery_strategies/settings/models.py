@@ -24,6 +24,7 @@ CONSUMER_ATTRIBUTES = (
     "lost_job_grace",
     "partition",
     "priority_across_queues",
+    "sentinel_pause",
     "stop_at_failure",
 )
 
@@ -136,6 +137,7 @@ class Settings:
         heartbeat_interval: Seconds between two renewals of the lease.
         lost_job_grace: Seconds for which the started jobs of a worker without a lease are not reported as lost.
         unknown_task_grace: Seconds for which a job whose task no worker knows is postponed.
+        sentinel_pause: Whether workers pause and disconnect all clients of the old primary in a Sentinel failover.
         time_slice: Seconds for which a job runs before it gives way at a checkpoint.
         fair_share: The tenant resolver, called with a ``Publication``, or True if producers set the header themselves.
         fair_share_by: Whether tenants share job starts or run time.
@@ -167,6 +169,7 @@ class Settings:
     heartbeat_interval: float = MIN_HEARTBEAT_INTERVAL
     lost_job_grace: float = 300.0
     unknown_task_grace: float = 15.0
+    sentinel_pause: bool = False
     time_slice: float = 30.0
     fair_share: Callable[[Any], object] | Literal[True] | None = None
     fair_share_by: Literal["jobs", "time"] = "jobs"

@@ -331,5 +331,6 @@ VALIDATORS: dict[str, Validator] = {
     "group_mode": partial(_validate_choice, choices=("fifo",)),
     "group_key": _resolve_callable,
     "group_key_header": _validate_header_name,
+    "sentinel_pause": _validate_boolean,
     "strict": _validate_boolean,
 }

@@ -187,13 +187,11 @@ class Cluster:
 
     def _build_settings(self, spec: WorkerSpec, proxy: Proxy) -> dict[str, Any]:
         settings = build_settings(self.config, spec)
-        for name in ("unknown_task_grace", "lost_job_grace"):
-            if not hasattr(Settings, name):  # An older checkout, given with --package.
-                del settings[f"strategies_{name}"]
         url = f"redis://{proxy.addresses[0]}/0"
         if self.sentinel:
             url = f"sentinel://{proxy.addresses[0]}/0"
             settings["broker_transport_options"]["master_name"] = MASTER_NAME
+            settings["strategies_sentinel_pause"] = "redis_failover:sentinel_planned" in self.config.faults
         if self.redis_cluster:
             url = f"redis-cluster://{proxy.addresses[0]}"
             announced = (f"127.0.0.1:{port}" for port in self.redis_cluster.ports)

@@ -165,6 +165,7 @@ def test_a_running_job_ends_once_after_a_manual_sentinel_failover(
     sentinel, app, redis, start_worker, send, log
 ):
     primary, watcher = sentinel
+    app.conf.strategies_sentinel_pause = True
     worker = start_worker(project=PROJECT)
     app.send_task("gated", ("running",), ignore_result=True)
     log.wait(1)
@@ -183,3 +184,18 @@ def test_a_running_job_ends_once_after_a_manual_sentinel_failover(
     worker.wait_for_ping()
     inspect = app.control.inspect([worker.name], timeout=10)
     wait_until(lambda: inspect.active() == {worker.name: []}, "no job is active")
+
+
+def test_by_default_a_worker_follows_a_manual_failover_without_pausing_other_clients(
+    sentinel, start_worker, send, log
+):
+    primary, watcher = sentinel
+    start_worker(project=PROJECT)
+    wait_until(lambda: watcher.client.sentinel_slaves("jobs"), "Sentinel knows the replica")
+    watcher.client.sentinel_failover("jobs")
+    wait_until(lambda: "Connecting to " in primary.log(), "the old primary is a replica", 60)
+    send("next")
+    assert log.wait(1) == ["next"]
+    assert not watcher.client.client_list("pubsub")
+    primary.client.connection_pool.disconnect()  # Sentinel has closed the connection.
+    assert "cmdstat_client|pause" not in primary.client.info("commandstats")
