@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import signal
 
 import pytest
 
@@ -44,8 +45,12 @@ def test_a_worker_keeps_running_jobs_while_its_main_process_is_frozen(start_work
 def test_redis_is_set_up_so_that_no_job_is_lost(start_redis, app):
     _, *options = shlex.split(COMPOSE["redis"]["command"])
     assert get_containers()["redis"]["args"][1:] == options
-    app.conf.broker_url = start_redis(*options).url
+    server = start_redis(*options, keep=False)  # Only the options may turn persistence on.
+    app.conf.broker_url = server.url
     assert not [finding for finding in run_checks(app) if finding.check != "workers"]
+    app.send_task("work")
+    server.restart(signal.SIGKILL)
+    assert server.client.llen("jobs") == 1
 
 
 def test_the_dashboard_has_no_default_password():

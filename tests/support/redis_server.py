@@ -58,7 +58,8 @@ class RedisServer(ServerProcess):
             os.environ.get("REDIS_SERVER", "redis-server"),
             *options,  # A Sentinel's configuration file must be the first argument.
             *("--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(folder)),
-            *("--save", "", "--appendonly", "yes" if keep else "no", "--appendfsync", "always"),
+            *("--save", "", "--appendfsync", "always"),
+            *(("--appendonly", "yes") if keep else ()),
         ]
         super().__init__(folder, command, ("127.0.0.1", self.port), client)
 
