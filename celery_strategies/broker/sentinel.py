@@ -50,7 +50,9 @@ def watch_sentinels(broker: Broker) -> None:
         for sentinel in watcher.sentinels:
             threading.Thread(target=watcher.watch, args=(sentinel,), daemon=True).start()
     else:
-        logger.warning("strategies_sentinel_pause has no effect, because the broker has no Sentinels")
+        logger.warning(
+            "strategies_sentinel_pause has no effect, because the broker has no Sentinels"
+        )
 
 
 class FailoverWatcher:

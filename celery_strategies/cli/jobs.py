@@ -382,5 +382,3 @@ def _run(
         raise StrategiesError(f"not {verb}: {ids}. See `celery strategies jobs show`")
     if isinstance(result, CancelResult) and result.not_terminated and not dry_run:
         raise StrategiesError(f"{format_count(sum(result.not_terminated.values()))} not terminated")
-
-

@@ -95,7 +95,12 @@ class WorkerContext(SlotContext):
             polling_interval=settings.polling_interval,
         )
         config = WorkerConfig(
-            uuid.uuid4().hex[:12], info, task_names, max_slots, settings.placement, settings.sentinel_pause
+            uuid.uuid4().hex[:12],
+            info,
+            task_names,
+            max_slots,
+            settings.placement,
+            settings.sentinel_pause,
         )
         super().__init__(config, connection, settings)
         self.table.worker.target_slots = target_slots

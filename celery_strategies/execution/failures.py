@@ -239,7 +239,7 @@ def _find_result_owner(
 ) -> Literal["this job", "earlier job"] | None:
     """Return whose result is stored, since a task id may be reused. Return None if its time does not show that."""
     done_at = maybe_iso8601(backend.get_task_meta(task_id).get("date_done"))
-    if failure.fetched_at is None or done_at is None:
+    if done_at is None:
         return None
     tolerance = CLOCK_TOLERANCE
     if (

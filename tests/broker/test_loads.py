@@ -508,5 +508,3 @@ def test_weights_of_3_1_1_hold_within_3_percent_of_a_task_limit(
 
     starts = count_starts(slots, start, 600)
     assert starts == pytest.approx({"a": 360, "b": 120, "c": 120}, rel=0.03)
-
-

@@ -15,7 +15,6 @@ from typing import Any
 
 from celery import Celery
 
-from celery_strategies.settings import Settings
 from tests.checker.configuration import JOBS, QUEUES, Configuration, WorkerSpec, build_settings
 from tests.checker.events import Event, Journal
 from tests.checker.messages import register_serializers
@@ -191,7 +190,9 @@ class Cluster:
         if self.sentinel:
             url = f"sentinel://{proxy.addresses[0]}/0"
             settings["broker_transport_options"]["master_name"] = MASTER_NAME
-            settings["strategies_sentinel_pause"] = "redis_failover:sentinel_planned" in self.config.faults
+            settings["strategies_sentinel_pause"] = (
+                "redis_failover:sentinel_planned" in self.config.faults
+            )
         if self.redis_cluster:
             url = f"redis-cluster://{proxy.addresses[0]}"
             announced = (f"127.0.0.1:{port}" for port in self.redis_cluster.ports)

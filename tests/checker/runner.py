@@ -26,7 +26,7 @@ PERMANENT_KEYS = (
 )
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (
-    r"strategies:(revoked|revision|clock|pruned|usage_queues|"
+    r"strategies:(revoked|revision|clock|usage_queues|"
     r"(usage_report_number|unknown_since|crashes):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats.*|usage.*|run_times))"

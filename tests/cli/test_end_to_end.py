@@ -54,7 +54,10 @@ def test_explain_reports_a_rate_limit(app, command, make_worker):
 def test_jobs_that_crashed_their_process_can_be_retried(command, send, start_worker, log):
     worker = start_worker("jobs", strategies_max_deliveries=1)
     send("a", task="die")
-    wait_until(lambda: "1 processes died" in command("jobs list --state failed --queue jobs"), "a dead letter")
+    wait_until(
+        lambda: "1 processes died" in command("jobs list --state failed --queue jobs"),
+        "a dead letter",
+    )
     assert "A job of queue jobs became a dead letter: 1 processes died" in worker.log()
     assert command("jobs retry --force") == "1 job retried\n"
     assert log.wait(2) == ["a", "a"]

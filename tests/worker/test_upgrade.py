@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-import os
-import subprocess
-
 import pytest
 from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
@@ -16,7 +12,6 @@ from celery_strategies.broker.constants import LAYOUT_VERSION
 from tests.broker import conftest as broker_fixtures
 from tests.broker.fleet import KEYS
 from tests.support.waiting import wait_until
-from tests.support.worker import PYTHONPATH, ROOT
 
 fleet = broker_fixtures.fleet
 
@@ -68,7 +63,3 @@ def test_a_worker_does_not_start_on_a_newer_layout(start_worker, newer_layout):
     worker = start_worker(wait=False)
     assert wait_until(worker.process.poll, "the worker has failed", 90) == 1
     assert REFUSAL in worker.log()
-
-
-
-

@@ -43,8 +43,8 @@ class Failure(NamedTuple):
     attempt: int
     #: Whether the job had started.
     started: bool
-    #: When the job was fetched, if known, as Unix time in seconds on this machine's clock.
-    fetched_at: float | None = None
+    #: When the job was fetched, as Unix time in seconds on this machine's clock.
+    fetched_at: float
 
 
 class RaisedError(NamedTuple):

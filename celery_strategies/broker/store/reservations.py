@@ -320,9 +320,7 @@ class ReservationOperations(BaseStore):
             FailureCause(cause.decode()),
             attempt,
             started == b"1",
-            None
-            if age_ms is None
-            else now - (age_ms + 1) / 1000,  # The script rounds to milliseconds.
+            now - (age_ms + 1) / 1000,  # The script rounds to milliseconds.
         )
 
     def confirm_failure(self, failure: Failure, disposal: Disposal = Disposal.KEEP) -> None:
