@@ -60,6 +60,12 @@ class ConnectFailed(ConnectionLost):
 REDIS_ERRORS = (ConnectionLost, ResponseError)
 
 
+def _name_wrong_key(error: ResponseError, command: Command) -> None:
+    """Add the key to a WRONGTYPE error, unless the command is a script. Redis does not name it."""
+    if str(error).startswith("WRONGTYPE") and command[0] not in ("EVAL", "EVALSHA", "FCALL"):
+        error.args = (f"WRONGTYPE the key {command[1]!s} has the wrong type: rename or delete it",)
+
+
 class RedisConnection:
     """A thread-safe connection that connects on first use, and again after a failure.
 
@@ -153,6 +159,8 @@ class RedisConnection:
                 try:
                     replies.append(self._read_reply(raw))
                 except ResponseError as error:
+                    if self._pending_replies <= len(commands):
+                        _name_wrong_key(error, commands[-self._pending_replies])
                     replies.append(error.with_traceback(None))  # It would form a reference cycle.
                     is_demoted |= is_read_only(error)
                 self._pending_replies -= 1

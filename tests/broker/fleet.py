@@ -27,6 +27,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations.browse import MessageReader
 from celery_strategies.broker.operations.editing import Edit, QueueEditor
+from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.strategies import Strategy
@@ -172,6 +173,13 @@ class Fleet:
                     float(weight) if weight else None,
                 )
                 self.client.lpush(KEYS.kombu_list(queue, priority), raw)
+
+    def debounce(self, name: str) -> None:
+        """Call a debounced task of the tenant a, with the key ``ab``. Its job is due at once."""
+        message, token = build_message(name, "a"), name.encode().hex()
+        now_ms = 1000 * time.time()
+        call = UniqueCall(message, "ab", token, "debounce", "call", name, "work", "jobs", 0, now_ms)
+        self.store.run_script("publish_unique", *call.get_arguments())
 
     def classify(self, queue: str = "jobs") -> None:
         """Move a backlog to its tenants, as a sidecar does."""

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import suppress
+
 import pytest
 
-from celery_strategies.broker.models import RequeueReason, TaskLimit, WorkerInfo
+from celery_strategies.admin import repair_indexes
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.keys import PARAMETER, TEMPLATES
+from celery_strategies.broker.models import QueueSpec, RequeueReason, TaskLimit, WorkerInfo
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet
@@ -14,6 +20,17 @@ QUEUE_KEYS = (
     "consumers declarations timers"
 )
 GLOBAL_KEYS = "workers queues running limit:task:crm blocked_queues:task:crm problems worker:worker"
+#: For the templates of the keys. Any other parameter is the tenant.
+PARAMETERS = {
+    "queue": "jobs",
+    "priority": "0",
+    "limit": "task:crm",
+    "digest": "ab",
+    "id": "worker",
+    "name": "worker",
+}
+#: Whoever overwrites one of these keys has deleted messages or reservations.
+JOB_KEYS = ("jobs", "due", "scheduled", "dead", "unique", "worker")
 
 
 def heartbeat(fleet: Fleet) -> str:
@@ -38,6 +55,64 @@ def test_a_foreign_value_under_our_prefix_is_moved_aside(fleet: Fleet, name):
     assert fleet.drain() == "a1 a3 a4"
     assert f"strategies:{name} had the wrong type" in heartbeat(fleet)
     assert fleet.client.get(f"strategies:displaced:{name}") == "foreign"
+
+
+def move_jobs_around(fleet: Fleet) -> Iterator[None]:
+    """Classify, throttle, schedule, requeue, fail and retry some jobs, and end none. Yields between the stages."""
+    crm, slot = TaskLimit("crm", LimitRule(1)), fleet.slot()
+    heartbeat(fleet)
+    fleet.publish("b*2 a*3")
+    fleet.debounce("first")
+    fleet.debounce("latest")
+    yield
+    fleet.classify()
+    fleet.store.promote_scheduled(["jobs"])
+    yield
+    slot.start(crm)
+    fleet.slot().start(crm)
+    yield
+    slot.schedule(-1)
+    slot.start(crm)
+    slot.requeue(RequeueReason.CRASHED)
+    slot.start(crm)
+    fleet.store.dead_letter(slot.pop_tag(), "a reason")
+    yield
+    fleet.store.claim_failure(["jobs"], 1000)
+    fleet.retry_dead_letters()
+    fleet.store.promote_scheduled(["jobs"])
+    fleet.store.maintain_queues([QueueSpec("jobs")])
+
+
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_no_key_of_the_wrong_type_loses_or_repeats_a_job(fleet: Fleet, clock, name):
+    suffix = PARAMETER.sub(lambda match: PARAMETERS.get(match[1], "a"), TEMPLATES[name])
+    key, client = fleet.store.keys.root + suffix, fleet.client
+    for damaged_stage in range(4):
+        clock.flush_redis()
+        fleet._published.clear()
+        with suppress(ResponseError):  # An error is acceptable, if it costs no job.
+            for stage, _ in enumerate(move_jobs_around(fleet)):
+                if stage == damaged_stage and not (name in JOB_KEYS and client.exists(key)):
+                    client.delete(key)
+                    is_set = name in ("worker_ids", "blocked_queues")
+                    (client.set if is_set else client.sadd)(key, "foreign")
+        if b"foreign" in (client.dump(key) or b""):
+            client.delete(key)
+        heartbeat(fleet)
+        fleet.store.unregister("worker")
+        heartbeat(fleet)
+        fleet.store.reconcile_running()
+        repair_indexes(fleet.store)
+        fleet.retry_dead_letters()
+        fleet.store.promote_scheduled(["jobs"])
+        assert sorted(fleet.drain().split()) == ["a1", "a2", "a3", "b1", "b2", "latest"]
+
+
+@pytest.mark.parametrize("name", ["workers", "queues", "{jobs}:state", "{jobs}:usage"])
+def test_a_command_names_the_key_of_the_wrong_type(fleet: Fleet, command, name):
+    heartbeat(fleet)
+    fleet.client.set(f"strategies:{name}", "foreign")
+    assert f"the key strategies:{name} has the wrong type" in command("tenants", exit_code=1)
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)

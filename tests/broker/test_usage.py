@@ -7,6 +7,7 @@ import math
 from random import Random
 
 import pytest
+from redis import ResponseError
 
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.constants import MAX_USAGE_NAMES, REPORTS_PER_FOLD
@@ -219,13 +220,14 @@ def test_failures_of_many_tenants_are_summed_beyond_fifty_names(ledger, fleet):
 
 
 @pytest.mark.parametrize("name", ["usage", "usage_reports", "usage_failures"])
-def test_a_foreign_value_stops_neither_readers_nor_workers(ledger, fleet, name):
+def test_a_foreign_value_is_named_to_readers(ledger, fleet, name):
     fleet.client.set(f"strategies:{{jobs}}:{name}", "foreign")
-    assert ledger.read().intervals == []
+    with pytest.raises(ResponseError, match=f"{name} has the wrong type"):
+        ledger.read()
+    fleet.client.delete("strategies:{jobs}:usage")  # The scripts move the other two aside.
     for _ in range(2 * REPORTS_PER_FOLD):
         ledger.send(build_report({"acme": 1}))
     assert ledger.read().counters.total.starts == 2 * REPORTS_PER_FOLD
-    assert fleet.client.get(f"strategies:displaced:{{jobs}}:{name}") == "foreign"
 
 
 def test_damaged_figures_are_logged_and_dropped(ledger, fleet, caplog):

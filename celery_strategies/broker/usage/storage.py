@@ -15,7 +15,8 @@ from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple, TypeVar
 
-from celery_strategies.broker.connection import Reply, ResponseError
+from celery_strategies.broker.batching import execute_batched
+from celery_strategies.broker.connection import Command
 from celery_strategies.broker.constants import FAILED_AT_FIELD, OTHER_TENANTS_FIELD
 from celery_strategies.broker.store import Store
 from celery_strategies.broker.store.base import SCAN_SIZE
@@ -125,7 +126,7 @@ def _get_allowance(store: Store) -> float:
     maxmemory = store.get_maxmemory()
     if maxmemory == 0:
         return math.inf
-    [queue_count] = map(_check_reply, store.connection.pipeline(("ZCARD", store.keys.usage_queues)))
+    queue_count = store.connection.execute("ZCARD", store.keys.usage_queues)
     return max(MIN_LEDGER_BYTES, LEDGER_SHARE * (maxmemory or 0)) / (queue_count or 1)
 
 
@@ -155,7 +156,7 @@ def _read_ledger(
     # A fold or a report between the first three reads would make a counter jump and go back. The last two reads detect
     # that, and all are then repeated. A transaction would be simpler, but a full Redis refuses one.
     while True:
-        replies = store.connection.pipeline(
+        commands: Sequence[Command] = (
             ("HMGET", ledger_key, *names),
             ("LRANGE", reports_key, 0, -1),
             # Not HGETALL, whose reply differs on the sidecar's RESP3 connection. The hash has at most 52 fields.
@@ -163,9 +164,9 @@ def _read_ledger(
             ("LLEN", reports_key),
             ("HGET", ledger_key, "version"),
         )
-        fields, entries, scanned, length, latest_version = map(_check_reply, replies)
-        version, encoded_counters, *encoded_timelines = fields or [None] * len(names)
-        if (version, len(entries or ())) == (latest_version, length or 0):
+        fields, entries, scanned, length, latest_version = execute_batched(store, commands)
+        version, encoded_counters, *encoded_timelines = fields
+        if (version, len(entries)) == (latest_version, length):
             break
 
     counters = _decode(ledger_key, Counters.decode, encoded_counters) or Counters()
@@ -174,19 +175,10 @@ def _read_ledger(
         for resolution, encoded in zip(resolutions, encoded_timelines, strict=True)
     ]
     reports: Iterator[UsageByTenant | None]
-    reports = (_decode(reports_key, _parse_entry, entry) for entry in entries or ())
-    if with_failures and scanned:
+    reports = (_decode(reports_key, _parse_entry, entry) for entry in entries)
+    if with_failures:
         reports = chain(reports, [_decode(failures_key, _parse_failures, scanned[1])])
-    return _Ledger(version, counters, timelines, reports, length or 0)
-
-
-def _check_reply(reply: Reply) -> Reply:
-    """Raise a refusal. A key of the wrong type reads as None: the next script that writes it moves it aside."""
-    if not isinstance(reply, ResponseError):
-        return reply
-    if "WRONGTYPE" not in str(reply):
-        raise reply
-    return None
+    return _Ledger(version, counters, timelines, reports, length)
 
 
 def _decode(key: str, decode: Callable[[Any], T], encoded: object) -> T | None:
