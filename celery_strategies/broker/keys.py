@@ -23,6 +23,7 @@ TEMPLATES = {
     "clock": "clock",
     "revision": "revision",
     "layout": "layout",
+    "epoch": "epoch",
     "running_pruned": "running_pruned",
     "overrides": "overrides",
     "retention": "retention",

@@ -64,6 +64,7 @@ class WorkerState(SharedStruct):
     control_log_version: int
     #: From the last heartbeat: see ``HeartbeatReply``.
     lease_id: int
+    epoch: int
     has_unreported_failures: bool
     #: The server of the broker URL's failover list to which the main process has connected.
     server_index: int

@@ -26,9 +26,9 @@ def send_heartbeat(
     *,
     renew_locks: bool = False,
 ) -> HeartbeatReply:
-    """Send a worker's current state to Redis. If the worker had lost its lease, log the jobs that this affects.
+    """Send a worker's current state to Redis. Log if the worker has lost its lease, or Redis its data.
 
-    Stores the reply's lease id in *table*.
+    Stores the reply's lease id and epoch in *table*.
     """
     info = replace(
         config.info,
@@ -40,6 +40,7 @@ def send_heartbeat(
     )
     # Read first, because the heartbeat lets the slots fetch new jobs.
     previous_lease, jobs = table.worker.lease_id, table.get_unsettled_labels()
+    previous_epoch = table.worker.epoch
     reply = store.heartbeat(
         config.worker_id,
         info,
@@ -47,8 +48,16 @@ def send_heartbeat(
         task_names=config.task_names,
         renew_locks=renew_locks,
     )
-    table.worker.lease_id = reply.lease_id
-    if previous_lease not in (0, reply.lease_id):
+    table.worker.lease_id, table.worker.epoch = reply.lease_id, reply.epoch
+    has_lost_lease = previous_lease not in (0, reply.lease_id)
+    if has_lost_lease and previous_epoch not in (0, reply.epoch):
+        logger.error(
+            "Redis has lost its data: it was flushed, has restarted empty, has evicted keys, or is another server. "
+            "Waiting, scheduled and failed jobs, retries, pauses, overrides and unique keys are gone. "
+            "These jobs go on, but cannot be redelivered: %s",
+            ", ".join(jobs) or "none",
+        )
+    elif has_lost_lease:
         logger.warning(
             "This worker lost its lease. These jobs may run twice if they have acks_late, or else may have "
             "been reported as lost if strategies_lost_job_grace has passed: %s",

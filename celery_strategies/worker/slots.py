@@ -235,13 +235,13 @@ def warn_about_data_loss(store: Store) -> None:
     try:
         server = get_server_info(store)
     except ResponseError as error:
-        logger.info("Cannot check the persistence and eviction settings of Redis: %s", error)
+        logger.warning("Cannot check the persistence and eviction settings of Redis: %s", error)
         return
-    if server.eviction_policy.startswith(("allkeys", "volatile")):
+    if eviction := server.describe_eviction():
         logger.warning(
-            "Redis has maxmemory-policy %s, and evicts %s when it is full. Set the policy to noeviction",
+            "Redis has maxmemory-policy %s. When it is full, it %s. Set the policy to noeviction",
             server.eviction_policy,
-            "jobs" if server.eviction_policy.startswith("allkeys") else "pauses and rate limits",
+            eviction,
         )
     if not server.append_only:
         logger.warning(

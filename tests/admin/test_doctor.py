@@ -122,7 +122,7 @@ def test_an_eviction_policy_that_drops_queues_is_an_error(doctor, redis):
     redis.client.config_set("maxmemory-policy", "allkeys-lru")
     redis.client.config_set("maxmemory", "1gb")
     try:
-        assert doctor() == {"memory": "maxmemory-policy is allkeys-lru: a full Redis evicts queues"}
+        assert doctor() == {"memory": "maxmemory-policy is allkeys-lru: a full Redis evicts jobs"}
     finally:
         redis.client.config_set("maxmemory", "0")
         redis.client.config_set("maxmemory-policy", "noeviction")

@@ -71,7 +71,7 @@ def test_a_reset_by_an_operator_leaves_nothing(fleet: Fleet):
         assert fleet.client.ttl(KEYS.limit(limit)) == -1
         fleet.store.override_limit(limit, None)
     fleet.store.pause("jobs", "b", 1000 * (time.time() + 200_000))
-    assert fleet.client.ttl(KEYS.limit(LimitId.for_tenant("jobs", "b"))) > 190_000
+    assert fleet.client.ttl(KEYS.limit(LimitId.for_tenant("jobs", "b"))) == -1
     fleet.store.resume("jobs", "b")
     assert not find_keys(fleet, "limit")
 

@@ -44,7 +44,7 @@ def test_a_revoke_is_kept_until_the_last_scheduled_job_is_due(fleet: Fleet, is_r
         "learned later": pytest.approx(time.time() + 60, abs=5),
         "a1": pytest.approx(time.time() + DAY + 60, abs=5),
     }
-    assert fleet.client.ttl("strategies:revoked") > DAY
+    assert fleet.client.ttl("strategies:revoked") == -1
 
 
 @pytest.mark.parametrize("worker_stops", [False, True], ids=["next fetch", "shutdown"])

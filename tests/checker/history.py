@@ -225,7 +225,10 @@ class History:
             event
             for event in self.select("log")
             if re.search(f"Worker {worker}@checker has (died|lost its lease)", event.text)
-            or (event.worker == worker and "This worker lost its lease" in event.text)
+            or (
+                event.worker == worker
+                and re.search("This worker lost its lease|Redis has lost its data", event.text)
+            )
         ]
 
     def _find_outages(self, worker: str) -> list[Span]:

@@ -21,12 +21,12 @@ from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
-    r"_kombu\.binding.*|strategies:(layout|queues|partitions|(evictable|protected)_bytes|audit_log:\w+|"
+    r"_kombu\.binding.*|strategies:(layout|epoch|revoked|queues|partitions|(evictable|protected)_bytes|audit_log:\w+|"
     r"\{\w+\}:(state|marker|dead|evictable|protected))"
 )
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (
-    r"strategies:(revoked|revision|clock|usage_queues|"
+    r"strategies:(revision|clock|usage_queues|"
     r"(usage_report_number|unknown_since|crashes):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats.*|usage.*|run_times))"

@@ -175,7 +175,7 @@ def test_a_message_that_is_not_a_task_is_skipped(app, command, get_revoked):
 def test_a_cancel_outlasts_an_eta_that_no_worker_has_seen(redis, command, send):
     send("a", task_id="a", countdown=86_400)
     command("jobs cancel a -f")
-    assert redis.client.ttl("strategies:revoked") > 86_400
+    assert redis.client.zcount("strategies:revoked", redis.client.time()[0] + 86_400, "inf")
 
 
 def test_no_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(

@@ -59,7 +59,7 @@ def test_a_revoke_is_stored_until_its_job_is_due(redis, send, make_worker):
     worker = make_worker()
     worker.drain()
     worker.control("revoke", task_id="tomorrow")
-    assert redis.client.ttl("strategies:revoked") > 86_400
+    assert redis.client.zcount("strategies:revoked", redis.client.time()[0] + 86_400, "inf")
 
 
 @pytest.mark.slow

@@ -68,10 +68,8 @@ def run_checks(app: Celery) -> Iterator[Finding]:
             else:
                 yield from check_partition_placement(app, settings, store.partitions.map, snapshot)
                 yield from check_partition_health(snapshot)
-                if store.partitions.map.by_queue and diagnostics.requires_full_coverage(store):
-                    message = "all partitions stop while any shard has no primary"
-                    hint = "set cluster-require-full-coverage to no"
-                    yield Finding("partitions", message, hint, is_error=False)
+                if store.partitions.map.by_queue:
+                    yield from _check_coverage(store)
                 names = {worker.name for worker in snapshot.workers}
                 for partition in snapshot.partitions.values():
                     yield from _check_partition_server(app, store, partition, names)
@@ -112,6 +110,17 @@ def _check_store(store: PartitionStore) -> Iterator[Finding]:
         yield Finding("keys", problem, "celery strategies repair")
 
 
+def _check_coverage(store: PartitionStore) -> Iterator[Finding]:
+    """Warn if the loss of one shard stops a whole cluster."""
+    message = "all partitions stop while any shard has no primary"
+    if (is_required := diagnostics.requires_full_coverage(store)) is None:
+        message = f"cannot check whether {message}, because Redis refuses CONFIG"
+    if is_required is not False:
+        yield Finding(
+            "partitions", message, "set cluster-require-full-coverage to no", is_error=False
+        )
+
+
 def _check_partition_server(
     app: Celery, store: PartitionStore, partition: Partition, own_workers: Collection[str]
 ) -> Iterator[Finding]:
@@ -132,21 +141,31 @@ def _check_partition_server(
 
 def _check_server(store: PartitionStore) -> Iterator[Finding]:
     """Check the server's version, role, eviction policy and persistence."""
-    info = diagnostics.get_server_info(store)
+    try:
+        info = diagnostics.get_server_info(store)
+    except ResponseError:
+        message = "cannot check the version, role, eviction policy, disk and connections, because Redis refuses INFO"
+        hint = "allow INFO, or make sure that maxmemory-policy is noeviction"
+        yield Finding("server", message, hint, is_error=False)
+        return
     if tuple(map(int, info.version.split(".")[:2])) < (6, 2):
         yield Finding("server", f"Redis {info.version} is too old", "upgrade to Redis 6.2 or later")
     if info.replica_of:
         yield Finding("server", "this Redis is a replica", f"use its primary, {info.replica_of}")
-    if info.eviction_policy.startswith("allkeys"):
-        message = f"maxmemory-policy is {info.eviction_policy}: a full Redis evicts queues"
-        yield Finding("memory", message, "set it to noeviction", is_error=info.has_memory_limit)
+    if eviction := info.describe_eviction():
+        message = f"maxmemory-policy is {info.eviction_policy}: a full Redis {eviction}"
+        loses_jobs = info.has_memory_limit and info.eviction_policy.startswith("allkeys")
+        yield Finding("memory", message, "set it to noeviction", is_error=loses_jobs)
     if info.persistence_failed:
         yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
 
 
 def _check_connections(store: PartitionStore, workers: Iterable[Worker]) -> Iterator[Finding]:
     """Warn if the server has too few connections left for a deploy that starts new workers before the old ones stop."""
-    info = diagnostics.get_server_info(store)
+    try:
+        info = diagnostics.get_server_info(store)
+    except ResponseError:
+        return  # _check_server() reports that.
     needed = sum(
         WORKER_CONNECTIONS + min(each.slots, MAX_SLOT_CONNECTIONS.get(each.pool or "", each.slots))
         for each in workers

@@ -75,6 +75,8 @@ class HeartbeatReply(NamedTuple):
 
     #: Changes whenever the worker has had to register again.
     lease_id: int
+    #: Changes whenever Redis has lost all data. 0 until a worker with slots has registered.
+    epoch: int
     #: The names, by id, of workers whose lease has expired.
     stale_workers: Mapping[str, str]
     locks: LockState

@@ -31,9 +31,21 @@ class ServerInfo(NamedTuple):
     clients: int
     max_clients: int
 
+    def describe_eviction(self) -> str | None:
+        """Return what the server does when it is full, or None if it evicts nothing."""
+        if self.eviction_policy.startswith("allkeys"):
+            return "evicts jobs"
+        if self.eviction_policy.startswith("volatile"):
+            return "keeps its jobs, but forgets rates, back-offs, unique keys, crash counts, and any results and chords"
+        return None if self.eviction_policy == "noeviction" else "may evict jobs"
+
 
 def get_server_info(store: Store) -> ServerInfo:
-    """Return the server's version, role, eviction settings, persistence status and connections."""
+    """Return the server's version, role, eviction settings, persistence status and connections.
+
+    Raises:
+        ResponseError: The server refuses ``INFO``.
+    """
     lines = store.connection.execute("INFO").decode().splitlines()
     info = dict(line.split(":", 1) for line in lines if ":" in line)
     primary = f"{info.get('master_host')}:{info.get('master_port')}"
@@ -50,10 +62,10 @@ def get_server_info(store: Store) -> ServerInfo:
     )
 
 
-def requires_full_coverage(store: Store) -> bool:
-    """Return whether a cluster stops when one shard is down. False if ``CONFIG`` is refused, as managed services do."""
+def requires_full_coverage(store: Store) -> bool | None:
+    """Return whether a cluster stops when one shard is down. None if ``CONFIG`` is refused, as managed services do."""
     [reply] = store.connection.pipeline(("CONFIG", "GET", "cluster-require-full-coverage"))
-    return isinstance(reply, list) and b"yes" in reply
+    return b"yes" in reply if isinstance(reply, list) else None
 
 
 def probe_writes(store: Store) -> None:

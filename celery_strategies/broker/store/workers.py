@@ -62,6 +62,7 @@ class WorkerOperations(BaseStore):
         held = {queue: int(token) for queue, token in reply["held"].items()}
         return HeartbeatReply(
             int(reply["lease_id"]),
+            int(reply["epoch"]),
             reply["stale_workers"],
             LockState(held, tuple(sorted(reply["standby"]))),
             list(reply["locked_by_others"]),

@@ -96,6 +96,7 @@ function registration.register(worker_id, request)
   call('SADD', keys.worker_ids(info.name), worker_id)
   if info.slots > 0 then -- The probe of `doctor` has none, and must change nothing.
     call('SET', keys.layout, constants.LAYOUT_VERSION)
+    call('SET', keys.epoch, clock.now_us, 'NX')
   end
   if request.clock_stepped then
     expire_deadlines(worker_id, info.queues)

@@ -32,5 +32,4 @@ for i = 5, #ARGV do
 end
 call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds)
 call('ZREMRANGEBYRANK', keys.revoked, 0, -max_records - 1)
-call('EXPIRE', keys.revoked, (get_last_score(keys.revoked) or 0) - clock.now_seconds)
 return max_records

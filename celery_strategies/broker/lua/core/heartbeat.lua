@@ -27,7 +27,8 @@ local FIELDS =
   { 'registered', 'registration', 'heartbeat_at', 'interval_ms', 'grace_until', 'lease_id', 'refresh_at', 'joined_at' }
 local registered, encoded, last_heartbeat, last_interval_ms, grace_until, lease_id, refresh_at, joined_at =
   unpack(call('HMGET', worker_key, unpack(FIELDS)))
-local last_time, revision, version = unpack(redis.call('MGET', keys.clock, keys.revision, keys.layout))
+local last_time, revision, version, epoch =
+  unpack(redis.call('MGET', keys.clock, keys.revision, keys.layout, keys.epoch))
 local refusal = layout.refuse_unknown(version)
 if refusal then
   call('HDEL', worker_key, 'registered') -- This stops the worker's fetches.
@@ -147,6 +148,7 @@ local may_recover = renew_lease(interval_ms)
 local held, locked_by_others = refresh_locks()
 return cjson.encode({
   lease_id = lease_id,
+  epoch = (epoch or call('GET', keys.epoch) or ''):match('^%d+$') or 0,
   interval_ms = interval_ms,
   stale_workers = may_recover and find_stale_workers(interval_ms) or {},
   held = held,

@@ -16,11 +16,14 @@ local queues = require('queues')
 local retention = require('retention')
 local stats = require('stats')
 local subqueues = require('subqueues')
+local unique = require('unique')
 
 local call = commands.call
 
 -- How many queues of any worker a call checks for failed jobs that are too old, since a queue may have no worker left.
 local SAMPLED_QUEUES = 5
+-- How many ended pauses, and expired unique keys of each queue, a call removes.
+local MAX_EXPIRED = 100
 
 -- Return the next message of the tenant whose turn it is in a priority, or nil.
 local function peek_subqueues(queue, priority)
@@ -72,9 +75,15 @@ local function observe_next_job(queue, priorities)
   return 0
 end
 
-for _, pauses in ipairs({ keys.paused_tasks, keys.paused_tenants, keys.overrides }) do
-  call('ZREMRANGEBYSCORE', pauses, '-inf', clock.now_ms)
+-- Pauses, revokes and debounced calls are in keys without an expiry, which a `volatile-*` policy cannot evict.
+for _, limit_id in ipairs(call('ZRANGEBYSCORE', keys.overrides, '-inf', clock.now_ms, 'LIMIT', 0, MAX_EXPIRED)) do
+  require('limit_rules').resume(limit_id)
+  call('ZREM', keys.overrides, limit_id)
 end
+limits.finish()
+call('ZREMRANGEBYSCORE', keys.paused_tasks, '-inf', clock.now_ms)
+call('ZREMRANGEBYSCORE', keys.paused_tenants, '-inf', clock.now_ms)
+call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds)
 local stalled_ms = {}
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]
@@ -93,7 +102,7 @@ for i = 2, #ARGV, 2 do
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.
   end
-  call('ZREMRANGEBYSCORE', keys.unique_keys(queue), '-inf', clock.now_ms)
+  unique.release_queued(queue, MAX_EXPIRED, unique.delete, clock.now_ms)
   table.insert(stalled_ms, observe_next_job(queue, ARGV[i + 1]))
 end
 for _, queue in ipairs(retention.sample_queues(SAMPLED_QUEUES)) do

@@ -21,13 +21,14 @@ local RULE_FIELDS = {
 local BOOKKEEPING = { workers_queue = true, workers_seen_at = true, author = true }
 
 -- Make a limit's hash expire one day after its pause, or after `needed_ms` from now.
--- An overridden limit never expires. limits.finish() shortens the expiry of a keyed limit that is not in use.
+-- A limit that an operator has overridden or paused never expires. limits.finish() shortens the expiry of a keyed
+-- limit that is not in use.
 function limit_rules.refresh_expiry(limit_id, needed_ms)
   local key = keys.limit(limit_id)
-  if call('HEXISTS', key, 'override') == 1 then
+  local pause_ms = (tonumber(call('HGET', key, 'paused_until')) or 0) - clock.now_ms
+  if call('HEXISTS', key, 'override') == 1 or limits.is_paused_by_operator(limit_id, pause_ms) then
     call('PERSIST', key)
   else
-    local pause_ms = (tonumber(call('HGET', key, 'paused_until')) or 0) - clock.now_ms
     call('PEXPIRE', key, clock.DAY_MS + math.floor(math.max(needed_ms, pause_ms)))
   end
 end

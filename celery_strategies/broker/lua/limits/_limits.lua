@@ -228,6 +228,11 @@ function limits.count_subqueues(limit_id, delta)
   limits.mark_changed(limit_id)
 end
 
+-- Return whether a limit's pause, of which `pause_ms` remain, is an operator's. Any other delays an ordered retry.
+function limits.is_paused_by_operator(limit_id, pause_ms)
+  return pause_ms > 0 and ids.parse_limit(limit_id) ~= 'retry'
+end
+
 -- Keep a keyed limit's hash only while it can hold back a job. There may be one for every order or document. The next
 -- job of a task limit stores the rule again, and the rule of a tenant is in its queue's options.
 local function review_expiry(limit_id)
@@ -237,7 +242,7 @@ local function review_expiry(limit_id)
   end
   local override, subqueues, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst =
     unpack(call('HMGET', key, unpack(EXPIRY_FIELDS)))
-  if override then
+  if override or limits.is_paused_by_operator(limit_id, (tonumber(paused_until) or 0) - clock.now_ms) then
     return
   end
   -- The stored times count even if the limit has no rate now, because its rule may be about to return.

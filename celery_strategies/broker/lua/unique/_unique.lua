@@ -10,7 +10,8 @@
 --   due_at, deadline   when a debounced job may start, and the latest such time (ms on the producers' clocks)
 --   generation         of a debounced job; see _generations.lua
 --   pending            the message of a debounced job's latest call, until it replaces the queued one
--- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job.
+-- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job. A hash with a
+-- pending message has no expiry in Redis, so that it cannot be evicted. maintain_queues.lua deletes it instead.
 local call = require('commands').call
 local clock = require('clock')
 local generations = require_lazily('generations')
@@ -88,13 +89,15 @@ end
 -- Record that the job of a key waits in a queue, and restart the key's time to live, which begins after `delay_ms`.
 function unique.set_queued(key, queue, delay_ms)
   local hash, ttl_ms = keys.unique(key), TTL_MS + math.ceil(delay_ms or 0)
-  local previous = call('HGET', hash, 'queue')
+  local previous, due_at = unpack(call('HMGET', hash, 'queue', 'due_at'))
   if previous and previous ~= queue then
     call('ZREM', keys.unique_keys(previous), key)
   end
-  ttl_ms = math.max(ttl_ms, call('PTTL', hash))
+  ttl_ms = math.max(ttl_ms, call('PTTL', hash), math.ceil(tonumber(due_at) or 0) - clock.now_ms + clock.DAY_MS)
   call('HSET', hash, 'queue', queue)
-  call('PEXPIRE', hash, ttl_ms)
+  if call('HEXISTS', hash, 'pending') == 0 then
+    call('PEXPIRE', hash, ttl_ms)
+  end
   call('ZADD', keys.unique_keys(queue), clock.now_ms + ttl_ms, key)
 end
 
@@ -176,11 +179,11 @@ function unique.finish(reservation, is_kept)
   end
 end
 
--- Pass up to `batch_size` keys of a queue's jobs that no slot holds to `release`, which is unique.discard or
--- unique.hand_over. Returns how many there were.
-function unique.release_queued(queue, batch_size, release)
+-- Pass up to `batch_size` keys of a queue's jobs that no slot holds to `release`, such as unique.discard. With
+-- `until_ms`, only those that expire by then. Returns how many there were.
+function unique.release_queued(queue, batch_size, release, until_ms)
   local index = keys.unique_keys(queue)
-  local found = call('ZRANGEBYSCORE', index, '-inf', '(' .. RESERVED, 'LIMIT', 0, batch_size)
+  local found = call('ZRANGEBYSCORE', index, '-inf', until_ms or '(' .. RESERVED, 'LIMIT', 0, batch_size)
   for _, key in ipairs(found) do
     call('ZREM', index, key)
     -- The key may have expired, and belong to a job of another queue by now.

@@ -103,7 +103,8 @@ if is_taken and request.kind == 'call' then
   if request.mode == 'debounce' then
     local due_at = math.min(request.now_ms + request.delay_ms, tonumber(deadline) or math.huge)
     call('HSET', hash, 'pending', build_message(token, id), 'due_at', due_at)
-    call('PEXPIRE', hash, math.max(call('PTTL', hash), clock.DAY_MS + math.ceil(request.delay_ms)))
+    call('PERSIST', hash)
+    call('ZADD', keys.unique_keys(holder_queue), 'GT', clock.now_ms + clock.DAY_MS + math.ceil(request.delay_ms), key)
   end
   stats.record(queue, '0 merged::' .. request.task:sub(1, constants.MAX_TASK_NAME_BYTES))
   return { id, is_reserved and awaits_result and token or '' }

@@ -1,0 +1,86 @@
+"""A ``volatile-*`` policy evicts any key that expires. No job, debounced call, pause or revoke is in such a key."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR, KEYS, Fleet
+
+DAY = 86_400
+
+
+@pytest.fixture(params=["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"])
+def evict(request, fleet: Fleet):
+    """Return a function that makes Redis evict all that the policy allows."""
+    client = fleet.client
+    fleet.store.set_queue_options("jobs", FAIR)
+
+    def evict_all() -> None:
+        assert client.info("keyspace")["db0"]["expires"]
+        client.config_set("maxmemory-policy", request.param)
+        client.config_set("maxmemory", 1)
+        while client.info("keyspace")["db0"]["expires"]:
+            pass
+        client.config_set("maxmemory", 0)
+
+    yield evict_all
+    client.config_set("maxmemory", 0)
+    client.config_set("maxmemory-policy", "noeviction")
+
+
+def test_jobs_and_their_concurrency_limits_stay(fleet: Fleet, evict):
+    crm, slot = TaskLimit("crm", LimitRule(1)), fleet.slot()
+    fleet.publish("a*5")
+    fleet.fetch(2)
+    fleet.slots["a1"].schedule(-1)
+    fleet.store.dead_letter(fleet.slots["a2"].pop_tag(), "a reason")
+    assert [slot.start(crm), fleet.slot().start(crm)] == ["a3", None]
+    evict()
+    fleet.store.promote_scheduled(["jobs"])
+    fleet.retry_dead_letters()
+    assert fleet.slot().start(crm) is None
+    assert sorted(iter(lambda: slot.start(crm), None)) == ["a1", "a2", "a4", "a5"]
+
+
+def test_pauses_overrides_and_revokes_stay(fleet: Fleet, evict):
+    store, until_ms = fleet.store, 1000 * (time.time() + 60)
+    store.pause("other", None, until_ms)
+    store.pause("jobs", "a", until_ms)
+    store.pause_tenant("b", until_ms)
+    store.pause_task("mail", until_ms)
+    store.override_limit(LimitId.for_tenant("jobs", "c"), LimitRule(0))
+    store.add_revoked(["revoked"], 60, 100)
+    evict()
+    fleet.publish("a*1 b*1 c*1")
+    fleet.publish("d*1", "other")
+    assert fleet.drain("jobs other") == ""
+    fleet.publish("e*1")
+    assert fleet.slot().start(TaskLimit("pause of mail", LimitRule())) is None
+    assert store.is_revoked("revoked")
+
+
+def test_the_latest_call_of_a_debounced_job_stays(fleet: Fleet, evict):
+    fleet.debounce("first")
+    fleet.store.promote_scheduled(["jobs"])
+    fleet.fetch()
+    fleet.debounce("latest")
+    fleet.slots["first"].requeue()
+    evict()
+    assert fleet.drain() == "latest"
+
+
+def test_workers_clean_up_what_cannot_expire(fleet: Fleet, clock):
+    fleet.store.pause("jobs", "a", 1000 * (time.time() + 60))
+    fleet.store.add_revoked(["revoked"], 60, 100)
+    fleet.debounce("first")
+    fleet.debounce("latest")
+    fleet.client.delete(KEYS.scheduled("jobs"))
+    keys = KEYS.limit(LimitId.for_tenant("jobs", "a")), KEYS.revoked, KEYS.unique("ab")
+    for seconds, remaining in ((59, 3), (2, 1), (8 * DAY, 0)):
+        clock.advance(seconds)
+        fleet.store.maintain_queues([QueueSpec("jobs")])
+        assert fleet.client.exists(*keys) == remaining
