@@ -29,7 +29,7 @@ def restricted_worker(request, app, start_redis, make_worker, send):
     worker = make_worker(strategies_fair_share=True)
     send("done", tenant="acme")
     send("later", tenant="acme", countdown=3600)
-    app.send_task("work", ["failed", "not a number"])
+    app.send_task("add", [1, "not a number"])
     worker.drain()
     send("waiting", tenant="acme", task_id="waiting")
     return worker

@@ -71,11 +71,12 @@ def move_jobs_around(fleet: Fleet) -> Iterator[None]:
     slot.start(crm)
     fleet.slot().start(crm)
     yield
-    slot.schedule(-1)
-    slot.start(crm)
-    slot.requeue(RequeueReason.CRASHED)
-    slot.start(crm)
-    fleet.store.dead_letter(slot.pop_tag(), "a reason")
+    if slot.held:  # Jobs whose index was overwritten wait for the repair.
+        slot.schedule(-1)
+    if slot.start(crm):
+        slot.requeue(RequeueReason.CRASHED)
+    if slot.start(crm):
+        fleet.store.dead_letter(slot.pop_tag(), "a reason")
     yield
     fleet.store.claim_failure(["jobs"], 1000)
     fleet.retry_dead_letters()
@@ -83,6 +84,7 @@ def move_jobs_around(fleet: Fleet) -> Iterator[None]:
     fleet.store.maintain_queues([QueueSpec("jobs")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_no_key_of_the_wrong_type_loses_or_repeats_a_job(fleet: Fleet, clock, name):
     suffix = PARAMETER.sub(lambda match: PARAMETERS.get(match[1], "a"), TEMPLATES[name])

@@ -75,7 +75,10 @@ MARKERS = [
 ]
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
-PERMANENT_KEYS = r"layout|epoch|queues|overrides|(evictable|protected)_bytes|\{\w+\}:(state|marker|dead|evictable|protected)"
+PERMANENT_KEYS = (
+    r"layout|epoch|queues|overrides|(evictable|protected)_bytes"
+    r"|\{\w+\}:(state|marker|dead|evictable|protected)"
+)
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
     r"|priorities|(evictable|protected)_bytes|slots"

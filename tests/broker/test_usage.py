@@ -7,7 +7,6 @@ import math
 from random import Random
 
 import pytest
-from redis import ResponseError
 
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.constants import MAX_USAGE_NAMES, REPORTS_PER_FOLD

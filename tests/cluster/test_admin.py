@@ -337,6 +337,21 @@ def test_doctor_warns_if_one_shard_can_stop_the_others(start_cluster, map_queues
     assert list(get_findings(command, 0).values()) == ["set cluster-require-full-coverage to no"]
 
 
+@pytest.mark.slow
+def test_doctor_says_what_it_cannot_check_on_a_cluster(
+    start_cluster, map_queues, store, command, app
+):
+    user = "--user shop on >secret ~* &* +@all -@dangerous"
+    start_cluster(*user.split()).wait_until_replicas_are_listed()
+    app.conf.broker_url = app.conf.broker_url.replace("//", "//shop:secret@")
+    map_queues(jobs=["a", "b"])
+    for name in "ab":
+        register(store(name), name)
+    output = command("doctor")
+    assert "Redis refuses CONFIG" in output
+    assert "partition a: cannot check the version" in output
+
+
 def test_a_queue_that_was_resumed_elsewhere_returns_to_its_partition_unpaused(
     map_queues, store, send, command
 ):
