@@ -320,6 +320,7 @@ VALIDATORS: dict[str, Validator] = {
     "heartbeat_interval": partial(_validate_seconds, minimum=MIN_HEARTBEAT_INTERVAL, maximum=10),
     "lost_job_grace": partial(_validate_seconds, minimum=0, maximum=86400),
     "unknown_task_grace": partial(_validate_seconds, minimum=0, maximum=86400),
+    "sentinel_pause": _validate_boolean,
     "time_slice": validate_time_slice,
     "fair_share": lambda setting, value: value is True or _resolve_callable(setting, value),
     "fair_share_by": partial(_validate_choice, choices=("jobs", "time")),
@@ -331,6 +332,5 @@ VALIDATORS: dict[str, Validator] = {
     "group_mode": partial(_validate_choice, choices=("fifo",)),
     "group_key": _resolve_callable,
     "group_key_header": _validate_header_name,
-    "sentinel_pause": _validate_boolean,
     "strict": _validate_boolean,
 }

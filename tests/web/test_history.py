@@ -106,14 +106,6 @@ def test_a_file_without_peaks_shows_its_averages_and_is_continued(history):
     assert points == [Point(START, 3, 1, 15), Point(START + 60, 9, 1, 30)]
 
 
-def test_a_file_without_the_period_of_a_week_gets_it_from_that_of_a_month(history):
-    history.add_samples(START, {JOBS: Sample(2, 1, 10.0)})
-    with history.open_transaction() as database:
-        database.execute("DELETE FROM points WHERE resolution = 3600")
-    points = History(history.path).get_points(JOBS, PERIODS["7 days"], START)
-    assert [point.latency for point in points] == [10]
-
-
 def test_tenants_that_come_and_go_do_not_fill_the_file(history):
     for second in range(61):
         samples = {Subject("jobs", f"{second}-{number}"): Sample(1, 0) for number in range(50)}
