@@ -95,12 +95,7 @@ class WorkerContext(SlotContext):
             polling_interval=settings.polling_interval,
         )
         config = WorkerConfig(
-            uuid.uuid4().hex[:12],
-            info,
-            task_names,
-            max_slots,
-            settings.placement,
-            settings.sentinel_pause,
+            uuid.uuid4().hex[:12], info, task_names, max_slots, settings.placement
         )
         super().__init__(config, connection, settings)
         self.table.worker.target_slots = target_slots
@@ -126,7 +121,13 @@ class WorkerContext(SlotContext):
             answer = partial(relay.answer, self.broker.fetch_credentials)
             # Eventlet's locks, such as those of log handlers, fail across native threads.
             self.run_in_background(answer, "Credentials", native=detect_environment() == "gevent")
-        config = SidecarConfig(self.config, servers, credentials_fd, self.settings.max_deliveries)
+        config = SidecarConfig(
+            self.config,
+            servers,
+            credentials_fd,
+            self.settings.max_deliveries,
+            self.settings.sentinel_pause,
+        )
         return SidecarProcess(config, self.table.worker)
 
     def supervise_sidecar(self) -> None:

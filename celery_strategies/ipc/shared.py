@@ -35,7 +35,6 @@ class WorkerConfig:
     task_names: tuple[str, ...]
     table_capacity: int
     placement: WorkerPlacement = field(default_factory=WorkerPlacement)
-    sentinel_pause: bool = False
     table_fd: int = field(default_factory=create_anonymous_file)
     control_log_fd: int = field(default_factory=create_anonymous_file)
     run_fds: tuple[int, int] = field(default_factory=create_run_files)

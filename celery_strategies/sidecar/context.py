@@ -23,6 +23,7 @@ class SidecarConfig:
     #: The file of a ``CredentialRelay``, if the broker has a credential provider.
     credentials_fd: int | None
     max_deliveries: int
+    sentinel_pause: bool = False
 
     @property
     def inherited_fds(self) -> tuple[int, ...]:

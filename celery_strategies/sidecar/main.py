@@ -269,6 +269,6 @@ def main() -> None:
     reports = ReportWriter(report_fd)
     logging.getLogger("celery_strategies").addHandler(ReportHandler(reports))
     context = SidecarContext(config, reports)
-    if context.config.sentinel_pause:
+    if config.sentinel_pause:
         watch_sentinels(context.broker)
     Sidecar(context).run()

@@ -76,7 +76,7 @@ MARKERS = [
 
 #: The keys without an expiry, and the fields of a queue's state, that may outlast all jobs and workers.
 PERMANENT_KEYS = (
-    r"layout|epoch|queues|overrides|(evictable|protected)_bytes"
+    r"layout|epoch|revoked|queues|overrides|(evictable|protected)_bytes"
     r"|\{\w+\}:(state|marker|dead|evictable|protected)"
 )
 PERMANENT_FIELDS = (
