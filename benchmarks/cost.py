@@ -19,7 +19,6 @@ import argparse
 import compileall
 import math
 import signal
-import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -81,9 +80,9 @@ Samples = dict[str, list[Figures]]
 
 
 def export_package(commit: str, folder: Path) -> Path:
-    """Put the package of a commit into *folder*, and return that."""
-    archive = subprocess.check_output(["git", "archive", commit, "celery_strategies"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    """Install the package of a commit, with its own entry points, into *folder*, and return that."""
+    requirement = f"git+{ROOT.as_uri()}@{commit}"
+    environment.run(sys.executable, "-m", "pip", "install", "--no-deps", "-t", folder, requirement)
     return folder
 
 

@@ -14,7 +14,7 @@ from kombu import Connection
 from celery_strategies.broker.connection import ResponseError, is_out_of_memory
 from celery_strategies.broker.keys import Keys, KombuNames
 from celery_strategies.broker.publish import get_plain_client
-from celery_strategies.broker.scripts import read_source
+from celery_strategies.broker.scripts import load_script
 
 
 def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) -> Any:
@@ -28,9 +28,9 @@ def write_even_if_full(channel: Any, command: str, key: str, *arguments: str) ->
     except ResponseError as error:
         if not is_out_of_memory(error):
             raise
-    source = read_source("write_when_full")
-    nothing = Keys(KombuNames(channel.global_keyprefix)).nothing
-    return client.execute_command("EVAL", source, 2, key, nothing, command, *arguments)
+    prefix, source = channel.global_keyprefix, load_script("write_when_full").source
+    nothing = Keys(KombuNames(prefix)).nothing
+    return client.execute_command("EVAL", source, 2, key, nothing, prefix, command, key, *arguments)
 
 
 def allow_declarations_when_full(connection: Connection) -> Connection:

@@ -29,11 +29,7 @@ from celery_strategies.broker.keys import DEFAULT_NAMES, PARAMETER, TEMPLATES, K
 LUA_DIRECTORY = Path(__file__).parent / "lua"
 #: The folders only group the files by subject. ``ack.lua`` is a script, and ``_clock.lua`` is the module ``clock``.
 _PATHS = {path.stem: path for path in LUA_DIRECTORY.glob("*/*.lua")}
-SCRIPT_NAMES = tuple(
-    sorted(
-        name for name, path in _PATHS.items() if name[0] != "_" and path.parent.name != "backend"
-    )
-)
+SCRIPT_NAMES = tuple(sorted(name for name in _PATHS if name[0] != "_"))
 #: The scripts that run for each job, or several times a second. They are also functions: see ``functions.py``.
 FUNCTION_SCRIPTS = (
     "ack",

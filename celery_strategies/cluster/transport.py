@@ -375,6 +375,7 @@ class Transport(kombu_redis.Transport):
 
     Channel = Channel
     supports_batch_publish = False
+    client: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

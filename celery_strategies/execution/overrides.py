@@ -16,7 +16,6 @@ from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import describe_retry
-from celery_strategies.execution.results import patch_store_result, unpatch_store_result
 from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.utils import override_item
@@ -40,10 +39,9 @@ def override_app(app: Celery) -> Iterator[None]:
             override_item(
                 vars(app),
                 "_get_backend",
-                lambda: repeat_backend_writes(patch_store_result(create_backend())),
+                lambda: repeat_backend_writes(create_backend()),
             )
         )
-        stack.callback(unpatch_store_result, patch_store_result(app.backend))
         repeat_backend_writes(app.backend)
         # Another worker in this process may connect and disconnect the same function.
         receiver = partial(note_raised_exception)

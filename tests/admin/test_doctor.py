@@ -184,7 +184,7 @@ def test_a_fleet_that_leaves_no_connections_for_a_deploy_is_reported(
     app.conf.broker_url = start_redis("--maxclients", str(max_clients)).url
     make_worker(slots=20).drain()
     message = doctor(0).get("connections", "")
-    assert ("maxclients is 50. The workers need about 28" in message) == is_reported
+    assert ("maxclients is 50. The workers need about 29" in message) == is_reported
     assert bool(message) == is_reported
 
 

@@ -186,14 +186,7 @@ def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_w
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *range(2),
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 4)),
-        *(pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.slow]) for seed in range(4, 24)),
-    ],
-)
+@pytest.mark.parametrize("seed", range(24))
 @pytest.mark.slow
 def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
     app, publish, store, fake_worker, seed, strategy

@@ -595,6 +595,8 @@ class Simulation:
         if detached:
             self._end_grace_period(worker, detached)
         assert self.store.unregister(worker.id) is None
+        if not self.store.connection.execute("EXISTS", self.store.keys.workers):
+            self._asleep.clear()  # Nobody is left to wake, and a new worker begins with a fetch.
         # The replacement registers with the next heartbeats.
         replacement = Worker(
             f"w{next(self.numbers)}",
@@ -676,7 +678,7 @@ class Simulation:
             if queue in passed_on:
                 assert markers, f"the fetch has not passed the marker of {queue} on"
                 self._asleep[queue] = set()
-            if "job" in markers or not self.workers or listed != self._asleep.get(queue):
+            if "job" in markers or listed != self._asleep.get(queue):
                 self._asleep.pop(queue, None)
             else:
                 assert not self.model.get_runnable(queue), f"the workers of {queue} were not woken"

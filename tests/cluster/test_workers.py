@@ -43,13 +43,7 @@ def run_canvas(app):
     assert group(add.s(n, 1) for n in range(20))().get(30) == list(range(1, 21))
 
 
-@pytest.mark.parametrize(
-    "pool",
-    [
-        "prefork",
-        *(pool for pool in ("threads", "solo", "asyncio", "gevent", "eventlet")),
-    ],
-)
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "asyncio", "gevent", "eventlet"])
 def test_canvas_remote_control_and_events_work_in_another_partition(
     cluster, app, map_queues, start, pool
 ):

@@ -20,18 +20,13 @@ PROJECT = "tests.pools.long_project"
         ("prefork", "steps"),
         ("asyncio", "async_steps"),
         ("gevent", "steps"),
-        *(
-            (pool, task)
-            for pool, task in [
-                ("threads", "steps"),
-                ("solo", "steps"),
-                ("eventlet", "steps"),
-                ("asyncio", "steps"),
-                ("prefork", "async_steps"),
-                ("threads", "async_steps"),
-                ("solo", "async_steps"),
-            ]
-        ),
+        ("threads", "steps"),
+        ("solo", "steps"),
+        ("eventlet", "steps"),
+        ("asyncio", "steps"),
+        ("prefork", "async_steps"),
+        ("threads", "async_steps"),
+        ("solo", "async_steps"),
     ],
 )
 def test_a_job_gives_way_moves_in_a_deploy_and_is_cancelled(

@@ -125,6 +125,7 @@ def test_a_slot_keeps_its_job_until_the_backend_takes_the_outcome(
 ):
     backend, seen = start_redis(keep=False), []
     app.conf.update(result_backend=backend.url, result_backend_always_retry=False)
+    app.conf.result_backend_transport_options = {"retry_policy": {"max_retries": 0}}
     app.tasks[task].ignore_result = False
     ids = [app.tasks[task].apply_async((name,), **options).id for name in "ab"]
     worker = make_worker()

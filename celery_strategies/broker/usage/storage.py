@@ -19,7 +19,6 @@ from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.connection import Command
 from celery_strategies.broker.constants import FAILED_AT_FIELD, OTHER_TENANTS_FIELD
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.store.base import SCAN_SIZE
 from celery_strategies.broker.usage.encoding import decode_report
 from celery_strategies.broker.usage.ledger import (
     DECODE_ERRORS,
@@ -159,12 +158,11 @@ def _read_ledger(
         commands: Sequence[Command] = (
             ("HMGET", ledger_key, *names),
             ("LRANGE", reports_key, 0, -1),
-            # Not HGETALL, whose reply differs on the sidecar's RESP3 connection. The hash has at most 52 fields.
-            ("HSCAN", failures_key, 0, "COUNT", SCAN_SIZE),
+            ("HGETALL", failures_key),
             ("LLEN", reports_key),
             ("HGET", ledger_key, "version"),
         )
-        fields, entries, scanned, length, latest_version = execute_batched(store, commands)
+        fields, entries, failures, length, latest_version = execute_batched(store, commands)
         version, encoded_counters, *encoded_timelines = fields
         if (version, len(entries)) == (latest_version, length):
             break
@@ -177,7 +175,7 @@ def _read_ledger(
     reports: Iterator[UsageByTenant | None]
     reports = (_decode(reports_key, _parse_entry, entry) for entry in entries)
     if with_failures:
-        reports = chain(reports, [_decode(failures_key, _parse_failures, scanned[1])])
+        reports = chain(reports, [_decode(failures_key, _parse_failures, failures)])
     return _Ledger(version, counters, timelines, reports, length)
 
 
