@@ -45,10 +45,10 @@ INHERITED_HEADER = "fair_inherited"
 UNRESOLVED_HEADER = "fair_unresolved"
 #: The message property that counts how often operators have retried a job.
 OPERATOR_RETRIES_PROPERTY = "operator_retries"
-#: The last field of a unique or debounced job's envelope. See ``UniqueMarker``.
-MARKER_FIELD = "unique"
+#: The last field of a unique or debounced job's envelope. See ``UniqueTrailer``.
+TRAILER_FIELD = "unique"
 #: The last byte but one of a message with that field, whose value is a string. Any other message ends with two braces.
-MARKER_BYTE = ord('"')
+TRAILER_BYTE = ord('"')
 #: This many bytes at the end of a message identify it, because they include its delivery tag.
 FINGERPRINT_BYTES = 1000
 #: Weights are bounded because a weight such as 1e-17 would exhaust the precision of the queue's virtual time.

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from kombu.exceptions import OperationalError
 
 from celery_strategies.broker.keys import Keys, KombuNames
-from celery_strategies.broker.models import UniqueMarker, UniqueMode
+from celery_strategies.broker.models import UniqueMode, UniqueTrailer
 from celery_strategies.broker.scripts import load_script
 
 #: Messages per LPUSH. Redis is single-threaded, so a larger command would delay other clients.
@@ -131,9 +131,9 @@ def push_unique(channel: Any, call: UniqueCall) -> PublishResult:
     return _parse_result(_run_script(channel, prefix, "publish_unique", *call.get_arguments()))
 
 
-def release_unique(channel: Any, marker: UniqueMarker) -> None:
+def release_unique(channel: Any, trailer: UniqueTrailer) -> None:
     """Free the key of a message that a stock worker has received over this channel."""
-    _run_script(channel, channel.global_keyprefix or "", "release_unique", marker.encode())
+    _run_script(channel, channel.global_keyprefix or "", "release_unique", trailer.encode())
 
 
 def get_plain_client(channel: Any, prefix: str | None = None) -> Any:

@@ -115,10 +115,10 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
         except LimitError as error:
             return DeadLettered(str(error), FailureCause.ERROR)
     limits = [*_get_pause(delivery, call), *delivery.limits]
-    marker = delivery.unique_marker
-    if marker and marker.mode == "debounce":
+    trailer = delivery.unique_trailer
+    if trailer and trailer.mode == "debounce":
         # A call during a run must not start before that run has ended.
-        limits.append(TaskLimit(f"debounce of {call.task_name}[{marker.key}]", LimitRule(1)))
+        limits.append(TaskLimit(f"debounce of {call.task_name}[{trailer.key}]", LimitRule(1)))
     # If the job waited for a limit that the task no longer has, acquiring no limits removes the old rule.
     is_needed = limits or delivery.reservation.throttled_by or delivery.resumes
     return _acquire(delivery, limits) if is_needed else None
@@ -126,16 +126,18 @@ def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | N
 
 def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Free the key of a job that is unique until it starts, or debounced. A later call may make the latter wait."""
-    marker, slot = delivery.unique_marker, delivery.slot
-    if not marker or marker.mode == "end":
+    trailer, slot = delivery.unique_trailer, delivery.slot
+    if not trailer or trailer.mode == "end":
         return None
     if not slot.call_with_retry(lambda store: store.start_unique(delivery.reservation.tag)):
         return Throttled()
-    if marker.mode == "debounce":
+    if trailer.mode == "debounce":
         headers = delivery.envelope["headers"]
         if isinstance(generation := headers.get(GENERATION_HEADER), int):
             delivery.superseded_by = slot.call_with_retry(
-                lambda store: store.start_generation(marker.key, generation, str(headers.get("id")))
+                lambda store: store.start_generation(
+                    trailer.key, generation, str(headers.get("id"))
+                )
             )
         # The message is that of the last call. Retries must go to where the job was published or moved to.
         delivery_info = delivery.envelope["properties"]["delivery_info"]
@@ -145,8 +147,8 @@ def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
 
 def await_own_result(delivery: TaskDelivery, call: Call) -> None:
     """Let the result of a job that is unique until its end free its key, unless the id has an older result."""
-    marker, task = delivery.unique_marker, call.task
-    if not (marker and marker.mode == "end" and task and has_readable_results(task)):
+    trailer, task = delivery.unique_trailer, call.task
+    if not (trailer and trailer.mode == "end" and task and has_readable_results(task)):
         return
     try:
         is_reused = has_result(task, str(call.fields.get("id")))

@@ -29,7 +29,7 @@ from celery_strategies.broker.models import (
     LimitId,
     RequeueReason,
     TaskLimit,
-    UniqueMarker,
+    UniqueTrailer,
     is_broadcast_queue,
 )
 from celery_strategies.broker.pool import StorePool
@@ -107,7 +107,7 @@ class TaskDelivery(Delivery):
     #: The limits that the task declares for this job. Set by admission.
     limits: Sequence[TaskLimit] = ()
     #: None unless the job is unique or debounced.
-    unique_marker: UniqueMarker | None = None
+    unique_trailer: UniqueTrailer | None = None
     #: If the job is debounced, the task id of any later job of its key that has started. Set by admission.
     superseded_by: str | None = None
     #: Whether the tracer has called the task's function, and whether that call is still without an outcome.
@@ -133,7 +133,7 @@ class TaskDelivery(Delivery):
         """Also note whether the job is unique, and whether it resumes after a yield."""
         if outcome := super().open():
             return outcome
-        self.unique_marker = UniqueMarker.from_envelope(self.envelope)
+        self.unique_trailer = UniqueTrailer.from_envelope(self.envelope)
         if CHECKPOINT_PROPERTY in self.envelope["properties"]:
             saved = Checkpoint.from_envelope(self.envelope) or Checkpoint()
             self.resumes, self.earlier_run_time = saved.has_yielded, saved.run_time or 0

@@ -23,7 +23,7 @@ from kombu.utils.json import dumps
 
 from celery_strategies import patches, upstream
 from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_PROPERTY, UNRESOLVED_HEADER
-from celery_strategies.broker.models import GENERATION_HEADER, UniqueMarker, UniqueMode
+from celery_strategies.broker.models import GENERATION_HEADER, UniqueMode, UniqueTrailer
 from celery_strategies.broker.publish import (
     Batch,
     PublishResult,
@@ -400,7 +400,7 @@ def _parse_time_ms(value: Any) -> float | None:
 def release_on_stock_worker(request: Request, **_: object) -> None:
     """Free the key of a job that a stock worker has received. This is a receiver of ``task_received``."""
     message: Any = request.message
-    marker = UniqueMarker.from_envelope(upstream.get_envelope(message))
+    trailer = UniqueTrailer.from_envelope(upstream.get_envelope(message))
     # Only Kombu's Redis channel has a pool. A slot frees the key itself.
-    if marker is not None and hasattr(message.channel, "pool"):
-        release_unique(message.channel, marker)
+    if trailer is not None and hasattr(message.channel, "pool"):
+        release_unique(message.channel, trailer)

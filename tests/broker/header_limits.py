@@ -59,7 +59,7 @@ class HeaderLimits:
                     job.tenant
                     and job.concurrency
                     and job.is_new
-                    and not (job.is_migrated or job.marker)
+                    and not (job.is_migrated or job.trailer)
                 ) and self.model.options[job.queue].concurrency_header:
                     assert limit in stored, f"the limit of {job} is missing"
                     assert stored[limit][0] >= job.sent_at, f"{job} is newer than its limit"

@@ -134,7 +134,7 @@ class LongJobSimulation(Simulation):
 
     def cancel(self) -> None:
         """Revoke a job, preferably one that has a checkpoint. The model has no keys that a revoke frees."""
-        jobs = [job for job in self.model.jobs.values() if not job.marker]
+        jobs = [job for job in self.model.jobs.values() if not job.trailer]
         if jobs := [job for job in jobs if job.saved_state] or jobs:
             job = self.random.choice(jobs)
             self.log("revoke", job)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 
-from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit, UniqueMarker
+from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit, UniqueTrailer
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 
@@ -64,8 +64,8 @@ class Job:
     retried_in: str | None = None
     #: Whether the job has expired or is revoked.
     is_discarded: bool = False
-    #: The marker of a unique or debounced job.
-    marker: UniqueMarker | None = None
+    #: The trailer of a unique or debounced job.
+    trailer: UniqueTrailer | None = None
     #: The header with the tenant's limit, and the time of publication.
     concurrency: int | str | None = None
     sent_at: int = 0

@@ -24,7 +24,7 @@ from celery_strategies.broker.models import (
     QueueSpec,
     RequeueReason,
     Reservation,
-    UniqueMarker,
+    UniqueTrailer,
     WorkerInfo,
 )
 from celery_strategies.broker.operations.lookup import count_backlog
@@ -133,24 +133,26 @@ class Simulation:
             eta = datetime.fromtimestamp(job.eta / 1000, timezone.utc)
             message["headers"]["eta"] = eta.isoformat()
         self.header_limits.add_headers(job, message["headers"])
-        self.log("publish", job, job.concurrency, job.marker, *(limit.name for limit in job.limits))
+        self.log(
+            "publish", job, job.concurrency, job.trailer, *(limit.name for limit in job.limits)
+        )
         self.seen_weights[job.queue, job.tenant_header].add(job.weight or 1)
-        if job.marker:
-            self._publish_unique(job, job.marker, message)
+        if job.trailer:
+            self._publish_unique(job, job.trailer, message)
             return
         key = self.store.keys.kombu_list(job.queue, job.priority)
         self.store.connection.execute("LPUSH", key, json.dumps(message))
         self.model.publish(job)
 
-    def _publish_unique(self, job: Job, marker: UniqueMarker, message: dict[str, Any]) -> None:
+    def _publish_unique(self, job: Job, trailer: UniqueTrailer, message: dict[str, Any]) -> None:
         """Call a unique or debounced task, and check which job stands for the call."""
         model, number = self.model, next(self.numbers)
-        holder = model.get_holders().get(marker.key)
-        is_debounced = marker.mode == "debounce" and not job.is_retry
+        holder = model.get_holders().get(trailer.key)
+        is_debounced = trailer.mode == "debounce" and not job.is_retry
         message["headers"].update(call=number, id="placeholder" if is_debounced else job.name)
         # A Celery retry has the id of its job. The model tells the two apart by their names.
         call = UniqueCall(
-            json.dumps(message), marker.key, f"{number:x}", marker.mode, "retry" if job.is_retry else "call",
+            json.dumps(message), trailer.key, f"{number:x}", trailer.mode, "retry" if job.is_retry else "call",
             job.name if is_debounced else job.name.rstrip("r"), "task", job.queue, job.priority, model.now,
             delay_ms=DEBOUNCE_MS * is_debounced, max_wait_ms=MAX_DEBOUNCE_MS,
             id_placeholder="placeholder" if is_debounced else None,
@@ -164,9 +166,9 @@ class Simulation:
             assert job_id == call.id, f"{job} was dropped for {job_id}"
             model.publish(job)
             if not job.is_retry or (
-                marker.mode == "end" and holder and holder.name.rstrip("r") == call.id
+                trailer.mode == "end" and holder and holder.name.rstrip("r") == call.id
             ):
-                model.get_holders()[marker.key] = job
+                model.get_holders()[trailer.key] = job
             if is_debounced:
                 job.deadline = model.now + MAX_DEBOUNCE_MS
                 model.schedule(job, model.now + DEBOUNCE_MS)
@@ -295,9 +297,9 @@ class Simulation:
         """Check that a debounced job starts only after its wait, and with its last call. Free the key of any job."""
         model, delivery = self.model, worker.deliveries[slot]
         job, message = delivery.job, json.loads(delivery.reservation.message or b"")
-        if not job.marker or job.marker.mode == "end":
+        if not job.trailer or job.trailer.mode == "end":
             return True
-        is_debounced = job.marker.mode == "debounce" and job in model.get_holders().values()
+        is_debounced = job.trailer.mode == "debounce" and job in model.get_holders().values()
         if is_debounced and self.random.random() < 0.2:
             self.publish(replace(job, name=f"j{next(self.numbers)}"))
         is_early = is_debounced and job.debounced_until > model.now
@@ -446,7 +448,7 @@ class Simulation:
                     job.is_migrated or first.is_migrated
                 ), f"{job} was not behind {first}"
                 assert job.eta > self.model.now, f"{job} is due"
-                assert (job.marker, job.retried_in) == (None, None), f"{job} needs a slot"
+                assert (job.trailer, job.retried_in) == (None, None), f"{job} needs a slot"
                 self.log("schedule along", job)
                 self.model.schedule(job, job.eta)
 

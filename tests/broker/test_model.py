@@ -28,7 +28,7 @@ from celery_strategies.broker.models import (
     QueueSpec,
     RequeueReason,
     TaskLimit,
-    UniqueMarker,
+    UniqueTrailer,
 )
 from celery_strategies.broker.operations import browse, queries
 from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
@@ -69,8 +69,8 @@ SMALL, MEDIUM, LARGE = (
     TaskLimit("costs", LimitRule(None, 100, burst=5), cost=cost) for cost in (0.5, 4, 12)
 )
 TASKS += [(SMALL,), (MEDIUM,), (LARGE, ONE), (RATE, MEDIUM)]
-MARKERS = [
-    UniqueMarker(key, "", mode)
+TRAILERS = [
+    UniqueTrailer(key, "", mode)
     for key, mode in (("a", "start"), ("b", "end"), ("c", "end"), ("d", "debounce"))
 ]
 
@@ -141,7 +141,7 @@ class RandomRun(LongJobSimulation):
         self.tenants = draw_subset(random, TENANTS, 4)
         self.priorities = draw_subset(random, PRIORITIES, 3)
         self.tasks = draw_subset(random, TASKS, 4)
-        self.markers = [None, *draw_subset(random, [None, None, *MARKERS], 4)]
+        self.trailers = [None, *draw_subset(random, [None, None, *TRAILERS], 4)]
         self.weights = {each: draw_subset(random, [None, None, 0.5, 3], 2) for each in TENANTS}
         self.plans = (
             draw_subset(random, [None, None, 1, 2, "50%"], 3) if self.chance(0.5) else [None]
@@ -195,7 +195,7 @@ class RandomRun(LongJobSimulation):
     def check_generations(self) -> None:
         """Check that Redis remembers the order of debounced jobs exactly while one of them can still start."""
         jobs = self.model.jobs.values()
-        is_needed = any(job.marker and job.marker.mode == "debounce" for job in jobs)
+        is_needed = any(job.trailer and job.trailer.mode == "debounce" for job in jobs)
         exists = self.store.connection.execute("EXISTS", f"{self.store.keys.root}generations:d")
         assert exists == is_needed or (exists and self.has_purged), f"generations: {exists=}"
 
@@ -210,24 +210,24 @@ class RandomRun(LongJobSimulation):
             job.weight = choice(self.weights[job.tenant_header])
             job.limits, job.acks_late = choice(self.tasks), choice(self.late_acks)
             job.eta = self.model.now + choice(DELAYS_MS) if self.chance(0.15) else 0
-            job.marker, job.concurrency = choice(self.markers), choice(self.plans)
-            if job.marker and job.marker.mode == "debounce":
-                self.prepare_debounced(job, job.marker)
+            job.trailer, job.concurrency = choice(self.trailers), choice(self.plans)
+            if job.trailer and job.trailer.mode == "debounce":
+                self.prepare_debounced(job, job.trailer)
             if not self.would_replace_reserved(job):
                 self.publish(job)
 
-    def prepare_debounced(self, job: Job, marker: UniqueMarker) -> None:
+    def prepare_debounced(self, job: Job, trailer: UniqueTrailer) -> None:
         """Give a call what all calls with its key have in common, and no ETA."""
         job.eta, job.limits = 0, (TaskLimit("debounce[key]", LimitRule(1)),)
-        if holder := self.model.get_holders().get(marker.key):
+        if holder := self.model.get_holders().get(trailer.key):
             job.tenant_header = holder.tenant_header
 
     def would_replace_reserved(self, job: Job) -> bool:
         """Return whether a slot holds the debounced job of a call. Only ``start`` covers that case."""
         holder = (
-            job.marker
-            and job.marker.mode == "debounce"
-            and self.model.get_holders().get(job.marker.key)
+            job.trailer
+            and job.trailer.mode == "debounce"
+            and self.model.get_holders().get(job.trailer.key)
         )
         return bool(holder and holder.state is State.RESERVED)
 
@@ -538,7 +538,7 @@ class RandomRun(LongJobSimulation):
     def _drop_outdated_calls(self, queue: str) -> None:
         """Check that a rollback has handed over the last call of each debounced job, and remove any earlier one."""
         for job in self.model.get_holders().values():
-            if job.queue == queue and job.marker and job.marker.mode == "debounce":
+            if job.queue == queue and job.trailer and job.trailer.mode == "debounce":
                 key = self.store.keys.kombu_list(queue, job.priority)
                 listed = self.store.connection.execute("LRANGE", key, 0, -1)
                 last, *earlier = (raw for raw in listed if f'"id": "{job.name}"'.encode() in raw)

@@ -16,7 +16,7 @@ from kombu import Exchange, Queue
 from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, publish, unique
 from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.models import FailureCause, RequeueReason, UniqueMarker
+from celery_strategies.broker.models import FailureCause, RequeueReason, UniqueTrailer
 from celery_strategies.broker.publish import release_unique
 from tests.admin import conftest as admin_fixtures
 
@@ -385,9 +385,9 @@ def test_stock_workers_get_a_call_that_came_after_its_job_was_left_to_them(
     if by_rollback:
         Control(app, jobs.store).roll_back("jobs")
     else:
-        marker = UniqueMarker.from_envelope(json.loads(redis.client.lindex("jobs", 0)))
+        trailer = UniqueTrailer.from_envelope(json.loads(redis.client.lindex("jobs", 0)))
         with app.connection() as connection:
-            release_unique(connection.default_channel, marker)
+            release_unique(connection.default_channel, trailer)
     queued = [json.loads(raw)["headers"]["argsrepr"] for raw in redis.client.lrange("jobs", 0, -1)]
     assert (queued, get_unique_keys(redis)) == (["('new',)", "('old',)"], [])
 

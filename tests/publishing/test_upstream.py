@@ -79,8 +79,8 @@ def test_an_overridden_put_gets_the_message_and_its_destination(broker, make_app
 def test_a_received_message_keeps_its_envelope(make_app):
     with make_app().connection() as connection:
         channel = connection.default_channel
-        envelope = {"body": "", "properties": {"delivery_tag": "tag"}, "unique": "marker"}
-        assert upstream.get_envelope(channel.message_to_python(envelope))["unique"] == "marker"
+        envelope = {"body": "", "properties": {"delivery_tag": "tag"}, "unique": "trailer"}
+        assert upstream.get_envelope(channel.message_to_python(envelope))["unique"] == "trailer"
 
 
 def test_a_task_is_looked_up_without_finalizing_its_app(make_app):

@@ -25,7 +25,7 @@ from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.models import Job, JobFailure, JobSelector
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, get_queued_state
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause, QueueOptions, QueueSpec, UniqueMarker
+from celery_strategies.broker.models import FailureCause, QueueOptions, QueueSpec, UniqueTrailer
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import (
     FailedMessage,
@@ -285,7 +285,7 @@ class StoreSearch:
             elif is_selected is None:
                 self.unknown_age.add(get_fingerprint(message.raw))
         jobs = [
-            self._add_unique_key(job) if UniqueMarker.may_be_in(job.stored.raw) else job
+            self._add_unique_key(job) if UniqueTrailer.may_be_in(job.stored.raw) else job
             for job in jobs
         ]
         revoked = queries.find_revoked(self.store, [job.id for job in jobs])
@@ -293,9 +293,9 @@ class StoreSearch:
 
     def _add_unique_key(self, job: Job) -> Job:
         """Return a job with the state of its key, if it holds one. A debounced job gets its latest call and ETA."""
-        marker = UniqueMarker.from_envelope(parse_envelope(job.stored.raw))
-        record = queries.get_unique(self.store, marker) if marker else None
-        if marker is None or record is None:
+        trailer = UniqueTrailer.from_envelope(parse_envelope(job.stored.raw))
+        record = queries.get_unique(self.store, trailer) if trailer else None
+        if trailer is None or record is None:
             return job
         if record.pending:
             job = replace(
@@ -303,7 +303,7 @@ class StoreSearch:
             )
         return replace(
             job,
-            unique=marker.mode,
+            unique=trailer.mode,
             merged_calls=record.calls,
             eta_ms=record.due_at_ms or job.eta_ms,
         )

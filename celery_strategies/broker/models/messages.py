@@ -10,9 +10,9 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 from kombu.utils import json as kombu_json
 
 from celery_strategies.broker.constants import (
-    MARKER_BYTE,
-    MARKER_FIELD,
     SEQUENCE_HEADER,
+    TRAILER_BYTE,
+    TRAILER_FIELD,
 )
 
 #: A decoded Kombu message: ``body``, ``headers``, ``properties``, ``content-type``, ``content-encoding``.
@@ -41,7 +41,7 @@ def decode_envelope(raw: bytes) -> Any:
 UniqueMode: TypeAlias = Literal["start", "end", "debounce"]
 
 
-class UniqueMarker(NamedTuple):
+class UniqueTrailer(NamedTuple):
     """The last field of a unique or debounced job's envelope. See ``lua/unique/_unique.lua``."""
 
     #: A hexadecimal digest.
@@ -51,18 +51,18 @@ class UniqueMarker(NamedTuple):
     mode: UniqueMode
 
     def encode(self) -> str:
-        """Return the marker as it is in the envelope."""
+        """Return the trailer as it is in the envelope."""
         return " ".join(self)
 
     @staticmethod
     def may_be_in(raw: bytes) -> bool:
-        """Return whether a serialized message ends like one with a marker. Any other ends with two braces."""
-        return len(raw) > 1 and raw[-2] == MARKER_BYTE
+        """Return whether a serialized message ends like one with a trailer. Any other ends with two braces."""
+        return len(raw) > 1 and raw[-2] == TRAILER_BYTE
 
     @classmethod
-    def from_envelope(cls, envelope: Envelope) -> UniqueMarker | None:
-        """Return the marker of a message, if it has a valid one."""
-        if (text := envelope.get(MARKER_FIELD)) is None:
+    def from_envelope(cls, envelope: Envelope) -> UniqueTrailer | None:
+        """Return the trailer of a message, if it has a valid one."""
+        if (text := envelope.get(TRAILER_FIELD)) is None:
             return None
         match = isinstance(text, str) and re.fullmatch(r"(\w+) (\w+) (start|end|debounce)", text)
         return cls(match[1], match[2], cast("UniqueMode", match[3])) if match else None

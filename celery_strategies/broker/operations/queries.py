@@ -22,7 +22,7 @@ from celery_strategies.broker.models import (
     ReservationRecord,
     Retention,
     SubqueueId,
-    UniqueMarker,
+    UniqueTrailer,
     WorkerInfo,
 )
 from celery_strategies.broker.operations.limits import get_limits
@@ -229,13 +229,13 @@ class UniqueRecord(NamedTuple):
     pending: bytes | None
 
 
-def get_unique(store: Store, marker: UniqueMarker) -> UniqueRecord | None:
+def get_unique(store: Store, trailer: UniqueTrailer) -> UniqueRecord | None:
     """Return the state of a message's key, or None if the message does not hold it."""
     fields = ("token", "calls", "due_at", "pending")
     token, calls, due_at, pending = store.connection.execute(
-        "HMGET", store.keys.unique(marker.key), *fields
+        "HMGET", store.keys.unique(trailer.key), *fields
     )
-    if token != marker.token.encode():
+    if token != trailer.token.encode():
         return None
     return UniqueRecord(int(calls or 0), int(float(due_at)) if due_at else None, pending)
 

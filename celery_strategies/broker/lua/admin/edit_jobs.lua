@@ -47,7 +47,7 @@ end
 
 -- Make a job that waited for its ETA available. The delayed first job of an ordered sequence stays first.
 local function run_now(priority, subqueue, message)
-  local key, hash = unique.find(unique.get_marker(message))
+  local key, hash = unique.find(unique.get_trailer(message))
   if key then
     call('HDEL', hash, 'due_at', 'list')
   end
@@ -74,8 +74,8 @@ for i = 3, #ARGV, ARGUMENTS_PER_JOB do
   if is_removed then
     removed = removed + 1
     if replacement == '' then
-      unique.release(source ~= 'failed' and unique.get_marker(member) or nil)
-      unique.on_deleted(unique.get_marker(member))
+      unique.release(source ~= 'failed' and unique.get_trailer(member) or nil)
+      unique.on_deleted(unique.get_trailer(member))
     elseif destination == '' then
       run_now(priority, subqueue, replacement)
     elseif stopped_tenant and (queues.get_options(queue) or {}).stop_at_failure then

@@ -36,7 +36,7 @@ end
 
 -- Return the ETA of a message if all that a slot would do now is to schedule it, else nil.
 local function get_eta(message, now_ms)
-  if message:byte(-2) == constants.MARKER_BYTE then
+  if message:byte(-2) == constants.TRAILER_BYTE then
     return nil
   end
   local headers = messages.get_headers(message)

@@ -6,7 +6,7 @@
 --   admitted       true once the job has acquired its task limits
 --   limit_expiry   for limits with a duration: the time (ms) at which the job stops counting
 --   costs          for limits with a cost: the units that the start has used up
---   unique         the marker of a message that holds a unique key
+--   unique         the trailer of a message that holds a unique key
 --   share_by_time  true if the tenant is charged for the job's run time
 --   has_header_limits   true if the end of the job may make its tenant's entry in `header_limits` needless
 --   fencing_token  set if the queue has a single active consumer

@@ -215,7 +215,7 @@ local function reserve_next()
   end
   reservation.queue = queue_names[position]
   reservation.tag = reservation.tag or reservations.build_tag(worker_id, slot)
-  if message:byte(-2) == constants.MARKER_BYTE then
+  if message:byte(-2) == constants.TRAILER_BYTE then
     message = require('unique').on_reserved(reservation, message)
   end
   reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)

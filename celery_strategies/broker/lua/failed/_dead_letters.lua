@@ -71,7 +71,7 @@ function dead_letters.remove(queue, entry_id, is_retried)
     call('XDEL', keys.dead(queue), entry_id)
     call('DEL', keys.crashes(messages.get_digest(letter.message)))
     if not is_retried then
-      unique.on_deleted(unique.get_marker(letter.message))
+      unique.on_deleted(unique.get_trailer(letter.message))
     end
   end
   call('ZREM', keys.unreported(queue), entry_id)

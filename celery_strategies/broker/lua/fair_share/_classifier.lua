@@ -120,7 +120,7 @@ local function fill_batch(batch, list, limit)
     for i = #chunk, 1, -1 do
       local message = chunk[i]
       batch:add(message)
-      if message:byte(-2) == constants.MARKER_BYTE then
+      if message:byte(-2) == constants.TRAILER_BYTE then
         require('unique').on_classified(message)
       end
       count = count + 1

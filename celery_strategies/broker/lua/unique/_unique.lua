@@ -1,6 +1,6 @@
 -- The keys of unique and debounced jobs.
 --
--- The message of such a job ends with a marker: its key, a token, and its mode (see UniqueMarker in `models`). The
+-- The message of such a job ends with a trailer: its key, a token, and its mode (see UniqueTrailer in `models`). The
 -- key's hash names the one message that holds it, by its token. So only that message's end frees the key. Fields:
 --   token, id, queue   the message, its task id and its queue
 --   list, listed_at    set while the message is in this list of Kombu's, from which a stock worker may take it unseen
@@ -22,19 +22,19 @@ local unique = {}
 -- Only a safeguard, against keys that were deleted from outside. Counts from the job's ETA, or its last move.
 local TTL_MS = 7 * clock.DAY_MS
 local RESERVED = 'inf'
-local MAX_MARKER_BYTES = 120
+local MAX_TRAILER_BYTES = 120
 
--- Return the marker of a message, or nil. Any other Kombu message ends with two braces, which is quick to see.
-function unique.get_marker(message)
-  if message:byte(-2) ~= constants.MARKER_BYTE then
+-- Return the trailer of a message, or nil. Any other Kombu message ends with two braces, which is quick to see.
+function unique.get_trailer(message)
+  if message:byte(-2) ~= constants.TRAILER_BYTE then
     return nil
   end
-  return message:sub(-MAX_MARKER_BYTES):match('"' .. constants.MARKER_FIELD .. '": ?"(%x+ %x+ %a+)"}$')
+  return message:sub(-MAX_TRAILER_BYTES):match('"' .. constants.TRAILER_FIELD .. '": ?"(%x+ %x+ %a+)"}$')
 end
 
--- Return the key of a marker and the name of its hash, if the marker's message holds the key. Else return nil.
-function unique.find(marker)
-  local key, token = (marker or ''):match('^(%x+) (%x+)')
+-- Return the key of a trailer and the name of its hash, if the trailer's message holds the key. Else return nil.
+function unique.find(trailer)
+  local key, token = (trailer or ''):match('^(%x+) (%x+)')
   if key and call('HGET', keys.unique(key), 'token') == token then
     return key, keys.unique(key)
   end
@@ -60,17 +60,17 @@ function unique.discard(key)
   unique.delete(key)
 end
 
--- Note that the message of a marker can never start again. The marker may be nil.
-function unique.on_deleted(marker)
-  local key, token = (marker or ''):match('^(%x+) (%x+) debounce$')
+-- Note that the message of a trailer can never start again. The trailer may be nil.
+function unique.on_deleted(trailer)
+  local key, token = (trailer or ''):match('^(%x+) (%x+) debounce$')
   if key then
     generations.remove_job(key, token)
   end
 end
 
--- Free the key of a marker, if its message holds it. The marker may be nil.
-function unique.release(marker)
-  local key = unique.find(marker)
+-- Free the key of a trailer, if its message holds it. The trailer may be nil.
+function unique.release(trailer)
+  local key = unique.find(trailer)
   if key then
     unique.delete(key)
   end
@@ -110,7 +110,7 @@ end
 
 -- Note that a message is about to enter one of Kombu's lists. Returns the message to push, which is the latest.
 function unique.on_listed(message, queue, list)
-  local key, hash = unique.find(unique.get_marker(message))
+  local key, hash = unique.find(unique.get_trailer(message))
   if not key then
     return message
   end
@@ -121,19 +121,19 @@ end
 
 -- Note that a message has left Kombu's list for a subqueue, where only these scripts can take it.
 function unique.on_classified(message)
-  local key, hash = unique.find(unique.get_marker(message))
+  local key, hash = unique.find(unique.get_trailer(message))
   if key then
     call('HDEL', hash, 'list')
   end
 end
 
--- Note that a slot reserves a message, and add its marker to the reservation. Returns the latest message.
+-- Note that a slot reserves a message, and add its trailer to the reservation. Returns the latest message.
 function unique.on_reserved(reservation, message)
-  local marker = unique.get_marker(message)
-  local key, hash = unique.find(marker)
+  local trailer = unique.get_trailer(message)
+  local key, hash = unique.find(trailer)
   -- The retry of a debounced job holds no key, but its end must be noted.
-  if key or marker and marker:find(' debounce$') then
-    reservation.unique = marker
+  if key or trailer and trailer:find(' debounce$') then
+    reservation.unique = trailer
   end
   if not key then
     return message

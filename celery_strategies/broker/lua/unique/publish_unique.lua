@@ -1,5 +1,5 @@
 -- Publish a unique or debounced job, unless another job holds its key. See _unique.lua.
--- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message without its marker
+-- ARGV: prefix, call (JSON; see UniqueCall in publish.py), message without its trailer
 -- Returns: {the id of the job that stands for this call, that job's token if it runs and awaits its result, else ''}
 -- Errors: LAYOUT if the data layout has an unknown version
 -- Safe to repeat: a call whose message still holds the key adds nothing. As with any publish, a call that is repeated
@@ -64,7 +64,7 @@ local function is_held()
   return not (expires_early or call('ZSCORE', keys.revoked, id) or list and has_left_list())
 end
 
--- Return the message with its marker. A debounced message has placeholders for its task id and its generation.
+-- Return the message with its trailer. A debounced message has placeholders for its task id and its generation.
 local function build_message(message_token, task_id)
   if request.id_placeholder then
     message = message:gsub('"' .. request.id_placeholder .. '"', function()
@@ -72,8 +72,8 @@ local function build_message(message_token, task_id)
     end)
     message = message:gsub('"generation' .. request.token .. '"', call('HGET', hash, 'generation') or '0')
   end
-  local marker = key .. ' ' .. message_token .. ' ' .. request.mode
-  return message:sub(1, -2) .. ', "' .. constants.MARKER_FIELD .. '": "' .. marker .. '"}'
+  local trailer = key .. ' ' .. message_token .. ' ' .. request.mode
+  return message:sub(1, -2) .. ', "' .. constants.TRAILER_FIELD .. '": "' .. trailer .. '"}'
 end
 
 -- Make this call's message the holder of the key.
