@@ -102,7 +102,7 @@ class Slot:
             state.label = state.stats_entry = b""
         # The sidecar may have another marker to use or to return, or may have to get in line again.
         has_wakeup = is_woken or wakeup_number != worker.wakeup_number
-        if has_wakeup or (reservation is None and not worker.is_waiting):
+        if has_wakeup or (reservation is None and not worker.waits_for_marker):
             context.sidecar_wakeup.notify()
         return reservation
 

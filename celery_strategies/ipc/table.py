@@ -88,7 +88,7 @@ class WorkerState(SharedStruct):
     #: Whether the current sidecar process has finished loading.
     sidecar_started: bool
     #: Whether the sidecar is in line for a marker. If not, a slot that becomes idle notifies it.
-    is_waiting: bool
+    waits_for_marker: bool
     #: The number of the sidecar's last wakeup, and the position of the queue whose marker it is for.
     wakeup_number: int
     wakeup_queue: int

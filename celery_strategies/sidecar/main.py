@@ -83,7 +83,7 @@ class Sidecar:
         self._worker.sidecar_started = True
         while self._is_worker_running():
             try:
-                self._connect()
+                self._start_over()
                 while self._is_worker_running():
                     self.run_duties()
                     self._wait()
@@ -99,7 +99,7 @@ class Sidecar:
         """Return whether the main process is alive and has not finished its shutdown."""
         return os.getppid() == self.context.info.pid and not self._worker.stopped
 
-    def _connect(self) -> None:
+    def _start_over(self) -> None:
         """Wake a slot, and make a heartbeat due at once."""
         self.heartbeat.on_connect()
         # If Redis keeps refusing one of the duties, the sidecar connects again and again, but waits for no marker.

@@ -69,7 +69,7 @@ class Waker:
         if self.connection:
             self.connection.close()
         self.connection, self._held, self._woken_for = None, {}, None
-        self._worker.is_waiting = False
+        self._worker.waits_for_marker = False
 
     def _connect(self, now: float) -> None:
         """Connect if necessary, and again if the queues have changed."""
@@ -97,7 +97,7 @@ class Waker:
         if worker.answered_wakeup == worker.wakeup_number:
             self._woken_for, self._fetch_deadline = None, math.inf
         # Before the look at the slots, so that one which becomes idle afterwards notifies the sidecar.
-        worker.is_waiting = connection.is_waiting
+        worker.waits_for_marker = connection.is_waiting
         if self._can_fetch(now) and self._fetch_deadline == math.inf:
             self._wake_slot(now)
         if not self._can_fetch(now):
@@ -107,7 +107,7 @@ class Waker:
             if empty:
                 del held[empty]
             connection.start_waiting(empty)
-            worker.is_waiting = True
+            worker.waits_for_marker = True
 
     def _can_fetch(self, now: float) -> bool:
         """Return whether a slot would fetch if it were woken."""

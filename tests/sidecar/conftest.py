@@ -20,7 +20,7 @@ class IdleWorker:
         self.sidecar = worker.create_sidecar()
         self.is_suspended = False
         fleet.append(self)
-        self.sidecar._connect()
+        self.sidecar._start_over()
         self.sidecar.run_duties()
         self.run()
 

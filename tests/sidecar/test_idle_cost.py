@@ -32,7 +32,7 @@ def test_each_job_of_a_batch_wakes_one_slot(start, send, fair_share):
     send("a b c", "jobs", "work", 60, tenant="a")
     assert idle.run() == ["fetch"] * 3
     assert idle.worker.busy_slots == [0, 1, 2]
-    assert idle.context.table.worker.is_waiting
+    assert idle.context.table.worker.waits_for_marker
 
 
 def test_a_rate_is_reached_while_the_jobs_keep_their_slots(start, send, clock):

@@ -59,7 +59,7 @@ class Workers:
                 self.threads.append(threading.Thread(target=slot.run))
                 self.threads[-1].start()
         wait_until(
-            lambda: all(context.table.worker.is_waiting for context in self.contexts),
+            lambda: all(context.table.worker.waits_for_marker for context in self.contexts),
             "all are idle",
         )
 
