@@ -167,3 +167,12 @@ def test_the_last_worker_leaves_no_marker(redis, start, occupy):
     assert redis.client.exists("strategies:{jobs}:marker")
     idle.worker.stop()
     assert not redis.client.exists("strategies:{jobs}:marker")
+
+
+def test_a_marker_of_the_wrong_type_is_moved_aside_and_logged(redis, start, occupy, clock, caplog):
+    redis.client.set("strategies:{jobs}:marker", "foreign")
+    workers = [start()]
+    clock.advance(0.5)
+    workers[0].run()
+    assert occupy(workers) == [1]
+    assert "strategies:{jobs}:marker had the wrong type" in caplog.text

@@ -250,7 +250,7 @@ end
 -- start, and would wake one worker after another. Whatever lets them start sets the marker.
 local function pass_marker(position, has_fetched)
   local queue = queue_names[position]
-  if redis.pcall('ZSCORE', keys.marker(queue), models.Marker.JOB) then
+  if call('ZSCORE', keys.marker(queue), models.Marker.JOB) then
     return -- As in every fetch while all workers are busy.
   elseif not has_jobs(position) then
     require('markers').set(queue, models.Marker.WATCH)
