@@ -68,6 +68,7 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
         except BaseException as error:
             # The other threads and coroutines of an interrupted job must stop at their next checkpoints.
             job.is_interruptible = is_interruption(error)
+            _hide_frame(error)
             raise
         return result
 
@@ -82,10 +83,18 @@ def _observe_retry(retry: Callable[..., object]) -> Callable[..., object]:
         token = _retry_cause.set(next(causes, None))
         try:
             return retry(*args, **kwargs)
+        except BaseException as error:
+            _hide_frame(error)
+            raise
         finally:
             _retry_cause.reset(token)
 
     return retry_with_cause
+
+
+def _hide_frame(error: BaseException) -> None:
+    """Keep a wrapper out of the traceback that results and monitors show. Python 3.10 shows it anyway."""
+    error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
 
 
 def has_custom_strategy(task: Task) -> bool:

@@ -68,7 +68,9 @@ VOLATILE_PATTERNS = (
     (re.compile(r"127\.0\.0\.1:\d+"), "<redis>"),
     (re.compile(r"gate:\d+"), "<gate>"),
     (
-        re.compile(r"celery\.concurrency\.\w+\.TaskPool|celery_strategies\.pools\.\w+\.\w+"),
+        re.compile(
+            r"celery\.concurrency\.\w+\.TaskPool|celery_strategies\.worker\.pools\.\w+\.\w+"
+        ),
         "<pool>",
     ),
 )
