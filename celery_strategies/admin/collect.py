@@ -347,7 +347,9 @@ class _Collector:
     def collect_task_limits(self) -> dict[LimitId, Limit]:
         """Read the task limits that are overridden or paused, or have jobs in the queues collected so far."""
         in_use = {*self.jobs_by_limit, *self.backlog_by_limit, *self.overrides}
-        limit_ids = sorted(limit_id for limit_id in in_use if limit_id.scope in ("task", "retry"))
+        limit_ids = sorted(
+            limit_id for limit_id in in_use if limit_id.scope in ("task", "retry", "resume")
+        )
         return {limit.id: limit for limit in self._collect_limits(limit_ids)}
 
     def collect_tenant_pauses(self, queues: Collection[Queue]) -> dict[str, Limit]:
@@ -443,7 +445,7 @@ class _Collector:
     def _build_limit(self, limit_id: LimitId, record: LimitRecord) -> Limit:
         """Return the snapshot's description of a limit."""
         # Redis stores the delay as a pause, but no operator can resume it.
-        if limit_id.scope == "retry":
+        if limit_id.scope in ("retry", "resume"):
             is_stopped = limit_id in self.stopped_limit_ids
             until_ms = INDEFINITELY if is_stopped else record.paused_until_ms
             record = LimitRecord(available_at_ms=until_ms)

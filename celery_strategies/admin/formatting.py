@@ -153,6 +153,8 @@ def format_limit_name(limit_id: LimitId) -> str:
         return f"task {task}"
     if limit_id.scope == "everywhere":
         return f"{limit_id.name} in all queues"
+    if limit_id.scope == "resume":
+        return f"the delay of a job that resumes in {limit_id.queue}"
     if limit_id.scope == "retry":
         priority, _, tenant = str(limit_id.name).partition(":")
         return (

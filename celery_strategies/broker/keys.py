@@ -31,6 +31,7 @@ TEMPLATES = {
     "protected_bytes": "protected_bytes",
     "subscriptions": "subscriptions",
     "worker": "worker:<id>",
+    "requeued": "requeued:<id>",
     "broadcast_number": "broadcast_number:<id>",
     "usage_report_number": "usage_report_number:<id>",
     "usage_queues": "usage_queues",

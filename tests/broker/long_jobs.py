@@ -24,6 +24,7 @@ from tests.broker.simulation import Delivery, Simulation, Worker
 
 #: In seconds. A revoke outlasts every simulation.
 TIME_SLICE, REVOKE_TTL = 0.3, 10**7
+PAUSE_POLL_MS = 1000
 
 
 class LongJobSimulation(Simulation):
@@ -112,13 +113,16 @@ class LongJobSimulation(Simulation):
                 reservation._replace(message=message),
             )
             job.saved_state, job.has_yielded = str(number), False
+            job.has_state = not self._detached
         stored = self.store.connection.execute(
             "HGET", self.store.keys.unacked, reservation.tag.encode()
         )
         assert bool(stored) == is_held, f"a late checkpoint has brought back {job}"
         if stored:
             self._check_checkpoint(job, json.loads(stored)[0])
-        if job.name in self.revoked:
+        if delivery.was_taken_over:
+            assert verdict is Verdict.REQUEUED, f"{job} was requeued, but got {verdict}"
+        elif job.name in self.revoked:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
         elif not (is_held and competition):
             assert verdict is (Verdict.CONTINUE if is_held else Verdict.LOST), f"{job}: {verdict}"
@@ -148,22 +152,16 @@ class LongJobSimulation(Simulation):
         job, number = delivery.job, next(self.numbers)
         # The time of the yield makes this another message, which no crash has counted against.
         job.saved_state, job.has_yielded, job.crashes = str(number), True, 0
+        job.has_state = True
         latest = Checkpoint(job.saved_state, run_time=1)
         due_at = {DUE_AT_PROPERTY: number}
         message = with_checkpoint(delivery.reservation.message or b"", latest, **due_at)
         return partial(self.store.yield_job, message=message)
 
     def _requeue_yielded(self, job: Job, *, is_ordered: bool) -> None:
-        """Make a job the first of its tenant. It holds up its sequence, or else waits first for a concurrency."""
-        location = self.store.keys.parse_jobs(dict(self.store.take_snapshot().messages)[job.name])
-        job.throttled_by = location[2].limit if location else None
-        if is_ordered:
-            expected = [LimitId("retry", job.queue, f"{job.priority}:{job.tenant or ''}")]
-            assert job.throttled_by in expected, f"{job} does not hold up its sequence"
-        elif job.throttled_by:
-            rule = self.model.get_rule(job.throttled_by)
-            assert rule, f"{job} waits for a limit without a rule"
-            assert rule.concurrency is not None, f"{job} waits for a mere rate"
+        """Make a job the first of its tenant. It holds up its sequence, and keeps its permits."""
+        sequence = LimitId("retry", job.queue, f"{job.priority}:{job.tenant or ''}")
+        job.throttled_by = sequence if is_ordered else None
         self.model.requeue_front(job)
 
     def _end_grace_period(self, worker: Worker, detached: list[Delivery]) -> None:
@@ -192,7 +190,7 @@ class LongJobSimulation(Simulation):
         """Check that a job which resumes needs room in each concurrency, and is charged to no rate."""
         model, delivery = self.model, worker.deliveries[slot]
         job = delivery.job
-        if not job.has_yielded:
+        if not (job.has_yielded or job.has_state):
             return super()._acquire_limits(worker, slot)
         rules = {
             LimitId.for_task(each.name): scale_rule(each, len(self.workers)) for each in job.limits
@@ -227,8 +225,16 @@ class LongJobSimulation(Simulation):
         self._read_default_rules(snapshot)
         location = self.store.keys.parse_jobs(dict(snapshot.messages).get(job.name, ""))
         limit = job.throttled_by = location[2].limit if location else None
-        assert limit in needed, f"{job} was throttled, but waits for none of {needed}"
+        states = [self.model.limits[LimitId.for_task(each.name)] for each in job.limits]
+        is_paused = any(
+            max(each.paused_until, each.backoff_until) > self.model.now for each in states
+        )
         self.model.release(job, started=False)
+        if is_paused and self.model.suspend(job, self.model.now + PAUSE_POLL_MS):
+            self.model.requeue_front(job)
+            return
+        job.permits = set()  # It must not hold one limit while it waits for another.
+        assert limit in needed, f"{job} was throttled, but waits for none of {needed}"
         assert not self.model.has_capacity(limit, ignores_rate=True), f"{job} could have resumed"
         self.model.requeue_front(job)
         self.log("throttle", job)

@@ -79,6 +79,8 @@ class Job:
     position: Position | None = None
     #: Set by a change of options or a rollback, after which the job may keep its old tenant and has no order.
     is_migrated: bool = False
+    #: The delivery tag of its last fetch.
+    tag: str = ""
     due_at: int = 0
     crashes: int = 0
     #: Whether the job was ordered when it was last fetched.
@@ -97,6 +99,9 @@ class Job:
     #: The state of the checkpoint in the message, and whether that marks the job as one that has yielded.
     saved_state: str = ""
     has_yielded: bool = False
+    #: Whether its reservation says that it would resume, and the task limits that it keeps if it is requeued now.
+    has_state: bool = False
+    permits: set[LimitId] = field(default_factory=set)
 
     def __repr__(self) -> str:
         limit = self.throttled_by and self.throttled_by.name
@@ -194,9 +199,11 @@ class Model:
         """Add a job to the back of its queue."""
         self.jobs[job.name] = job
         job.state, job.tenant, job.throttled_by = State.QUEUED, self.get_tenant(job), None
+        job.acquired, job.permits, job.has_state = set(), set(), False
         self.move(job, "backlog")
 
     def requeue_front(self, job: Job) -> None:
+        self.suspend(job)
         job.state = State.QUEUED
         if not self.is_ordered(job):
             self.move(job, "requeued")
@@ -268,7 +275,7 @@ class Model:
     def get_rule(self, limit: LimitId) -> LimitRule | None:
         """Return the rule in force. No override lets a group run two jobs."""
         state = self.limits[limit]
-        if limit.queue is None or limit.scope == "retry":
+        if limit.queue is None or limit.scope in ("retry", "resume"):
             return state.override or state.default
         options = self.options[limit.queue]
         if limit.name is None:
@@ -362,11 +369,26 @@ class Model:
 
     def release(self, job: Job, *, started: bool) -> None:
         """Release a job's limits and lock. A job that has not started uses up no rate."""
+        job.permits = {each for each in job.acquired if job.has_state and self._is_permit(each)}
+        job.has_state = False
         for limit in () if started else list(job.acquired):
             self.refund(job, limit)
         job.acquired, job.charged = set(), {}
         if self.locks[job.queue].active_job is job:
             self.locks[job.queue].active_job = None
+
+    def _is_permit(self, limit: LimitId) -> bool:
+        rule = self.get_rule(limit)
+        return limit.scope == "task" and (not rule or rule.concurrency is not None)
+
+    def suspend(self, job: Job, until: int = 0) -> bool:
+        """Let a job that was just released wait with its permits, if it has any."""
+        if not job.permits:
+            return False
+        job.acquired, job.permits, job.state = job.permits, set(), State.QUEUED
+        job.throttled_by = LimitId("resume", job.queue, job.tag)
+        self.limits[job.throttled_by].paused_until = until
+        return True
 
     def get_fetch_limits(self, job: Job) -> list[LimitId]:
         """Return the limits that must have capacity for a job to be fetched."""
@@ -431,6 +453,8 @@ class Model:
     def reserve(self, job: Job, worker_id: str, fencing_token: int | None) -> None:
         """Record a fetch, and check its fencing token."""
         job.state, job.is_new, job.was_ordered = State.RESERVED, False, self.is_ordered(job)
+        job.has_state = bool(job.throttled_by and job.throttled_by.scope == "resume")
+        job.charged = dict.fromkeys(job.acquired, 0)
         for limit in self.get_fetch_limits(job):
             self.acquire(job, limit)
         if self.options[job.queue].tenant_header:  # Even without a rule, for fair share.

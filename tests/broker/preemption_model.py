@@ -1,4 +1,4 @@
-"""When a job may yield, and when it must: "When a job gives way" in ``docs/how-to/long-jobs.md``.
+"""When a job may yield, and when it must: "When a job yields" in ``docs/how-to/long-jobs.md``.
 
 The two differ because the model does not know whose turn it is, nor which of its weights a tenant has at present.
 """
@@ -9,7 +9,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from celery_strategies.broker.models import LimitId
-from tests.broker.model import Job, State
+from tests.broker.model import Job
 
 if TYPE_CHECKING:
     from tests.broker.simulation import Simulation, Worker
@@ -41,8 +41,6 @@ class PreemptionModel:
         """Check the queue for which a job was told to yield, or that it need not yield unless it *may_miss* that."""
         job, now = worker.deliveries[slot].job, self._model.now
         possible, certain = self._find_preferred_queues(worker, job)
-        holds_up_waiter = not worker.is_standby and self._holds_up_waiter(job)
-        possible |= {job.queue} if holds_up_waiter else set()
         claimed = {queue for queue in possible if self._is_claimed(queue, worker, slot)}
         has_free_slot = any(
             len(each.deliveries) < each.slots and not each.is_standby
@@ -50,7 +48,7 @@ class PreemptionModel:
         )
         if yields_for:
             assert yields_for in possible, f"{job} yields, but nothing in {yields_for} goes first"
-            needs_place = yields_for == job.queue and (holds_up_waiter or self._fills_queue(job))
+            needs_place = yields_for == job.queue and self._fills_queue(job)
             assert needs_place or not has_free_slot, f"{job} yields beside a free slot"
             assert yields_for not in claimed, f"{job} yields, but another slot is being vacated"
             self._claims[yields_for] = Claim(worker, slot, worker.last_fetches[slot], now)
@@ -58,16 +56,6 @@ class PreemptionModel:
             is_excused = has_free_slot or claimed or self._may_another_yield_first(job)
             assert is_excused, f"{job} keeps its slot from {certain}"
         self._competitors[job.queue][job.priority, job.tenant] = now
-
-    def _holds_up_waiter(self, job: Job) -> bool:
-        """Return whether a job that may go first waits for a running job's place in a task limit."""
-        return any(
-            each.throttled_by in job.acquired
-            and each.throttled_by
-            and not self._model.has_capacity(each.throttled_by, ignores_rate=True)
-            and (each.priority, each.tenant == job.tenant) < (job.priority, True)
-            for each in self._model.select(State.QUEUED, job.queue)
-        )
 
     def _fills_queue(self, job: Job) -> bool:
         """Return whether a running job's queue can start no other job, however many slots are free."""

@@ -57,6 +57,8 @@ class Delivery:
     is_isolated: bool = False
     #: The number of the latest checkpoint that Redis has saved.
     saved_number: int = 0
+    #: Whether the job was requeued because its worker had lost the lease.
+    was_taken_over: bool = False
 
 
 @dataclass
@@ -228,6 +230,7 @@ class Simulation:
         assert reservation.throttled_by == job.throttled_by
         assert bool(reservation.sequence_id) == model.is_ordered(job)
         model.reserve(job, worker.id, reservation.fencing_token)
+        job.tag = reservation.tag.encode()
         worker.deliveries[slot] = Delivery(job, reservation)
         worker.served = [*(queue for queue in worker.served if queue != job.queue), job.queue]
         worker.last_job_at = model.now
@@ -328,6 +331,7 @@ class Simulation:
             state.backoff_until, self.model.now + delay_ms + 1
         )  # The script rounds up.
         job.throttled_by = limit
+        self.model.suspend(job, self.model.now + delay_ms + 1)
         self.model.requeue_front(job)
 
     def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:
@@ -429,7 +433,9 @@ class Simulation:
         placement = Placement.KEEP_POSITION if keep_position else Placement.FRONT
         call = partial(self.store.schedule, due_at=due_at / 1000, placement=placement)
         job = self._settle(worker, slot, call)
-        if is_ordered and keep_position:
+        if keep_position and self.model.suspend(job, due_at + 1):
+            self.model.requeue_front(job)
+        elif is_ordered and keep_position:
             limit = LimitId("retry", job.queue, f"{job.priority}:{job.tenant or ''}")
             self.model.limits[limit].paused_until = due_at + 1  # The script rounds up.
             self.model.throttle(job, limit)
@@ -472,6 +478,7 @@ class Simulation:
 
     def _fail(self, job: Job) -> None:
         job.state, self.unreported[job.name] = State.DEAD, 0
+        job.permits = set()
         self.model.free_key(job)
         self.model.stop_sequence(job)
         self.usage.add_failure(job.queue, job.tenant)
@@ -581,6 +588,7 @@ class Simulation:
             job.crashes += crashed and has_started
             is_blamed = crashed and has_started and (len(started) == 1 or delivery.is_isolated)
             if delivery in detached:
+                job.permits = set()
                 self.model.free_key(job)
                 self.model.stop_sequence(job)
                 job.was_ordered = job.stops_sequence
@@ -590,6 +598,7 @@ class Simulation:
                 self._fail(job)
             else:
                 self.model.requeue_front(job)
+                delivery.was_taken_over = lease_expires
         states = Counter(delivery.job.state for delivery in deliveries)
         assert recovered == (states[State.QUEUED], states[State.DEAD]), "wrong recovery of jobs"
         for lock in self.model.locks.values():

@@ -470,6 +470,8 @@ class RandomRun(LongJobSimulation):
             self.model.promote(job)
 
     def lose_running_counts(self) -> None:
+        if any(job.acquired for job in self.model.select(State.QUEUED)):
+            return  # Only its fetch restores the count of a job that waits to resume.
         self.log("lose running counts")
         self.reconcile()
         self.store.connection.execute("DEL", self.store.keys.running)

@@ -58,7 +58,9 @@ class Verdict(Enum):
     YIELD = "yield"
     #: The job is revoked.
     CANCEL = "cancel"
-    #: Redis has taken the job back, or has lost it. Nothing was saved.
+    #: The worker has lost its lease, and another copy of the job goes on. Nothing was saved.
+    REQUEUED = "requeued"
+    #: Redis knows neither the reservation nor another copy. Nothing was saved.
     LOST = "lost"
 
 

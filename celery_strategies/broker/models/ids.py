@@ -18,8 +18,11 @@ from celery_strategies.settings import (
 ALL_PRIORITIES = tuple(range(LAST_PRIORITY + 1))
 _PAUSE_PREFIX = "pause of "
 #: What a limit applies to. ``tenants`` is the rule for each tenant of a queue that has no rule of its own.
-#: ``retry`` delays the first job of an ordered sequence. ``everywhere`` is the pause of a tenant in all queues.
-LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants", "retry", "everywhere"]
+#: ``retry`` delays the first job of an ordered sequence. ``resume`` holds a job that has stopped halfway, and keeps
+#: its task limits. ``everywhere`` is the pause of a tenant in all queues.
+LimitScope: TypeAlias = Literal[
+    "task", "queue", "tenant", "tenants", "retry", "resume", "everywhere"
+]
 
 
 class QueueSpec(NamedTuple):
@@ -121,7 +124,9 @@ class LimitId(NamedTuple):
         scope, _, target = text.partition(":")
         if scope == "task":
             return cls.for_task(target)
-        parts = target.rsplit(ID_SEPARATOR, 1) if scope in ("tenant", "retry") else [target]
+        parts = (
+            target.rsplit(ID_SEPARATOR, 1) if scope in ("tenant", "retry", "resume") else [target]
+        )
         return cls(cast("LimitScope", scope), *parts)
 
 

@@ -181,6 +181,7 @@ class ReservationOperations(BaseStore):
         task_id: str,
         message: bytes | None = None,
         competition: Competition | None = None,
+        has_state: bool = True,
     ) -> tuple[Verdict, str | None]:
         """Save a running job's checkpoint, and ask whether the job may go on.
 
@@ -190,11 +191,13 @@ class ReservationOperations(BaseStore):
             task_id: The id under which the job would be revoked.
             message: Replaces the reserved one.
             competition: Given if the job is ready to yield.
+            has_state: Whether the job could resume from *message*.
 
         Returns:
             The verdict, and for ``YIELD`` the queue of the job that waits.
         """
         arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), message]
+        arguments.append(int(has_state))
         if competition:
             time_slice, queues, by_rank, across_queues = competition
             arguments += (time_slice * 1000, int(by_rank), int(across_queues))

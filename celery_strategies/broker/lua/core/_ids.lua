@@ -26,6 +26,22 @@ function ids.retry_limit(queue, priority, tenant)
   return 'retry:' .. ids.sequence(queue, priority, tenant)
 end
 
+-- Return the id of the limit, without a rule, that gives a job which waits to resume a subqueue of its own.
+function ids.resume_limit(queue, tag)
+  return 'resume:' .. queue .. constants.ID_SEPARATOR .. tag
+end
+
+-- Return whether a subqueue is that of such a job: see _permits.lua.
+function ids.has_permits(subqueue)
+  return subqueue:find(constants.ID_SEPARATOR .. 'resume:', 1, true) ~= nil
+end
+
+-- Return whether a limit exists only to hold back a single job.
+function ids.is_job_limit(limit_id)
+  local scope = limit_id:match('^%a+')
+  return scope == 'retry' or scope == 'resume'
+end
+
 -- Return a limit id's scope (LimitScope in `models`), then its queue for the scopes 'queue', 'tenants' and 'tenant',
 -- then its tenant for 'tenant'. Other scopes, including 'retry', give no queue.
 function ids.parse_limit(limit_id)
@@ -36,10 +52,10 @@ function ids.parse_limit(limit_id)
   return scope, (scope == 'queue' or scope == 'tenants') and target or nil
 end
 
--- Return whether a limit is one of arbitrarily many: that of a tenant, of an ordered retry, or of a task's key.
+-- Return whether a limit is one of arbitrarily many: that of a tenant, of a single job, or of a task's key.
 function ids.is_keyed_limit(limit_id)
   local scope = limit_id:match('^%a+')
-  return scope == 'tenant' or scope == 'retry' or scope == 'task' and limit_id:sub(-1) == ']'
+  return scope == 'tenant' or ids.is_job_limit(limit_id) or scope == 'task' and limit_id:sub(-1) == ']'
 end
 
 -- Return the id of the subqueue for a tenant's jobs that a task limit throttles. The id of the subqueue for the

@@ -16,6 +16,7 @@
 --   ordered        true if the job is the first of an ordered sequence
 --   detached       true if the job had started when its worker lost the lease; see unregister.lua
 --   checkpoint     the number of the last call that has saved a checkpoint
+--   has_state      true if the job would resume, and not start over; see _permits.lua
 --   charged_at     when the job has last used a turn to keep its slot (ms); see _preemption.lua
 --   suspect, isolated   see admit_suspect.lua
 --   digest         of a suspect's message, which names its crash count

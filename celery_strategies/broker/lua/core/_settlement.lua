@@ -106,9 +106,26 @@ function settlement.throttle_first(reservation, message, limit_id)
   wait_lists.move_to_front(queue, priority, subqueue)
 end
 
+-- If a reserved job has stopped halfway and has permits, let it wait with them before its tenant's backlog, at least
+-- until `until_ms` if that is given. Returns whether it has. The caller must still release the reservation.
+function settlement.suspend(reservation, message, until_ms)
+  local subqueue = reservation.has_state and require('permits').keep(reservation)
+  if subqueue then
+    if until_ms then
+      require('limit_rules').pause(select(2, ids.parse_subqueue(subqueue)), until_ms)
+    end
+    local placement = { due = true, weight = reservation.weight }
+    subqueues.push(reservation.queue, reservation.priority, subqueue, message, placement)
+  end
+  return subqueue and true
+end
+
 -- Put a reserved message before the backlog of its tenant and priority. Unless `keep_charge` is set, refund the
 -- tenant's turn. The caller must still release the reservation.
 function settlement.requeue_front(reservation, message, keep_charge)
+  if settlement.suspend(reservation, message) then
+    return
+  end
   local queue, priority, subqueue = reservation.queue, reservation.priority, reservation.subqueue
   local options = queues.get_options(queue) or {}
   if not subqueue and (options.tenant_header or fair_share.get_score(queue, priority, ids.NO_TENANT)) then

@@ -69,7 +69,7 @@ local function review_timers(queue)
   local next_cursor, entries = unpack(call('ZSCAN', keys.timers(queue), cursor:match('^%d+$') or 0, 'COUNT', 50))
   for i = 1, #entries, 2 do
     local limit_id = entries[i]
-    if clock_stepped and ids.parse_limit(limit_id) == 'retry' then
+    if clock_stepped and ids.is_job_limit(limit_id) then
       limit_rules.resume(limit_id)
     end
     limit_rules.drop_if_orphaned(limit_id)

@@ -18,9 +18,13 @@ if not reservation then
   return 0
 end
 local message = reservations.get_message(reservation)
-if message and placement == models.Placement.KEEP_POSITION and reservation.ordered then
+local keeps_position, until_ms = placement == models.Placement.KEEP_POSITION, math.ceil(clock.precise_ms + delay_ms)
+if message and keeps_position and settlement.suspend(reservation, message, until_ms) then
+  message = nil
+end
+if message and keeps_position and reservation.ordered then
   local limit_id = ids.retry_limit(reservation.queue, reservation.priority, (ids.parse_subqueue(reservation.subqueue)))
-  limit_rules.pause(limit_id, math.ceil(clock.precise_ms + delay_ms))
+  limit_rules.pause(limit_id, until_ms)
   settlement.throttle(reservation, message, limit_id)
 elseif message then
   scheduled.add(reservation, message, due_ms, placement == models.Placement.KOMBU_LIST)

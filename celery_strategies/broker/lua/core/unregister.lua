@@ -117,6 +117,10 @@ local function settle(reservation, message, stage)
     else
       settlement.requeue_front(reservation, message)
       requeued = requeued + 1
+      if only_if_stale then -- The job may still be running: see checkpoint.lua.
+        call('SADD', keys.requeued(worker_id), reservation.tag)
+        call('PEXPIRE', keys.requeued(worker_id), clock.DAY_MS)
+      end
     end
   end
   settlement.release(reservation, stage ~= models.JobStage.NOT_STARTED)

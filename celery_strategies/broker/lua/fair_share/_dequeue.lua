@@ -166,6 +166,7 @@ local function serve_tenant(turn, options, tag)
   -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
   local is_counted = options.tenant_header or (states[limit_id] or {}).has_rule
   local pop = turn.has_only_backlog and pop_backlog_and_charge or pop_and_charge
+  local kept = subqueue ~= tenant and ids.has_permits(subqueue) and require('permits').free(queue, subqueue)
   local message, stride, due = pop(turn, subqueue, is_counted and tag)
   if message then
     local reservation = {
@@ -178,6 +179,9 @@ local function serve_tenant(turn, options, tag)
       has_header_limits = options.has_header_limits,
       overdue = turn.subqueue and true,
     }
+    if kept then
+      require('permits').restore(reservation, tag, kept)
+    end
     return message, reservation, states
   end
 end

@@ -1,8 +1,8 @@
 -- Decide whether a job that has had its time slice gives its slot to a waiting job.
 --
 -- The job competes for its own slot, as if it were the first waiting job of its tenant. It yields if a fetch would
--- prefer another job, and no free slot is about to take that one. A free slot is of no use to a job that waits for a
--- concurrency limit, so the running job competes for its place in such a limit too.
+-- prefer another job, and no free slot is about to take that one. The job keeps its task limits (see _permits.lua), so
+-- it never yields to a job that waits for one of them.
 --
 -- Two keys keep the yields to those that are needed:
 --   yield_claim      names the slot that is being vacated for a queue. No other job yields until that slot has fetched.
@@ -18,7 +18,6 @@ local limits = require_lazily('limits')
 local queues = require('queues')
 local reservations = require('reservations')
 local running = require('running')
-local wait_lists = require_lazily('wait_lists')
 local workers = require('workers')
 
 local call = commands.call
@@ -141,28 +140,6 @@ local function loses_turn(reservation, time_slice_ms)
   return loses
 end
 
--- Return whether a reserved job must leave its place in a task limit to a waiter that could then start.
-local function loses_limit(reservation)
-  local queue, own_tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
-  -- Return whether neither a pause nor its own limit would hold back a tenant, once this job has stopped.
-  local function may_start(tenant)
-    if tenant == ids.NO_TENANT then
-      return true
-    end
-    local state = limits.get_state(ids.tenant_limit(queue, tenant))
-    return state.has_capacity or tenant == own_tenant and not state.is_exceeded and state.available_at <= clock.now_ms
-  end
-  for _, limit_id in ipairs(reservation.limits or {}) do
-    local state = ids.parse_limit(limit_id) == 'task' and limits.get_state(limit_id)
-    local is_contested = state and state.saturated and not state.is_exceeded and state.available_at <= clock.now_ms
-    if is_contested and wait_lists.compete(limit_id, reservation, may_start) then
-      state = limits.get_state(ids.queue_limit(queue))
-      return not state.is_exceeded and state.available_at <= clock.now_ms
-    end
-  end
-  return false
-end
-
 -- Return whether a queue can start no job before a reserved one ends, however many slots are free.
 local function fills_queue(reservation, queue)
   return queue == reservation.queue
@@ -170,10 +147,9 @@ local function fills_queue(reservation, queue)
 end
 
 -- Return `queue` and record that a reserved job yields for it, unless another job is doing so, or a free slot will do.
--- None will if the job `holds_place` in a limit.
-local function claim_yield(reservation, queue, holds_place)
+local function claim_yield(reservation, queue)
   -- In this order, because all jobs of a queue get here at each checkpoint, and the search reads all slots.
-  if not is_claimed(queue, reservation.tag) and (holds_place or not has_free_slot(queue)) then
+  if not is_claimed(queue, reservation.tag) and (fills_queue(reservation, queue) or not has_free_slot(queue)) then
     write_record(keys.yield_claim(queue), { tag = reservation.tag, call_number = get_call_number(reservation.tag) })
     return queue
   end
@@ -187,9 +163,6 @@ function preemption.decide(reservation, selection, time_slice_ms)
   local worker_key = keys.worker(worker_id)
   local standby = (commands.decode(call('HGET', worker_key, 'standby'), worker_key) or {}).queues or {}
   local is_served = call('ZSCORE', keys.consumers(reservation.queue), worker_id) and not standby[reservation.queue]
-  if is_served and loses_limit(reservation) then
-    return claim_yield(reservation, reservation.queue, true)
-  end
   local candidate_worker = is_served and find_better_candidate(reservation)
   if candidate_worker == worker_id then
     return nil
@@ -199,7 +172,7 @@ function preemption.decide(reservation, selection, time_slice_ms)
     return nil -- The candidate's worker may not consume this worker's other queues.
   end
   queue = queue or is_served and loses_turn(reservation, time_slice_ms) and reservation.queue
-  return queue and claim_yield(reservation, queue, fills_queue(reservation, queue)) or nil
+  return queue and claim_yield(reservation, queue) or nil
 end
 
 return preemption

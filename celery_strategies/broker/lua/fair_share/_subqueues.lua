@@ -217,6 +217,9 @@ function subqueues.remove_throttled(queue, priority, subqueue)
   local field = throttled_field(priority, tenant)
   call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
   wait_lists.forget_position(queue, priority, subqueue)
+  if ids.has_permits(subqueue) then
+    require('permits').free(queue, subqueue)
+  end
   local was_listed = call('ZREM', keys.subqueues(queue, priority), subqueue) == 1
   if was_listed then
     limits.count_subqueues(throttled_by, -1)

@@ -1,24 +1,27 @@
 -- Save a running job's checkpoint, and tell the job whether to go on.
 -- ARGV: prefix, delivery tag, number of this call for the job, task id, message with the new checkpoint (optional),
---   then if the job is ready to give way: time slice (ms), 1 if queues count by rank, 1 if priorities count across
---   queues, and for each queue of the worker in rank order: name, priorities (digits, such as '0369')
+--   1 if that has a state, then if the job is ready to yield: time slice (ms), 1 if queues count by rank, 1 if
+--   priorities count across queues, and for each of the worker's queues in rank order: name, priorities (as '0369')
 -- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits
 -- Safe to repeat: a call that arrives after a later one saves nothing, and a job that was told to yield is told again.
 local call = require('commands').call
 local keys = require('keys')
 local reservations = require('reservations')
 
-local tag, number, task_id, message, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[6])
-local FIRST_QUEUE_ARGUMENT = 9
+local tag, number, task_id, message, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[7])
+local FIRST_QUEUE_ARGUMENT = 10
 
 local reservation = reservations.find(tag)
 local is_held = reservation and redis.call('HEXISTS', keys.unacked, tag) == 1
 if is_held and message ~= '' and number > (reservation.checkpoint or 0) then
   reservations.replace_message(reservation, message)
-  reservation.checkpoint = number
+  reservation.checkpoint, reservation.has_state = number, ARGV[6] == '1' or nil
   reservations.save(reservation)
 end
-if call('ZSCORE', keys.revoked, task_id) then
+-- A missing reservation alone proves nothing: if Redis has lost data, the running copy may be the only one.
+if not is_held and call('SISMEMBER', keys.requeued((reservations.parse_tag(tag))), tag) == 1 then
+  return { models.Verdict.REQUEUED }
+elseif call('ZSCORE', keys.revoked, task_id) then
   return { models.Verdict.CANCEL }
 elseif not is_held then
   return { models.Verdict.LOST }
@@ -26,7 +29,7 @@ elseif not time_slice_ms or reservation.detached then
   return { models.Verdict.CONTINUE }
 end
 
-local selection = { by_rank = ARGV[7] == '1', across_queues = ARGV[8] == '1' }
+local selection = { by_rank = ARGV[8] == '1', across_queues = ARGV[9] == '1' }
 for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
   selection[#selection + 1] = { queue = ARGV[i], priorities = ARGV[i + 1] }
 end

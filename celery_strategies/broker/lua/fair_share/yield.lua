@@ -14,25 +14,15 @@ local reservation, message = reservations.find(ARGV[2]), ARGV[3]
 if not reservation then
   return 0
 end
-local tenant = ids.parse_subqueue(reservation.subqueue)
-
--- Return the limit whose waiters the job must precede, or nil. A mere rate does not hold back a job that resumes.
-local function find_limit()
-  if reservation.ordered then
-    -- Like a retry that is due, the job then blocks its sequence until it is fetched.
-    return ids.retry_limit(reservation.queue, reservation.priority, tenant)
-  end
-  for _, limit_id in ipairs(reservation.limits or {}) do
-    if ids.parse_limit(limit_id) == 'task' and limits.get_state(limit_id).saturated ~= nil then
-      return limit_id
-    end
-  end
-end
-
+reservation.has_state = true
 if reservations.get_message(reservation) then
-  local limit_id = find_limit()
-  local subqueue = limit_id and ids.throttled_subqueue(tenant, limit_id) or reservation.subqueue and tenant
-  settlement.requeue_front(setmetatable({ subqueue = subqueue }, { __index = reservation }), message, true)
+  if not settlement.suspend(reservation, message) then
+    local tenant = ids.parse_subqueue(reservation.subqueue)
+    -- Like a retry that is due, an ordered job blocks its sequence until it is fetched.
+    local limit_id = reservation.ordered and ids.retry_limit(reservation.queue, reservation.priority, tenant)
+    local subqueue = limit_id and ids.throttled_subqueue(tenant, limit_id) or reservation.subqueue and tenant
+    settlement.requeue_front(setmetatable({ subqueue = subqueue }, { __index = reservation }), message, true)
+  end
   unique.on_yielded(reservation)
 end
 stats.record(reservation.queue, ARGV[4])

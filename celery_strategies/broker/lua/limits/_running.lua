@@ -33,9 +33,9 @@ function running.add(limit_id, tenant, tag)
   return call('ZADD', keys.running, '0', limit_id .. '\0' .. tenant .. '\0' .. tag) == 1
 end
 
--- Stop counting a job toward a limit.
+-- Stop counting a job toward a limit. Returns whether it was counted.
 function running.remove(limit_id, tenant, tag)
-  call('ZREM', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag)
+  return call('ZREM', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag) == 1
 end
 
 -- Return the limit id and the delivery tag in a member of the set, or nils if it is malformed.

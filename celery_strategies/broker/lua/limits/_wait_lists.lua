@@ -174,27 +174,6 @@ local function select_by_load(limit_id, queue)
   return waiters[best]
 end
 
--- Return whether a running job should leave its place in a task limit to a waiter of its queue: to one with a higher
--- priority, or to another tenant that would not be passed over. Only tenants for which `may_start` returns true count.
--- The turns then decide, so a tenant with a high weight may get the place back.
-function wait_lists.compete(limit_id, reservation, may_start)
-  local queue, own_tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
-  local own_load = running.count_tenant(limit_id, own_tenant) / fair_share.get_running_weight(reservation)
-  for _, waiter in ipairs(call('ZRANGE', keys.wait_list(queue, limit_id), '0', MAX_COMPARED - 1)) do
-    local priority, subqueue = ids.parse_waiter(waiter)
-    local lead, tenant = reservation.priority - priority, ids.parse_subqueue(subqueue)
-    if lead < 0 then
-      return false
-    end
-    local load = running.count_tenant(limit_id, tenant) / fair_share.get_weight(queue, priority, tenant)
-    local goes_first = lead > 0 or tenant ~= own_tenant and not fair_share.is_passed_over(load, own_load)
-    if goes_first and may_start(tenant) then
-      return true
-    end
-  end
-  return false
-end
-
 -- Take the next subqueue off a limit's wait list, and make its tenant eligible: the first, or with `by_load` the first
 -- that is not passed over. A throttled subqueue joins its tenant's unblocked set, and is served in the tenant's turn.
 -- Returns false if the wait list was empty. The caller must check that the limit has capacity. Calls prune(), and

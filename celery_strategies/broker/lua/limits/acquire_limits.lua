@@ -17,16 +17,18 @@ local settlement = require('settlement')
 
 -- The minimum time after a queue's last job for which its workers count toward a rate.
 local QUEUE_TTL_MS = 60000
+-- How often a job that has permits looks for the end of a pause. On the pause's wait list, it would lose them.
+local PAUSE_POLL_MS = 1000
 
 this_call.caller_promotes = true
 
 local reservation, requests, job_id = reservations.find(ARGV[2]), cjson.decode(ARGV[3]), ARGV[4]
-local resumes = ARGV[5] == '1'
 if not reservation then
   return 0
 elseif reservation.admitted then
   return 1 -- A repeated call. The job may be running, and its limits may have closed or expired since.
 end
+local resumes = ARGV[5] == '1' or reservation.has_state
 local queue, priority = reservation.queue, reservation.priority
 local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
 
@@ -82,6 +84,19 @@ local function keep_if_held(request)
   return false
 end
 
+-- Make a job wait for the end of a limit's pause or back-off, with its permits if it has any.
+local function wait_out(_, message, limit_id)
+  if not settlement.suspend(reservation, message, clock.now_ms + PAUSE_POLL_MS) then
+    settlement.throttle_first(reservation, message, limit_id)
+  end
+end
+
+for _, request in ipairs(reservation.has_state and requests or {}) do
+  if limits.get_state(request.id).is_suspended then
+    return give_up(wait_out, request.id)
+  end
+end
+
 local requested, to_acquire, expiry, charged = {}, {}, {}, {}
 for _, request in ipairs(requests) do
   request.cost = not resumes and request.cost or nil
@@ -127,7 +142,7 @@ if throttled_by and not requested[throttled_by] then
 end
 if resumes then
   for _, limit_id in ipairs(reservation.limits or {}) do
-    limits.refund(limit_id, 1) -- The fetch has charged it.
+    limits.refund(limit_id, (reservation.costs or {})[limit_id] or 1) -- The fetch has charged it.
     charged[limit_id] = 0
   end
 end

@@ -14,14 +14,14 @@ local limits = require('limits')
 local reservations = require('reservations')
 local running = require('running')
 
--- Return whether a job is reserved, and holds a limit.
+-- Return whether a job holds a limit, in a slot or while it waits to resume.
 local function holds(tag, limit_id)
   for _, held in ipairs((reservations.find(tag) or {}).limits or {}) do
     if held == limit_id then
       return true
     end
   end
-  return false
+  return require('permits').is_kept(tag)
 end
 
 local removed = 0
