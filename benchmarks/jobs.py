@@ -68,7 +68,7 @@ else:
     if "BENCHMARK_SETTINGS" in os.environ:  # A stock worker must not load the package.
         from celery_strategies import checkpoint, last_checkpoint
 
-        @app.task(name="sliced_job", time_slice=0)
+        @app.task(name="sliced_job", resumable=True, time_slice=0)
         def sliced_job(number: int, seconds: float) -> None:
             """Do what ``logged_job`` does, with a checkpoint every 0.1 s."""
             if not (slept := last_checkpoint(0)):
@@ -79,7 +79,7 @@ else:
                 checkpoint(time.monotonic() - began)
             time.sleep(max(0, remaining))
 
-        @app.task(name="long_job", time_slice=1, acks_late=True)
+        @app.task(name="long_job", resumable=True, time_slice=1, acks_late=True)
         def long_job(number: int, steps: int, seconds: float) -> None:
             """Record each run, and each step of some *seconds*."""
             client.rpush(STEPS_KEY, f"{number}:run")
@@ -88,7 +88,7 @@ else:
                 time.sleep(seconds)
                 checkpoint(step + 1, (step + 1) / steps)
 
-        @app.task(name="tight_loop")
+        @app.task(name="tight_loop", resumable=True)
         def tight_loop(count: int) -> None:
             """Record how long *count* checkpoints take, and how many of them have reached Redis."""
             began = time.monotonic()

@@ -15,6 +15,9 @@ from celery_strategies.errors import (
     CheckpointError,
     FairShareError,
     ImproperlyConfigured,
+    JobCancelled,
+    JobInterrupted,
+    JobYielded,
     LimitError,
     StrategiesError,
     UniqueKeyError,
@@ -33,9 +36,10 @@ if TYPE_CHECKING:
     from celery_strategies.admin.state import Backlog, JobProgress, QueueState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.execution.backoff import Backoff
-    from celery_strategies.execution.checkpoints import checkpoint, checkpointed, last_checkpoint
+    from celery_strategies.execution.checkpoints import checkpoint, last_checkpoint
     from celery_strategies.execution.coroutines import lifespan
     from celery_strategies.execution.current import fencing_token
+    from celery_strategies.execution.loops import checkpointed
 
 __all__ = (
     "NO_TENANT",
@@ -44,8 +48,11 @@ __all__ = (
     "CheckpointError",
     "FairShareError",
     "ImproperlyConfigured",
+    "JobCancelled",
+    "JobInterrupted",
     "JobProgress",
     "JobState",
+    "JobYielded",
     "LimitError",
     "Publication",
     "QueueState",
@@ -78,7 +85,7 @@ _LAZY_IMPORTS = {
     "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "checkpoint": "celery_strategies.execution.checkpoints",
-    "checkpointed": "celery_strategies.execution.checkpoints",
+    "checkpointed": "celery_strategies.execution.loops",
     "last_checkpoint": "celery_strategies.execution.checkpoints",
     "lifespan": "celery_strategies.execution.coroutines",
     "fencing_token": "celery_strategies.execution.current",

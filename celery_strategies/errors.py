@@ -35,7 +35,23 @@ class UniqueKeyError(StrategiesError, ValueError):
 
 
 class CheckpointError(StrategiesError, ValueError):
-    """A job's state or progress cannot be saved, or its saved state cannot be read."""
+    """A job's state or progress cannot be saved, its saved state cannot be read, or its loop could skip items."""
+
+
+class JobInterrupted(BaseException):
+    """A checkpoint stops the running job. Like ``KeyboardInterrupt``, this is not an ``Exception``.
+
+    The job stops even if its task catches this. Apart from the two subclasses, it is raised if the job's worker was
+    cut off from Redis, and another worker has taken the job over.
+    """
+
+
+class JobYielded(JobInterrupted):
+    """A resumable job gives up its slot, and goes on later. Its partial work must stay."""
+
+
+class JobCancelled(JobInterrupted):
+    """The job was cancelled or revoked, and will not run again. Catch this to clean up."""
 
 
 class ImproperlyConfigured(celery.exceptions.ImproperlyConfigured, click.ClickException):

@@ -35,6 +35,7 @@ from celery_strategies.consumer.outcomes import (
 )
 from celery_strategies.errors import LimitError
 from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.execution.requests import get_arguments
 from celery_strategies.publishing.tenant import parse_tenant_name
 from celery_strategies.publishing.unique import has_readable_results, has_result
 from celery_strategies.settings import LimitRule
@@ -106,9 +107,7 @@ def wait_for_eta(delivery: TaskDelivery, call: Call) -> Outcome | None:
 def wait_for_pause_and_limits(delivery: TaskDelivery, call: Call) -> Outcome | None:
     """Acquire all of a job's task limits, or throttle it. The pause of a task is a limit without capacity."""
     if call.get_limits:
-        body = delivery.message.payload
-        is_dict = isinstance(body, dict)
-        args, kwargs = (body.get("args", ()), body.get("kwargs", {})) if is_dict else body[:2]
+        args, kwargs = get_arguments(delivery.message)
         header = delivery.envelope["headers"].get(delivery.context.settings.fair_key_header)
         try:
             delivery.limits = call.get_limits(args, kwargs, parse_tenant_name(header))

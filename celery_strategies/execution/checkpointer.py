@@ -1,4 +1,4 @@
-"""The checkpoints of one delivery: what is saved when, and whether the job must stop."""
+"""The checkpoints of one run of a task: what is saved when, and whether the job must stop."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import math
 import sys
 import threading
 import time
+import warnings
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -26,8 +28,15 @@ from celery_strategies.broker.models import Checkpoint, Competition, Verdict, wi
 from celery_strategies.broker.pool import StorePool
 from celery_strategies.broker.store import Store
 from celery_strategies.consumer.delivery import Delivery
-from celery_strategies.errors import CheckpointError, invalid_setting, truncate_line
-from celery_strategies.execution import coroutines, upstream
+from celery_strategies.errors import (
+    CheckpointError,
+    JobCancelled,
+    JobInterrupted,
+    JobYielded,
+    invalid_setting,
+    truncate_line,
+)
+from celery_strategies.execution import coroutines, django, upstream
 from celery_strategies.execution.shield import shielded
 from celery_strategies.settings import Settings, validate_time_slice
 from celery_strategies.utils import is_number
@@ -42,21 +51,26 @@ MAX_WRITE_RATE = 2_000_000
 #: Seconds without a call after one has failed.
 ERROR_DELAY = 1
 
-
-class Interruption(BaseException):
-    """Raised by ``checkpoint()`` to stop the job. Not an ``Exception``, so that tasks do not catch it by chance."""
+INTERRUPTIONS = {
+    Verdict.YIELD: (JobYielded, "the job yields its slot, and resumes later"),
+    Verdict.CANCEL: (JobCancelled, "the job was cancelled"),
+    Verdict.REQUEUED: (
+        JobInterrupted,
+        "this worker has lost its lease, and another copy of the job goes on",
+    ),
+}
 
 
 class Serialized(NamedTuple):
-    """A job's task id and state, as Kombu has serialized them."""
+    """A job's task id, state and loop, as Kombu has serialized them."""
 
     data: bytes
     content_type: str
     content_encoding: str
 
-    def decode(self) -> object:
-        """Return the state."""
-        return loads(*self, accept={self.content_type})[1] if self.data else None
+    def decode(self) -> list[Any]:
+        """Return the three values."""
+        return loads(*self, accept={self.content_type}) if self.data else [None, None, None]
 
 
 NO_STATE = Serialized(b"", "", "")
@@ -80,7 +94,128 @@ DONE = Reply()
 
 
 class Checkpointer:
-    """Save the checkpoints of a job that has started, and interrupt it. Any of the job's threads may call this.
+    """Check and remember the state of one call of a task. Eager calls and stock workers thus show misuse too.
+
+    Args:
+        task: None outside any task.
+        task_id: Binds a signed state to its job.
+        arguments: The positional and keyword arguments that the task has received.
+        initial: The checkpoint in the job's message.
+        accept: The content types that the state in *initial* may have.
+    """
+
+    #: Describes the items of the ``checkpointed`` loop that owns the state, once that has begun.
+    loop: str | None = None
+    #: The latest state of this run, and the one that ``load`` has read from an earlier run.
+    _state: Serialized | None = None
+    _loaded_state: Serialized | None = None
+    _has_warned = False
+
+    def __init__(
+        self,
+        task: Task | None = None,
+        task_id: str = "",
+        arguments: object = (),
+        initial: Checkpoint | None = None,
+        accept: Collection[str] = (),
+    ) -> None:
+        self.is_resumable = task is not None and is_resumable(task)
+        self.arguments = arguments
+        self._initial = initial or Checkpoint()
+        self.progress = self._initial.progress
+        self._task_name, self._task_id, self._accept = task.name if task else "", task_id, accept
+        self._serializer = str(task.serializer) if task else "json"
+
+    def save(self, state: object, progress: float | None) -> Awaitable[None]:
+        """Do what ``checkpoint()`` documents."""
+        self._state = self._prepare(state) or self._state
+        return DONE
+
+    def load(self) -> Any:
+        """Return the latest state, or None."""
+        return self._read()[1]
+
+    def begin_loop(self, description: str) -> Any:
+        """Give the state to a loop, and return the position at which the same loop has stopped, or None."""
+        if self.loop or self._state not in (None, NO_STATE):
+            raise CheckpointError(
+                "checkpointed: a resumable job has one state, so it can have only one such loop, and no "
+                "checkpoint() with a state. Give each loop a task of its own, and chain the tasks"
+            )
+        _, position, earlier = self._read()
+        if position is not None and earlier != description:
+            raise CheckpointError(
+                f"checkpointed: the job cannot resume, because it has stopped in {earlier or 'other code'}, "
+                f"and now loops over {description}. Items that may change need a key"
+            )
+        self.loop = description
+        return position
+
+    def end_loop(self) -> None:
+        """Forget the loop's position. A task that retries now wants another pass, as for the items that have failed."""
+        if self.loop:
+            self._state = NO_STATE
+
+    @shielded
+    def _read(self) -> list[Any]:
+        """Return the task id, state and loop. Those in the message must pass the checks of a message body."""
+        saved = self._initial
+        if self._state is not None or not (saved.state and self.is_resumable):
+            return (self._state or NO_STATE).decode()
+        try:
+            # Kombu would pass some content types, and an empty text, without any check.
+            if saved.content_type not in self._accept:
+                raise ContentDisallowed(f"{saved.content_type!r} is not in accept_content")
+            owner_id, state, loop = values = loads(
+                b64decode(saved.state), saved.content_type, saved.content_encoding, self._accept
+            )
+            if owner_id != self._task_id:
+                raise DecodeError("it belongs to another job")
+        except (ContentDisallowed, DecodeError, TypeError, ValueError) as error:
+            reason = truncate_line(str(error))
+            raise CheckpointError(f"The job's saved state cannot be read: {reason}") from error
+        self._loaded_state = self._serialize(state, loop)
+        return values
+
+    def _prepare(self, state: object) -> Serialized | None:
+        """Return the state that a checkpoint may save, if any."""
+        if state is ... or not self.is_resumable:
+            return None
+        if state is None:
+            return NO_STATE
+        serialized = self._serialize(state, self.loop)
+        if not django.is_in_transaction():
+            return serialized
+        if not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                f"Task {self._task_name} has a checkpoint inside a database transaction. It saves no state and does "
+                "not yield there, because the work may be rolled back. Commit each step before its checkpoint",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        return None
+
+    def _serialize(self, state: object, loop: str | None) -> Serialized:
+        """Copy a state, so that later changes to the object do not affect it. Signing waits until it is saved."""
+        serializer = upstream.get_unsigned_serializer(self._serializer)
+        try:
+            content_type, encoding, data = dumps([self._task_id, state, loop], serializer)
+        except EncodeError as error:
+            raise CheckpointError(
+                f"checkpoint: the {serializer} serializer refuses the state: {error}"
+            ) from error
+        serialized = Serialized(ensure_bytes(data), content_type, encoding)
+        if len(serialized.data) > MAX_STATE_SIZE:
+            raise CheckpointError(
+                f"checkpoint: the state takes {len(serialized.data):,} bytes, and may take at most "
+                f"{MAX_STATE_SIZE:,}. Store the data elsewhere, and save a reference to it"
+            )
+        return serialized
+
+
+class JobCheckpointer(Checkpointer):
+    """Save the checkpoints of a job in Redis, and interrupt the job. Any of its threads may call this.
 
     Args:
         delivery: The job.
@@ -91,16 +226,12 @@ class Checkpointer:
         may_interrupt: Returns False before the task's function is called, and once it has returned or failed.
     """
 
-    #: Whether the job has begun a ``checkpointed`` loop.
-    has_loop = False
     #: The queue of the job for which this one must yield, if any.
     waiting_queue: str | None = None
+    #: Why a checkpoint has raised. From then on, the run saves nothing, and each checkpoint raises again.
+    interrupted_by: Verdict | None = None
     _verdict = Verdict.CONTINUE
-    #: The latest state of this run, and the one that ``load`` has read from an earlier run.
-    _state: Serialized | None = None
-    _loaded_state: Serialized | None = None
     _has_seen_stop = False
-    _has_interrupted = False
     _is_closed = False
 
     def __init__(
@@ -112,21 +243,22 @@ class Checkpointer:
         may_yield: Callable[[], bool],
         may_interrupt: Callable[[], bool],
     ) -> None:
+        initial, accept = Checkpoint.from_envelope(delivery.envelope), delivery.message.accept or ()
+        super().__init__(request.task, str(request.id), (), initial, accept)
         self._delivery, self._stores = delivery, stores
         self._on_checkpoint, self._may_yield = on_checkpoint, may_yield
         self._may_interrupt = may_interrupt
-        self._task_id = str(request.id)
         self._time_slice = get_time_slice(request.task, delivery.context.settings)
+        #: The seconds that this run has needed to get back to the state of the last one.
+        self._catch_up_time = 0.0
         self._serializer = upstream.select_serializer(request.task, delivery.message)
-        self._unsigned_serializer = upstream.get_unsigned_serializer(self._serializer)
-        self._initial = Checkpoint.from_envelope(delivery.envelope) or Checkpoint()
-        self._progress = self._initial.progress
         #: The state and the progress that Redis has. None while the message says that the job waits after a yield.
-        self._saved = None if self._initial.has_yielded else (self._state, self._progress)
+        self._saved = None if self._initial.has_yielded else (self._state, self.progress)
         self._numbers = count(1)
         size = len(delivery.reservation.message or b"")
         self._interval = max(CALL_INTERVAL, size / MAX_WRITE_RATE)
-        self._next_call_at = -math.inf
+        #: By whether a checkpoint could yield. Frequent progress reports must not use up the calls of those that can.
+        self._next_call_at = dict.fromkeys((False, True), -math.inf)
         #: Held while the job's values change, and during a call to Redis.
         self._lock, self._call_lock = threading.Lock(), threading.Lock()
 
@@ -135,110 +267,92 @@ class Checkpointer:
     @shielded
     def save(self, state: object, progress: float | None) -> Awaitable[None]:
         """Do what ``checkpoint()`` documents."""
-        if self._has_interrupted and coroutines.is_main_coroutine():
-            # After gather(return_exceptions=True), this state would count the interrupted coroutines' work as done.
-            self._interrupt_if_told()
-        serialized = self._serialize(state)
+        serialized = self._prepare(state)
+        can_resume = serialized not in (None, NO_STATE) and self._may_yield()
         with self._lock:
             if not self._is_closed:
-                self._state = serialized
-                self._progress = self._progress if progress is None else progress
                 self._on_checkpoint()
-            is_due = not self._is_closed and not self._must_stop() and self._take_call()
+                self._state = serialized or self._state
+                if serialized and serialized == self._loaded_state:
+                    self._catch_up_time = self._get_elapsed()
+                self.progress = self.progress if progress is None else progress
+            is_due = not self._must_stop(can_resume) and self._take_call(can_resume)
         if is_due and coroutines.event_loop.is_current():
             # The context keeps the delivery alive, in case the job ends without awaiting the call.
             loop = asyncio.get_running_loop()
-            call = loop.run_in_executor(None, copy_context().run, self._call_redis)
-            return Reply(call, self._interrupt_if_told)
+            call = loop.run_in_executor(None, copy_context().run, self._call_redis, can_resume)
+            return Reply(call, partial(self._interrupt_if_told, can_resume))
         if is_due:
-            self._call_redis()
-        self._interrupt_if_told()
+            self._call_redis(can_resume)
+        self._interrupt_if_told(can_resume)
         return DONE
 
-    @shielded
-    def load(self) -> object:
-        """Return the latest state, or None."""
-        if self._state is not None:
-            return self._state.decode()
-        if not self._initial.state:
-            return None
-        state = read_state(self._initial, self._task_id, self._delivery.message.accept or ())
-        self._loaded_state = self._serialize(state)
-        return state
+    def end_loop(self) -> None:
+        """Forget the loop's position, unless the job must resume from it."""
+        if not self._is_closed:
+            super().end_loop()
 
-    def _serialize(self, state: object) -> Serialized:
-        """Copy a state, so that later changes to the object do not affect it. Signing waits until it is saved."""
-        if state is None:
-            return NO_STATE
-        try:
-            content_type, encoding, data = dumps([self._task_id, state], self._unsigned_serializer)
-        except EncodeError as error:
-            raise CheckpointError(
-                f"checkpoint: the {self._unsigned_serializer} serializer refuses the state: {error}"
-            ) from error
-        serialized = Serialized(ensure_bytes(data), content_type, encoding)
-        if len(serialized.data) > MAX_STATE_SIZE:
-            raise CheckpointError(
-                f"checkpoint: the state takes {len(serialized.data):,} bytes, and may take at most "
-                f"{MAX_STATE_SIZE:,}. Store the data elsewhere, and save a reference to it"
-            )
-        return serialized
+    def _get_elapsed(self) -> float:
+        """Return the seconds since the job has started or resumed."""
+        return self._delivery.run_time - self._delivery.earlier_run_time
 
-    def _take_call(self) -> bool:
-        """Return whether this checkpoint may call Redis. The first one in a shutdown always may."""
-        now, is_stopping = time.monotonic(), self._delivery.slot.should_stop
-        if now < self._next_call_at and is_stopping == self._has_seen_stop:
+    def _must_leave_slot(self) -> bool:
+        """Return whether the job must yield as soon as it can, whatever its time slice."""
+        return self._delivery.slot.should_stop
+
+    def _take_call(self, can_resume: bool) -> bool:
+        """Return whether this checkpoint may call Redis. In a shutdown, the first that could yield always may."""
+        now, due_at = time.monotonic(), self._next_call_at[can_resume]
+        if can_resume and not self._has_seen_stop and self._must_leave_slot():
+            self._has_seen_stop = True
+        elif now < due_at:
             return False
-        self._has_seen_stop = is_stopping
-        self._next_call_at = max(self._next_call_at, now - BURST_SECONDS) + self._interval
+        self._next_call_at[can_resume] = max(due_at, now - BURST_SECONDS) + self._interval
         return True
 
-    def _call_redis(self) -> None:
+    def _call_redis(self, can_resume: bool) -> None:
         """Save the checkpoint, and get Redis' verdict. If Redis fails, the job runs on, as in a stock worker."""
-        delivery = self._delivery
         if not self._call_lock.acquire(blocking=False):
             return
         try:
-            if self._is_closed or self._must_stop():
-                return  # The call has waited for a thread. Its verdict must not replace the one that was obeyed.
-            is_stopping = delivery.slot.should_stop
-            competition = None if is_stopping else self._get_competition()
+            if self._is_closed or self._must_stop(can_resume):
+                return  # The call has waited for a thread.
+            must_leave = can_resume and self._must_leave_slot()
+            competition = self._get_competition() if can_resume and not must_leave else None
             with self._stores.acquire() as store:
                 verdict, queue = self._write(store, competition)
             # Only if Redis still has the job. Otherwise nothing could resume it.
-            if is_stopping and verdict is Verdict.CONTINUE and self._can_resume():
+            if must_leave and verdict is Verdict.CONTINUE:
                 verdict = Verdict.YIELD
             self._verdict, self.waiting_queue = verdict, queue
         except REDIS_ERRORS as error:
-            self._next_call_at = time.monotonic() + ERROR_DELAY
-            delivery.context.log_redis_error(error, self._stores.acquire)
+            self._next_call_at = dict.fromkeys((False, True), time.monotonic() + ERROR_DELAY)
+            self._delivery.context.log_redis_error(error, self._stores.acquire)
         finally:
             self._call_lock.release()
 
     def _write(self, store: Store, competition: Competition | None) -> tuple[Verdict, str | None]:
         """Run the script, with the message if that has changed."""
-        number, latest = next(self._numbers), (self._state, self._progress)
+        number, latest = next(self._numbers), (self._state, self.progress)
         message = None if latest == self._saved else self.build_message()
+        has_state = bool(self._state.data if self._state else self._initial.state)
         tag = self._delivery.reservation.tag
-        reply = store.checkpoint(tag, number, self._task_id, message, competition)
+        reply = store.checkpoint(tag, number, self._task_id, message, competition, has_state)
         self._saved = latest
         return reply
 
-    def _can_resume(self) -> bool:
-        """Return whether another run could take over from this one."""
-        return self._state not in (None, NO_STATE) and self._may_yield()
+    def _has_advanced(self) -> bool:
+        """Return False if the job has not got past its last yield, or ignores its state. It would never finish."""
+        has_started_over = self._initial.has_yielded and self._loaded_state is None
+        return not has_started_over and self._state != self._loaded_state
 
     def _get_competition(self) -> Competition | None:
-        """Return what Redis needs in order to make the job give way, or None if the job is not ready to."""
-        delivery = self._delivery
-        assert delivery.started_at is not None
-        if time.monotonic() - delivery.started_at < self._time_slice or not self._can_resume():
+        """Return what Redis needs in order to make the job yield, or None if the job is not ready to."""
+        # A job works at least as long as it has needed to catch up, so that yields cannot multiply its run time.
+        slice_end = self._catch_up_time + max(self._time_slice, self._catch_up_time)
+        if self._get_elapsed() < slice_end or not self._has_advanced():
             return None
-        # A job that has not got past its last yield, or that ignores its state, would never finish.
-        has_started_over = self._initial.has_yielded and self._loaded_state is None
-        if has_started_over or self._state == self._loaded_state:
-            return None
-        context = delivery.context
+        context = self._delivery.context
         return Competition(
             self._time_slice,
             context.control_log.queues,
@@ -246,42 +360,30 @@ class Checkpointer:
             across_queues=context.info.priority_across_queues,
         )
 
-    def _must_stop(self) -> bool:
-        """Return whether Redis has told the job to stop, and the job can still do so."""
-        return self.is_cancelled or (self._verdict is Verdict.YIELD and self._can_resume())
+    def _must_stop(self, can_resume: bool) -> Verdict | None:
+        """Return the verdict by which the job must stop at this checkpoint, if any."""
+        must_stop = can_resume if self._verdict is Verdict.YIELD else self._verdict in INTERRUPTIONS
+        return self.interrupted_by or (self._verdict if must_stop else None)
 
-    def _interrupt_if_told(self) -> None:
-        """Raise if Redis has told the job to stop. A task that catches that gets it again at each checkpoint."""
-        if not self._must_stop() or not self._may_interrupt() or is_ending():
-            return
-        self._has_interrupted = True
-        if self.is_cancelled:
-            raise Interruption("the job was cancelled")
-        raise Interruption("the job yields its slot, and resumes later")
+    def _interrupt_if_told(self, can_resume: bool) -> None:
+        """Raise if the job must stop."""
+        if (verdict := self._must_stop(can_resume)) and self._may_interrupt() and not is_ending():
+            self.interrupted_by = verdict
+            self.close()  # If the task catches this, a later state would count the interrupted work as done.
+            error_class, text = INTERRUPTIONS[verdict]
+            raise error_class(text)
 
     # What the delivery calls
-
-    @property
-    def is_cancelled(self) -> bool:
-        """Whether Redis has said that the job is revoked."""
-        return self._verdict is Verdict.CANCEL
-
-    def repeat_interruption(self) -> None:
-        """Raise again if a checkpoint has raised."""
-        if self._has_interrupted:
-            self._interrupt_if_told()
 
     def get_latest(self) -> Checkpoint:
         """Return the latest checkpoint, whether Redis has it or not."""
         if (state := self._state) is None:
-            return self._initial._replace(run_time=None)
+            return self._initial._replace(progress=self.progress, run_time=None)
         data, content_type, encoding = state
-        if data and self._serializer != self._unsigned_serializer:
-            content_type, encoding, signed = dumps(
-                [self._task_id, state.decode()], self._serializer
-            )
+        if data and self._serializer != upstream.get_unsigned_serializer(self._serializer):
+            content_type, encoding, signed = dumps(state.decode(), self._serializer)
             data = ensure_bytes(signed)
-        return Checkpoint(b64encode(data).decode(), content_type, encoding, self._progress)
+        return Checkpoint(b64encode(data).decode(), content_type, encoding, self.progress)
 
     def build_message(self, run_time: float | None = None, **properties: object) -> bytes:
         """Return the job's message with the latest checkpoint. *run_time* marks the job as one that has yielded."""
@@ -298,29 +400,13 @@ class Checkpointer:
 
     def flush(self) -> None:
         """Make sure that Redis has the latest checkpoint. Only the job's slot may call this."""
-        if (self._state, self._progress) != self._saved:
+        if (self._state, self.progress) != self._saved:
             self._delivery.slot.call_with_retry(lambda store: self._write(store, None))
 
     def close(self) -> None:
         """Ignore further checkpoints, which a thread or a coroutine that outlives the job may make."""
         with self._lock:
             self._is_closed = True
-
-
-def read_state(saved: Checkpoint, task_id: str, accept: Collection[str]) -> object:
-    """Return the state in a job's message. Raise CheckpointError unless it passes the checks of a message body."""
-    try:
-        # Kombu would pass some content types, and an empty text, without any check.
-        if saved.content_type not in accept:
-            raise ContentDisallowed(f"{saved.content_type!r} is not in accept_content")
-        data = b64decode(saved.state)
-        owner_id, state = loads(data, saved.content_type, saved.content_encoding, accept)
-        if owner_id != task_id:
-            raise DecodeError("it belongs to another job")
-    except (ContentDisallowed, DecodeError, TypeError, ValueError) as error:
-        reason = truncate_line(str(error))
-        raise CheckpointError(f"The job's saved state cannot be read: {reason}") from error
-    return state
 
 
 def is_ending() -> bool:
@@ -339,9 +425,17 @@ def is_ending() -> bool:
 
 
 def is_interruption(error: BaseException) -> bool:
-    """Return whether an exception is an :class:`Interruption`, or a group with one, as a ``TaskGroup`` raises."""
+    """Return whether an exception is an interruption, or a group with one, as a ``TaskGroup`` raises."""
     members = () if isinstance(error, Exception) else getattr(error, "exceptions", ())
-    return isinstance(error, Interruption) or any(map(is_interruption, members))
+    return isinstance(error, JobInterrupted) or any(map(is_interruption, members))
+
+
+def is_resumable(task: Task) -> bool:
+    """Return a task's ``resumable`` option. Raise ImproperlyConfigured for an invalid one."""
+    value = getattr(task, "resumable", False)
+    if not isinstance(value, bool):
+        raise invalid_setting(f"{task.name}: resumable", value, "must be True or False")
+    return value
 
 
 def get_time_slice(task: Task, settings: Settings) -> float:

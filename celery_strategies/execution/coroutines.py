@@ -43,7 +43,7 @@ BLOCKING_THRESHOLD = 0.5
 
 _current_coroutine: ContextVar[CoroutineJob | None] = ContextVar("current_coroutine", default=None)
 #: Set in the coroutine of a task that a job has called directly. Celery pops the call's request before that runs.
-directly_called_request: ContextVar[object] = ContextVar("directly_called_request", default=None)
+direct_call: ContextVar[tuple[Task, Context] | None] = ContextVar("direct_call", default=None)
 
 
 class CoroutineJob:
@@ -93,10 +93,6 @@ class CoroutineJob:
         """Cancel the asyncio task. Runs in the event loop's thread."""
         self._task.cancel()
 
-    def is_current(self) -> bool:
-        """Return whether the caller runs in the coroutine itself, not in an asyncio task or thread that it started."""
-        return event_loop.is_current() and asyncio.current_task() is self._task
-
     def result(self) -> object:
         """Return the result of the finished coroutine, or raise its exception."""
         if self._task.cancelled():
@@ -126,12 +122,6 @@ def defer_retry(publish: Callable[[], object]) -> bool:
     elif job is not None:
         job.deferred_retries.append(publish)
     return job is not None
-
-
-def is_main_coroutine() -> bool:
-    """Return whether the caller runs in the coroutine of an ``async def`` task itself."""
-    job = _current_coroutine.get()
-    return job is not None and job.is_current()
 
 
 def bind_to_job(function: Callable[[], T]) -> Callable[[], T]:
@@ -183,29 +173,29 @@ def wrap_async_task(task: Task) -> None:
         if not iscoroutine(coroutine):
             return coroutine
         if task.request.called_directly or upstream.has_context_stacks():
-            return _await_direct_call(coroutine) if current_delivery.get() else coroutine
+            if not current_delivery.get():
+                return coroutine
+            return _await_direct_call(coroutine, task, Context(args=args, kwargs=kwargs))
         job = CoroutineJob(coroutine, f"{task.name}[{task.request.id}]")
         try:
             with upstream.copy_stacks_to_context():
-                result = job_runner.get()(job)
-            if (delivery := current_delivery.get()) and not task.request.is_eager:
-                # gather(return_exceptions=True) would otherwise make a success of a job that has stopped halfway.
-                delivery.repeat_interruption()
-            return result
+                return job_runner.get()(job)
         finally:
             job.finish()
 
     vars(task).update({attribute: run, "strategies_async": iscoroutinefunction(function)})
 
 
-async def _await_direct_call(coroutine: Coroutine[object, object, T]) -> T:
+async def _await_direct_call(
+    coroutine: Coroutine[object, object, T], task: Task, request: Context
+) -> T:
     """Await the coroutine of a task that a job has called, so that its checkpoints are not taken for the job's."""
-    outer = directly_called_request.get()
-    directly_called_request.set(Context())
+    outer = direct_call.get()
+    direct_call.set((task, request))
     try:
         return await coroutine
     finally:
-        directly_called_request.set(outer)
+        direct_call.set(outer)
 
 
 def _ignore_once_over(task: Task, method_name: str) -> None:

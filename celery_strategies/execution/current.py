@@ -22,9 +22,6 @@ class CurrentDelivery(Protocol):
     def may_back_off(self) -> bool:
         """Return whether the job may raise ``Backoff`` again."""
 
-    def repeat_interruption(self) -> None:
-        """Raise again if a checkpoint has interrupted the job."""
-
 
 #: Set while Celery's tracer runs. Coroutines, and threads that copy the context, keep it even after the job has ended.
 current_delivery: ContextVar[CurrentDelivery | None] = ContextVar("current_delivery", default=None)

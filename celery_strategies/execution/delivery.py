@@ -30,6 +30,7 @@ from celery_strategies.broker.models import (
     RequeueReason,
     TaskLimit,
     UniqueTrailer,
+    Verdict,
     is_broadcast_queue,
 )
 from celery_strategies.broker.pool import StorePool
@@ -49,9 +50,8 @@ from celery_strategies.errors import truncate_line
 from celery_strategies.execution import upstream
 from celery_strategies.execution.backoff import Backoff, get_max_backoff
 from celery_strategies.execution.checkpointer import (
-    Checkpointer,
+    JobCheckpointer,
     get_checkpoint_timeout,
-    is_interruption,
 )
 from celery_strategies.execution.current import (
     call_as_current,
@@ -80,7 +80,7 @@ HANDLES_EXIT = CELERY_VERSION >= (5, 7)
 TraceResult: TypeAlias = tuple[int, Any, float]
 #: Celery's tracer, bound to the arguments of one job.
 Trace: TypeAlias = Callable[[], TraceResult]
-#: Takes the place of a result if a checkpoint has stopped the job. Celery's tracer lets that exception pass.
+#: Takes the place of a result if a checkpoint has stopped the job.
 INTERRUPTED: TraceResult = (1, object(), 0)
 
 #: The job that a slot is processing. Unlike ``current_delivery``, it is also set before and after the task runs.
@@ -118,8 +118,9 @@ class TaskDelivery(Delivery):
     raised: BaseException | None = None
     #: The exception that Celery has reported, which may also be a ``Retry``, ``Reject`` or ``Ignore``.
     _reported: BaseException | None = None
+    checkpointer_class = JobCheckpointer
     #: None until the job needs one.
-    checkpointer: Checkpointer | None = None
+    checkpointer: JobCheckpointer | None = None
     #: Whether the job has yielded, and goes on now.
     resumes = False
     #: The ``expires`` of such a job, which its request does not have.
@@ -140,12 +141,12 @@ class TaskDelivery(Delivery):
             self.has_soft_timed_out = saved.has_yielded and bool(saved.has_soft_timed_out)
         return None
 
-    def get_checkpointer(self) -> Checkpointer:
+    def get_checkpointer(self) -> JobCheckpointer:
         """Return the job's checkpointer. If several threads create one at once, they all get the same."""
         if self.checkpointer is not None:
             return self.checkpointer
         job = weakref.proxy(self)  # A reference cycle would keep a large message in memory.
-        created = Checkpointer(
+        created = self.checkpointer_class(
             job,
             self.request,
             self.blocking_stores,
@@ -158,10 +159,10 @@ class TaskDelivery(Delivery):
             created.close()
         return vars(self).setdefault("checkpointer", created)
 
-    def repeat_interruption(self) -> None:
-        """Raise again if a checkpoint has interrupted the job."""
-        if self.checkpointer is not None:
-            self.checkpointer.repeat_interruption()
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a checkpoint has raised, whatever the task has done with the exception."""
+        return self.checkpointer is not None and self.checkpointer.interrupted_by is not None
 
     @property
     def blocking_stores(self) -> StorePool:
@@ -209,13 +210,15 @@ class TaskDelivery(Delivery):
 
     def _trace_until_checkpoint(self, trace: Trace) -> TraceResult:
         """Call the tracer as the current job. Return ``INTERRUPTED`` if a checkpoint has stopped the job."""
-        try:
-            return call_as_current(self, trace)
-        except BaseException as error:
-            if self.checkpointer is None or not is_interruption(error):
-                raise
+        result = call_as_current(self, trace)
+        if (
+            result[0]
+            and self.is_interrupted
+            and isinstance(error := unwrap_exception(result[1]), Ignore)
+        ):
             drop_tracebacks(error)
             return INTERRUPTED
+        return result
 
     def _start(self) -> Outcome | None:
         """Ack the job unless it has ``acks_late``, and mark it as running. Return an outcome if it must not start."""
@@ -327,14 +330,21 @@ class TaskDelivery(Delivery):
             self.record_failure(value)
 
     def _report_interruption(self) -> None:
-        """End a job that a checkpoint has stopped: as revoked if it was cancelled, or else so that it resumes."""
+        """End the run of a job that a checkpoint has stopped."""
         request, checkpointer = self.request, self.get_checkpointer()
         task_ready(request)
         if self.has_retried:  # On its way out, the task has published a retry, which has the state.
             self._preserve_retry_order()
             self.count_as("retried", request.type)
             request.acknowledge()
-        elif checkpointer.is_cancelled:
+        elif checkpointer.interrupted_by is Verdict.REQUEUED:
+            logger.warning(
+                "Task %s[%s] stops at a checkpoint, because another worker has taken it over",
+                request.type,
+                request.id,
+            )
+            self.settle(Lost())
+        elif checkpointer.interrupted_by is Verdict.CANCEL:
             logger.info("Task %s[%s] is cancelled at a checkpoint", request.type, request.id)
             upstream.discard(request, "cancelled")
         else:

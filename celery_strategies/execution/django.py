@@ -1,4 +1,4 @@
-"""Close Django's database connections in the threads that ``async def`` tasks use.
+"""Look at Django's database connections, and close them in the threads that ``async def`` tasks use.
 
 Celery closes them around each job, but only in the tracer's thread. A connection of another thread would stay open, and
 after a restart of the database would fail every later job.
@@ -24,6 +24,18 @@ T = TypeVar("T")
 def is_active() -> bool:
     """Return whether the app is a Django project that has loaded the ORM."""
     return "django.db" in sys.modules and bool(os.environ.get("DJANGO_SETTINGS_MODULE"))
+
+
+def is_in_transaction() -> bool:
+    """Return whether the calling thread has an open transaction, other than the one around a ``TestCase``."""
+    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+        return False
+    return any(
+        not all(block._from_testcase for block in each.atomic_blocks)
+        if each.in_atomic_block
+        else each.connection is not None and not each.autocommit
+        for each in sys.modules["django.db"].connections.all(initialized_only=True)
+    )
 
 
 def close_connections() -> None:

@@ -12,10 +12,12 @@ from celery import Celery, signals
 
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
 from celery_strategies.broker.models import Checkpoint, with_sequence_header
+from celery_strategies.consumer.delivery import build_message
 from celery_strategies.execution import upstream
 from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import describe_retry
+from celery_strategies.execution.requests import get_arguments
 from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.utils import override_item
@@ -60,15 +62,26 @@ def get_first_key(app: Celery, setting: str) -> str:
 
 
 def _annotate_retry(delivery: TaskDelivery, name: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a job's retry, with the job's ordered sequence, its checkpoint, and the retry's cause."""
+    """Return the options of a job's retry, with the job's ordered sequence and the retry's cause."""
     # chord_unlock retries until the chord's members have run, and those may be behind it in its sequence.
     sequence_id = None if name == "celery.chord_unlock" else delivery.reservation.sequence_id
     options = {**options, "headers": with_sequence_header(options.get("headers"), sequence_id)}
     if (cause := get_retry_cause()) is not None:
         options[LAST_ERROR_PROPERTY] = describe_retry(delivery.request.task, cause)
-    if delivery.checkpointer is not None:
-        options[CHECKPOINT_PROPERTY] = delivery.checkpointer.get_latest()._asdict()
     return options
+
+
+def _has_same_arguments(
+    delivery: TaskDelivery, args: Any = (), kwargs: Any = None, *_: object, **__: object
+) -> bool:
+    """Return whether a retry has the arguments in its job's message. The task may have changed its own copy."""
+    message = build_message(delivery.envelope, None)
+    message.accept = delivery.message.accept
+    own_args, own_kwargs = get_arguments(message)
+    try:
+        return (list(args or ()), kwargs or {}) == (list(own_args), own_kwargs)
+    except (TypeError, ValueError):  # The comparison of arrays, for example, has no truth value.
+        return False
 
 
 def _annotate_lost_job(options: dict[str, Any]) -> dict[str, Any]:
@@ -90,6 +103,14 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         if delivery is None:
             return send_task(name, *args, **_annotate_lost_job(options))
         options = _annotate_retry(delivery, name, options)
+        # A position in one list means nothing in another.
+        is_same_task = name == delivery.request.type
+        if (
+            delivery.checkpointer
+            and is_same_task
+            and _has_same_arguments(delivery, *args, **options)
+        ):
+            options[CHECKPOINT_PROPERTY] = delivery.checkpointer.get_latest()._asdict()
         send = partial(send_task, name, *args, **options)
         publish = partial(delivery.publish_retry, send)
         if defer_retry(publish):

@@ -5,7 +5,7 @@ The main process builds such a request on demand: for remote control, a time lim
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celery import Celery
@@ -51,6 +51,15 @@ def get_task_fields(message: Message) -> Mapping[str, Any]:
     if "task" not in message.headers:
         return message.payload
     return {**message.payload, **message.headers} if is_hybrid(message) else message.headers
+
+
+def get_arguments(message: Message) -> tuple[Sequence[object], Mapping[str, object]]:
+    """Return the positional and keyword arguments of a task message, in any task protocol."""
+    body = message.payload
+    if isinstance(body, dict):
+        return body.get("args", ()), body.get("kwargs", {})
+    args, kwargs = body[:2]
+    return args, kwargs
 
 
 def clear_expiry(message: Message) -> None:

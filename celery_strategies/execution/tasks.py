@@ -14,12 +14,14 @@ from inspect import unwrap
 from typing import Any
 
 from celery import Task
+from celery.exceptions import Ignore
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
-from celery_strategies.execution.checkpointer import is_interruption
+from celery_strategies.execution.checkpointer import is_interruption, is_resumable
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery
+from celery_strategies.execution.failures import drop_tracebacks
 
 _retry_cause: ContextVar[BaseException | None] = ContextVar("retry_cause", default=None)
 
@@ -50,7 +52,10 @@ def _wrap_once(owner: object, name: str, wrap: Callable[..., Any], *arguments: o
 
 
 def _observe_function(function: Callable[..., object], task_class: type) -> Callable[..., object]:
-    """Return a function that lets checkpoints interrupt a job only during the first call, which is the tracer's."""
+    """Return a function that lets checkpoints interrupt a job only during the first call, which is the tracer's.
+
+    The tracer sees an interruption as ``Ignore``. It then stores nothing, and monitors do not take it for a failure.
+    """
 
     def call(*args: object, **kwargs: object) -> object:
         job = get_current_delivery()
@@ -61,15 +66,22 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
         ):
             return function(*args, **kwargs)
         job.has_called_function = True
+        if is_resumable(job.request.task):
+            job.get_checkpointer().arguments = args, kwargs
         try:
             job.is_interruptible = True
             result = function(*args, **kwargs)
-            job.is_interruptible = False
         except BaseException as error:
+            if not (job.is_interrupted and is_interruption(error)):
+                _hide_frame(error)
+                raise
+            drop_tracebacks(error)
+        finally:
             # The other threads and coroutines of an interrupted job must stop at their next checkpoints.
-            job.is_interruptible = is_interruption(error)
-            _hide_frame(error)
-            raise
+            job.is_interruptible = job.is_interrupted
+        # Also if the task has swallowed the exception, as gather(return_exceptions=True) does.
+        if job.is_interrupted:
+            raise Ignore("the job has stopped at a checkpoint")
         return result
 
     return call

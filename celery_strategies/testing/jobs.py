@@ -14,6 +14,7 @@ from celery_strategies.broker.models import Reservation, decode_envelope
 from celery_strategies.consumer.outcomes import DeadLettered, Outcome
 from celery_strategies.consumer.slot import Slot
 from celery_strategies.errors import StrategiesError
+from celery_strategies.execution.checkpointer import JobCheckpointer
 from celery_strategies.execution.delivery import INTERRUPTED, TaskDelivery, Trace, TraceResult
 from celery_strategies.execution.failures import is_expected, unwrap_exception
 from celery_strategies.ipc.table import Phase
@@ -74,6 +75,13 @@ def read_job(raw: bytes, queue: str, channel: Any, settings: Settings) -> JobRec
         retries=summary.retries,
         id=summary.task_id or "",
     )
+
+
+class YieldingCheckpointer(JobCheckpointer):
+    """Make a job yield at each checkpoint at which it has a new state."""
+
+    def _must_leave_slot(self) -> bool:
+        return self._has_advanced()
 
 
 class HeldDelivery(TaskDelivery):

@@ -27,7 +27,7 @@ from celery_strategies.settings import read_settings
 from celery_strategies.testing import isolation
 from celery_strategies.testing.clock import Clock
 from celery_strategies.testing.in_process import InProcessWorker
-from celery_strategies.testing.jobs import HeldDelivery, JobRecord, read_job
+from celery_strategies.testing.jobs import HeldDelivery, JobRecord, YieldingCheckpointer, read_job
 from celery_strategies.testing.redirect import redirect_app
 from celery_strategies.testing.server import TemporaryRedis
 
@@ -81,6 +81,7 @@ class Worker:
         #: The jobs that have started but not run, oldest first, by slot.
         self._held: dict[int, tuple[HeldDelivery, JobRecord]] = {}
         self._fetched: HeldDelivery | None = None
+        self._interrupts = False
         self._consumed: list[str] = []
         #: Whether something has happened that the sidecar has not seen.
         self._is_stale = True
@@ -116,7 +117,9 @@ class Worker:
         name = getattr(task, "name", task)
         return [job for job in jobs if name in (None, job.task)]
 
-    def run(self, seconds: float = 0, *, propagate: bool = True) -> list[JobRecord]:
+    def run(
+        self, seconds: float = 0, *, propagate: bool = True, interrupt: bool = False
+    ) -> list[JobRecord]:
         """Run jobs one after another, including those that they publish, until none can start.
 
         Jobs that `start()` has started run first.
@@ -125,6 +128,8 @@ class Worker:
             seconds: Also let this much time pass, without waiting. Each job runs at the moment when it is due.
             propagate: Whether to stop at the first job that fails, and raise its exception. A retry, and an exception
                 in the task's `throws`, is not a failure.
+            interrupt: Make each resumable job that this call starts yield at every checkpoint, as a deploy could. A
+                test then shows whether the task repeats or skips any work.
 
         Returns:
             The jobs that have run, in the order of their starts.
@@ -137,7 +142,7 @@ class Worker:
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds = {seconds!r}: must be a finite number, and not negative")
         end, jobs = round(self._clock.time() + seconds, 3), list[JobRecord]()
-        with self._working():
+        with self._working(), patch.object(self, "_interrupts", interrupt):
             while True:
                 while self._held or self._start_next(0, propagate, jobs):
                     self._finish_oldest(propagate, jobs)
@@ -180,6 +185,8 @@ class Worker:
 
         def create_delivery(slot: Slot, reservation: Reservation) -> HeldDelivery:
             self._fetched = HeldDelivery(slot, reservation)
+            if self._interrupts:
+                self._fetched.checkpointer_class = YieldingCheckpointer
             return self._fetched
 
         with isolation.skip_system_checks(), isolation.restore_tasks(self._app):

@@ -29,7 +29,11 @@ from celery_strategies.cluster.stores import open_partitions
 from celery_strategies.consumer.queues import validate_queue_names, validate_strategy
 from celery_strategies.errors import invalid_setting
 from celery_strategies.execution.backoff import get_max_backoff
-from celery_strategies.execution.checkpointer import get_checkpoint_timeout, get_time_slice
+from celery_strategies.execution.checkpointer import (
+    get_checkpoint_timeout,
+    get_time_slice,
+    is_resumable,
+)
 from celery_strategies.execution.coroutines import has_async_function
 from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
@@ -115,6 +119,10 @@ def validate_tasks(app: Celery, settings: Settings) -> None:
     for task in app.tasks.values():
         get_max_backoff(task)
         get_time_slice(task, settings)
+        if not is_resumable(task) and getattr(task, "time_slice", None) is not None:
+            logger.warning(
+                "The time_slice of task %s has no effect without resumable=True", task.name
+            )
         if get_checkpoint_timeout(task) < math.inf and not _has_time_limits(task, settings.pool):
             # Not an error, because the task's jobs may go to other workers.
             logger.warning(

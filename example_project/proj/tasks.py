@@ -54,7 +54,7 @@ def export_data(customer: str, seconds: float = 0.02) -> None:
     simulate_work(customer[0], seconds)
 
 
-@app.task(acks_late=True, time_slice=0.5)
+@app.task(resumable=True, acks_late=True, time_slice=0.5)
 def export_pages(customer: str, pages: int, seconds: float = 0.2) -> None:
     """Export a customer's data page by page. After each page, the job may give way, move or be cancelled."""
     for page in checkpointed(range(1, pages + 1)):
@@ -63,9 +63,9 @@ def export_pages(customer: str, pages: int, seconds: float = 0.2) -> None:
 
 @app.task
 def export_archive(customer: str, seconds: int) -> None:
-    """Export in one piece. Without a state, the job never gives way, but it shows its progress and can be cancelled."""
+    """Export in one piece. The job is not resumable, but it shows its progress and can be cancelled."""
     for second in range(seconds):
-        checkpoint(None, progress=second / seconds)
+        checkpoint(progress=second / seconds)
         time.sleep(1)
     simulate_work(customer[0])
 

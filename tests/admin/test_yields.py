@@ -31,7 +31,9 @@ def test_a_job_that_has_yielded_keeps_its_progress_and_waits_from_its_yield(
             sleep(1)
             checkpoint(step + 1, (step + 1) / 4)
 
-    app.task(name="export", shared=False)(limit(to=1)(export) if kind == "limited" else export)
+    app.task(name="export", resumable=True, shared=False)(
+        limit(to=1)(export) if kind == "limited" else export
+    )
     if kind == "ordered":
         app.conf.strategies_group_mode = "fifo"
         app.conf.strategies_group_key = lambda job: job.argument("name")
@@ -64,7 +66,7 @@ def test_a_job_that_has_yielded_keeps_its_progress_and_waits_from_its_yield(
 def test_a_job_keeps_its_progress_while_it_waits_for_a_retry_and_after_it_has_failed(
     app, clock, make_worker, queues
 ):
-    @app.task(name="export", shared=False, autoretry_for=(KeyError,), max_retries=1)
+    @app.task(name="export", resumable=True, shared=False, autoretry_for=(KeyError,), max_retries=1)
     def export():
         checkpoint(step := last_checkpoint(0) + 1, step / 4)
         raise KeyError

@@ -33,7 +33,8 @@ EventKind: TypeAlias = Literal[
     # A call for which an earlier job stands, with the call's number as its attempt, and a run that raised Backoff.
     "merged", "backoff",
     # A job with steps records each "step" before its checkpoint, Redis' "verdict" or an "unanswered" call, and
-    # the interruption as "yield" or "cancelled". The runner records "cancel" when it has seen the revoke in Redis.
+    # the interruption as "yield", "cancelled" or "taken over".
+    # The runner records "cancel" when it has seen the revoke in Redis.
     "step", "verdict", "unanswered", "yield", "cancelled", "cancel",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
     "result", "failed", "dead_letter", "leftover", "usage", "memory",

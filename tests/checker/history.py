@@ -284,7 +284,7 @@ class History:
             elif event.kind == "step":
                 runs[key].end = event.time
                 runs[key].steps.append(event)
-            elif event.kind in ("yield", "cancelled"):
+            elif event.kind in ("yield", "cancelled", "taken over"):
                 runs[key].end, runs[key].interruption = event.time, event.kind
             elif event.kind == "postrun":
                 runs[key].postrun = event.time

@@ -20,10 +20,17 @@ from typing import Any
 from celery import Celery, Task, signals
 from celery.worker.request import Request
 
-from celery_strategies import Backoff, checkpoint, last_checkpoint, limit
+from celery_strategies import (
+    Backoff,
+    JobCancelled,
+    JobInterrupted,
+    JobYielded,
+    checkpoint,
+    last_checkpoint,
+    limit,
+)
 from celery_strategies.broker.models import BACKOFF_SINCE_PROPERTY, Checkpoint, DeliveryTag
 from celery_strategies.broker.store import Store
-from celery_strategies.execution.checkpointer import Interruption
 from celery_strategies.execution.current import get_current_delivery
 from tests.checker.configuration import (
     BACKOFF_DELAY,
@@ -83,7 +90,7 @@ def record_verdicts(send: Callable[..., Any]) -> Callable[..., Any]:
         except Exception:
             record("unanswered", since=since, job=job_id)
             raise
-        states = re.findall(rb"(\d+)\]", b64decode(saved.state)) if saved else []
+        states = re.findall(rb"(\d+), null\]", b64decode(saved.state)) if saved else []
         fields = {"tag": tag.encode(), "state": int(states[-1]) if states else 0}
         record("verdict", since=since, job=job_id, text=reply[0].value, fields=fields)
         return reply
@@ -99,9 +106,10 @@ def record_interruption(task: Task) -> Iterator[None]:
     """Record that a checkpoint has stopped a run."""
     try:
         yield
-    except Interruption as error:
+    except JobInterrupted as error:
         run = task.request.get("run")
-        record("cancelled" if "cancelled" in str(error) else "yield", **run)
+        kinds = {JobCancelled: "cancelled", JobYielded: "yield", JobInterrupted: "taken over"}
+        record(kinds[type(error)], **run)
         task.request.update(completed_run=run)
         raise
 
@@ -195,6 +203,7 @@ def register_task(name: str, acks: Acks, rule: Limit | None = None) -> None:
     task: Any = app.task(
         name=f"{name}.{acks}",
         bind=True,
+        resumable=True,
         lazy=False,
         throws=(ExpectedError,),
         acks_late=acks != "early",

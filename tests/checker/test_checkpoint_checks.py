@@ -116,3 +116,14 @@ def test_a_job_that_resumes_counts_toward_a_concurrency_but_not_toward_a_rate():
     history = Slices(limit=Limit("queue", rate=1)).slice(0, [1], "yield")
     assert not history.run_many(4, 0.15, 0.01).slice(0.3, [2, 3], "end").check()
     assert history.run_many(1, 0.25, 0.01).check() == {"G5 rate"}
+
+
+@pytest.mark.parametrize("to", [1, 2])
+def test_a_job_keeps_its_place_in_a_task_limit_between_two_slices(to):
+    history = Slices({"task": "limited"}, limit=Limit("task", to=to))
+    history.slice(0, [1], "yield").slice(0.4, [2, 3], "end")
+    expect(history.publish("b", task="limited").run("b", 0.2, 0.3), "G5 slices", unless=to == 2)
+
+
+def test_a_run_ends_when_it_learns_that_its_job_was_requeued():
+    assert Slices().slice(0, [1, 2, 3], "end", verdict="requeued").check() == {"G2 copies"}

@@ -153,7 +153,16 @@ MUTATIONS = {
         "broker/lua/fair_share/checkpoint.lua", " and number > (reservation.checkpoint or 0)"
     ),
     "yield-lets-group-go-on": Mutation(
-        "broker/lua/fair_share/yield.lua", "if reservation.ordered then", "if false then"
+        "broker/lua/fair_share/yield.lua", "reservation.ordered and", "false and"
+    ),
+    "yield-frees-lock": Mutation(
+        "broker/lua/limits/_permits.lua", "running.add(limit_id, tenant, owner)"
+    ),
+    "deleted-job-keeps-lock": Mutation(
+        "broker/lua/fair_share/_subqueues.lua", "require('permits').free(queue, subqueue)"
+    ),
+    "old-copy-goes-on": Mutation(
+        "broker/lua/core/unregister.lua", "call('SADD', keys.requeued(worker_id), reservation.tag)"
     ),
     "yield-beside-free-slot": Mutation(
         "broker/lua/fair_share/_preemption.lua", "not has_free_slot(queue)", "true"
@@ -177,8 +186,8 @@ MUTATIONS = {
     ),
     "slot-ignores-cancel": Mutation(
         "execution/checkpointer.py",
-        "return self.is_cancelled or (",
-        "return (",
+        "self._verdict in INTERRUPTIONS",
+        "False",
         lambda config: config.revoke and not config.time_limits,
     ),
 }

@@ -48,7 +48,7 @@ def test_a_job_resumes_only_from_a_state_that_auth_has_signed(
     register("json")
     app.conf.update(task_serializer="auth", accept_content=["auth"], result_accept_content=["json"])
 
-    @app.task(name="export", shared=False, ignore_result=False, serializer="auth")
+    @app.task(name="export", resumable=True, shared=False, ignore_result=False, serializer="auth")
     def export():
         if (state := last_checkpoint()) is None:
             worker.context.table.worker.stopping = True

@@ -103,3 +103,12 @@ def test_errors_arrive_once_after_task_events_are_toggled(app, start, check_erro
     for toggle in (app.control.enable_events, app.control.disable_events):
         assert toggle(reply=True, limit=1, timeout=20)
         check_errors("fail_sync", "fail_async")
+
+
+@pytest.mark.parametrize("init", ["", "celeryd_init"])
+def test_a_yield_is_neither_an_error_nor_a_failed_trace(app, start, sentry, init):
+    start(slots=1, init=init)
+    assert app.send_task("long", priority=9).get(30) == ["ok", "ok"]
+    app.send_task("fail_sync", ["later"])
+    wait_until(lambda: sentry.errors, "an error has arrived")
+    assert [each["exception"]["values"][-1]["value"] for each in sentry.errors] == ["later"]

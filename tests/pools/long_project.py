@@ -11,7 +11,9 @@ from celery_strategies import checkpoint, last_checkpoint
 from tests.support.project import app, write
 
 
-@app.task(name="steps", ignore_result=False, acks_late=True, reject_on_worker_lost=True)
+@app.task(
+    name="steps", resumable=True, ignore_result=False, acks_late=True, reject_on_worker_lost=True
+)
 def steps(name):
     """Log steps until the job is stopped."""
     try:
@@ -23,7 +25,7 @@ def steps(name):
         write(f"{name} stops")
 
 
-@app.task(name="async_steps", ignore_result=False)
+@app.task(name="async_steps", resumable=True, ignore_result=False)
 async def async_steps(name):
     try:
         for step in range(last_checkpoint(0), 10**6):
@@ -55,7 +57,13 @@ async def async_hang():
     await asyncio.sleep(3600)
 
 
-@app.task(name="crash", ignore_result=False, retry_on_worker_lost=True, default_retry_delay=0)
+@app.task(
+    name="crash",
+    resumable=True,
+    ignore_result=False,
+    retry_on_worker_lost=True,
+    default_retry_delay=0,
+)
 def crash():
     """Die after a checkpoint, unless the job resumes."""
     if (state := last_checkpoint()) is None:
@@ -64,7 +72,7 @@ def crash():
     return state
 
 
-@app.task(name="poison", acks_late=True, reject_on_worker_lost=True)
+@app.task(name="poison", resumable=True, acks_late=True, reject_on_worker_lost=True)
 def poison():
     """Die in each run, after saving a new state."""
     write(f"poison {last_checkpoint(0)}")

@@ -193,22 +193,36 @@ def test_two_tenants_without_a_time_slice_take_turns_at_each_checkpoint(app, wor
     done = []
 
     def export(customer):
-        for page in checkpointed("ab"):
+        for page in checkpointed(range(2)):
             done.append(f"{customer}:{page}")  # noqa: PERF401  # A yield would lose a comprehension's list.
         return customer
 
     async def export_async(customer):
-        async for page in checkpointed("ab"):
+        async for page in checkpointed(range(2)):
             done.append(f"{customer}:{page}")  # noqa: PERF401
         return customer
 
-    task = add_task(app, "export", export_async if is_async else export, time_slice=0)
+    task = add_task(
+        app, "export", export_async if is_async else export, resumable=True, time_slice=0
+    )
     results = [task.delay("acme"), task.delay("bolt")]
     jobs = worker.run()
-    assert done == ["acme:a", "bolt:a", "acme:b", "bolt:b"]
+    assert done == ["acme:0", "bolt:0", "acme:1", "bolt:1"]
     assert get_tenants(jobs) == "acme bolt acme bolt acme bolt"
     assert {(job.retries, job.error) for job in jobs} == {(0, None)}
     assert [result.get() for result in results] == ["acme", "bolt"]
+
+
+@pytest.mark.parametrize(("mode", "lines"), [("a", 30), ("w", 0)])
+def test_interrupting_a_job_shows_whether_it_loses_work(app, worker, tmp_path, mode, lines):
+    def export():
+        with (tmp_path / "export").open(mode) as file:
+            for number in checkpointed(iter(range(30)), key=int):
+                print(number, file=file)
+
+    add_task(app, "export", export, resumable=True).delay()
+    assert len(worker.run(interrupt=True)) == 31
+    assert len((tmp_path / "export").read_text().split()) == lines
 
 
 def test_a_job_that_is_cancelled_at_a_checkpoint_is_no_failure(app, worker):

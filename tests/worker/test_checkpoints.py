@@ -24,6 +24,7 @@ from celery_strategies import (
     Backoff,
     CheckpointError,
     ImproperlyConfigured,
+    JobYielded,
     checkpoint,
     checkpointed,
     last_checkpoint,
@@ -41,16 +42,16 @@ from celery_strategies.worker.boot import validate_tasks
 from celery_strategies.worker.pools.process_slot import ProcessConsumer
 from tests.support import signing
 from tests.support.waiting import sleep
+from tests.worker.long_jobs import (
+    FAIR,
+    fill,
+    of,
+    run_out,
+    run_with_a_yield_at_each_checkpoint,
+    tick,
+)
 
-FAIR = {"strategies_fair_share": True}
-
-
-@pytest.fixture(autouse=True)
-def _no_throttle(app, monkeypatch):
-    """Every checkpoint calls Redis, and every job has had its time slice."""
-    monkeypatch.setattr(checkpointer, "CALL_INTERVAL", 0)
-    monkeypatch.setattr(checkpointer, "MAX_WRITE_RATE", math.inf)
-    app.conf.strategies_time_slice = 0
+pytestmark = pytest.mark.usefixtures("no_throttle")
 
 
 @pytest.fixture
@@ -80,35 +81,10 @@ def define(app, steps):
 
         for decorator in decorators:
             long = decorator(long)
+        options.setdefault("resumable", True)
         return app.task(name="long", shared=False, ignore_result=False, **options)(long)
 
     return define
-
-
-def of(tenant, weight=1):
-    return {"headers": {"fair_key": tenant, "fair_weight": weight}}
-
-
-def fill(worker):
-    """Let each idle slot fetch once."""
-    for slot in range(len(worker.slots)):
-        if slot not in worker.busy_slots:
-            worker.step(slot)
-
-
-def tick(worker):
-    """Let each running job take a step. Return the slots that are then without a job."""
-    busy = worker.busy_slots
-    for slot in busy:
-        worker.finish(slot)
-    return [slot for slot in busy if slot not in worker.busy_slots]
-
-
-def run_out(worker):
-    worker.drain()
-    while worker.busy_slots:
-        tick(worker)
-        worker.drain()
 
 
 def get_running(worker):
@@ -261,19 +237,6 @@ def test_a_job_that_rarely_reaches_a_checkpoint_is_not_waited_for(clock, make_wo
 
 
 @pytest.mark.parametrize("backlog", [1, 3])
-def test_tenants_share_a_limit_by_their_weights(clock, make_worker, define, steps, backlog):
-    long, worker = define(limit(to=1)), make_worker(slots=2, **FAIR)
-    for _ in range(backlog):
-        long.apply_async(["a", 99], **of("a", 3))
-        long.apply_async(["b", 99], **of("b"))
-    for _ in range(40):
-        worker.drain()
-        tick(worker)
-    counts = Counter(step[0] for step in steps if step[-1].isdigit())
-    assert 29 <= counts["a"] <= 31
-
-
-@pytest.mark.parametrize("backlog", [1, 3])
 def test_tenants_share_one_slot_by_their_weights(clock, make_worker, define, steps, backlog):
     long, worker = define(), make_worker(**FAIR)
     for _ in range(backlog):
@@ -305,69 +268,21 @@ def test_a_long_job_of_a_tenant_with_short_jobs_is_charged_for_its_run_time(
 
 
 @pytest.mark.parametrize(
-    ("slots", "decorators", "settings"),
+    "settings",
     [
-        (1, [limit(to=1)], {}),
-        (2, [limit(to=1)], {}),
-        (2, [], {"strategies_limits": {"queues": {"jobs": {"to": 1}}}}),
-        (2, [], {"strategies_single_active_consumer": ["jobs"]}),
+        {"strategies_limits": {"queues": {"jobs": {"to": 1}}}},
+        {"strategies_single_active_consumer": ["jobs"]},
     ],
-    ids=["task", "task-and-free-slot", "queue", "single-active"],
+    ids=["queue", "single-active"],
 )
-def test_tenants_take_turns_at_a_limit(make_worker, define, steps, slots, decorators, settings):
-    long, worker = define(*decorators), make_worker(slots=slots, **FAIR, **settings)
+def test_tenants_take_turns_at_the_limit_of_a_queue(make_worker, define, steps, settings):
+    long, worker = define(), make_worker(slots=2, **FAIR, **settings)
     for tenant in "abc":
         long.apply_async([tenant, 9], **of(tenant))
     for _ in range(9):
         worker.drain()
         tick(worker)
     assert {"a1", "b1", "c1"} <= set(steps)
-
-
-def test_yields_end_when_each_tenant_has_its_share_of_a_limit(app, make_worker, define):
-    long, worker = define(limit(to=4)), make_worker(slots=5, **FAIR)
-    for tenant in "ab":
-        for _ in range(5):
-            long.apply_async([tenant, 12], **of(tenant))
-        worker.drain()
-    for _ in range(10):
-        tick(worker)
-        worker.drain()
-    assert (get_running(worker), get_totals(app).yielded) == ("aabb", 2)
-
-
-@pytest.mark.parametrize(
-    ("tenant", "priority", "rate", "pause", "yields"),
-    [
-        ("a", 0, None, False, True),
-        ("a", 3, None, False, False),
-        ("b", 6, None, False, False),
-        ("b", 3, "1/h", False, False),
-        ("b", 3, None, True, False),
-    ],
-)
-def test_a_job_leaves_a_limit_only_to_a_preferred_job_that_could_start(
-    make_worker, define, command, tenant, priority, rate, pause, yields
-):
-    long, worker = define(limit(to=1, rate=rate)), make_worker(slots=2, **FAIR)
-    long.apply_async(["a"], priority=3, **of("a"))
-    worker.drain()
-    long.apply_async(["waiter"], priority=priority, **of(tenant))
-    worker.drain()
-    if pause:
-        command("pause jobs")
-    assert bool(tick(worker)) is yields
-
-
-def test_a_job_does_not_leave_a_limit_to_a_paused_tenant(make_worker, define, command):
-    long, worker = define(limit(to=1)), make_worker(slots=2, **FAIR)
-    for tenant in "ab":
-        long.apply_async([tenant], **of(tenant))
-        worker.drain()
-    command("pause --tenant b")
-    assert tick(worker) == []
-    command("resume --tenant b")
-    assert tick(worker) == [0]
 
 
 @pytest.mark.parametrize(
@@ -416,7 +331,7 @@ def test_no_job_yields_to_one_that_may_not_run(make_worker, define, send, comman
 def test_a_job_that_would_never_finish_does_not_keep_yielding(app, make_worker, send, state):
     runs = []
 
-    @app.task(name="stuck", shared=False)
+    @app.task(name="stuck", shared=False, resumable=True)
     def stuck():
         runs.append(last_checkpoint() if state == "same" else None)
         for step in range(3):
@@ -474,7 +389,7 @@ def test_a_job_neither_expires_nor_frees_its_key_while_it_waits(
 def test_a_resumed_job_with_a_past_expiry_runs(app, make_worker, send, redis):
     seen = []
 
-    @app.task(name="look", shared=False, bind=True)
+    @app.task(name="look", shared=False, resumable=True, bind=True)
     def look(self):
         seen.append(self.request.expires)
         worker.context.table.worker.stopping = len(seen) == 1
@@ -585,7 +500,7 @@ def test_a_soft_time_limit_inside_a_checkpoint_reaches_the_task(
         def __json__(self):
             return signal()
 
-    @app.task(name="slow", shared=False)
+    @app.task(name="slow", shared=False, resumable=True)
     def slow():
         with monkeypatch.context() as patch:
             if where == "connection":
@@ -609,7 +524,7 @@ def test_a_yield_does_not_take_the_place_of_a_time_limit(app, make_worker, monke
     """None stands for a task that has swallowed the ``SystemExit`` of a hard time limit."""
     passed = []
 
-    @app.task(name="slow", shared=False)
+    @app.task(name="slow", shared=False, resumable=True)
     def slow():
         worker.slots[0].slot.state.should_stop = True
         if error is None:
@@ -700,19 +615,19 @@ def test_a_late_call_to_redis_does_not_undo_a_yield(make_worker, define):
     delivery = worker.slots[0].delivery
     long.delay("urgent")
     assert tick(worker) == [0]
-    delivery.checkpointer._call_redis()  # It has waited for a thread of the event loop.
-    with pytest.raises(checkpointer.Interruption):
+    delivery.checkpointer._call_redis(True)  # It has waited for a thread of the event loop.
+    with pytest.raises(JobYielded):
         delivery.checkpointer.save(2, None)
 
 
 def test_a_stock_worker_resumes_a_job_that_has_yielded(app, redis, make_worker):
     done = []
 
-    @app.task(name="loop", shared=False)
+    @app.task(name="loop", shared=False, resumable=True)
     def loop(is_nested=False):
         if is_nested:
             return last_checkpoint("fresh")
-        for item in checkpointed("abc"):
+        for item in checkpointed("abc", key=str):
             done.append(item)
             worker.context.table.worker.stopping = True
         return loop(is_nested=True)
@@ -750,8 +665,8 @@ def test_a_job_resumes_after_its_worker_was_lost_and_the_old_run_saves_nothing(
     for _ in range(3):
         tick(new)
     old.context.table.worker.stopping = True
-    assert tick(old) == []
-    assert steps == ["a0", "a1", "a2", "a3", "a1"]
+    assert tick(old) == [0]
+    assert steps == ["a0", "a1", "a2", "a3", "a1", "a stops"]
     [record] = redis.client.hvals("unacked")
     assert json.loads(record)[0]["properties"][CHECKPOINT_PROPERTY]["progress"] == 0.8
 
@@ -763,7 +678,7 @@ def test_a_job_that_runs_again_has_its_last_state_even_if_that_was_not_saved_at_
     monkeypatch.setattr(checkpointer, "CALL_INTERVAL", 3600)
     seen = []
 
-    @app.task(name="flaky", shared=False, bind=True, acks_late=True)
+    @app.task(name="flaky", shared=False, resumable=True, bind=True, acks_late=True)
     def flaky(self):
         seen.append(last_checkpoint())
         if len(seen) == 1:
@@ -791,7 +706,7 @@ def test_a_task_that_has_retried_or_ended_is_not_interrupted(app, make_worker):
     def save(*_, **__):
         checkpoint(len(runs))
 
-    @app.task(name="end", shared=False, bind=True, on_success=save, on_failure=save)
+    @app.task(name="end", shared=False, resumable=True, bind=True, on_success=save, on_failure=save)
     def end(self, how):
         runs.append(how)
         worker.context.table.worker.stopping = True
@@ -839,7 +754,13 @@ def test_a_job_yields_in_its_function_but_never_after_it(
         else:
             task.run(is_job=False)
 
-    @app.task(name="end", shared=False, base=OwnCall if has_own_call else None, **{handler: handle})
+    @app.task(
+        name="end",
+        shared=False,
+        resumable=True,
+        base=OwnCall if has_own_call else None,
+        **{handler: handle},
+    )
     def end(is_job=True):
         if is_job:
             runs.append(last_checkpoint())
@@ -907,7 +828,7 @@ def test_an_operators_retry_resumes_unless_it_starts_over(
 ):
     states = []
 
-    @app.task(name="breaks", shared=False)
+    @app.task(name="breaks", shared=False, resumable=True)
     def breaks():
         states.append(last_checkpoint(0))
         checkpoint(1)
@@ -924,7 +845,7 @@ def test_an_operators_retry_resumes_unless_it_starts_over(
 def test_a_task_that_swallows_the_interruption_gets_it_again(app, make_worker):
     caught = []
 
-    @app.task(name="stubborn", shared=False, bind=True, ignore_result=False)
+    @app.task(name="stubborn", shared=False, resumable=True, bind=True, ignore_result=False)
     def stubborn(self):
         worker.context.store.add_revoked([self.request.id], 60, 100, ())
         try:
@@ -937,20 +858,6 @@ def test_a_task_that_swallows_the_interruption_gets_it_again(app, make_worker):
     worker, result = make_worker(), stubborn.delay()
     worker.drain()
     assert (caught, result.state) == (["the job was cancelled"], "REVOKED")
-
-
-def test_a_job_that_cannot_follow_a_yield_can_still_be_cancelled(app, make_worker):
-    @app.task(name="stateless", shared=False, bind=True, ignore_result=False)
-    def stateless(self):
-        worker.context.table.worker.stopping = True
-        with pytest.raises(checkpointer.Interruption):
-            checkpoint(1)
-        worker.context.store.add_revoked([self.request.id], 60, 100, ())
-        checkpoint(None)
-
-    worker, result = make_worker(), stateless.delay()
-    worker.step()
-    assert result.state == "REVOKED"
 
 
 # The state
@@ -967,7 +874,7 @@ def test_a_job_that_cannot_follow_a_yield_can_still_be_cancelled(app, make_worke
     ids=["large", "unserializable", "percent", "nan"],
 )
 def test_an_invalid_checkpoint_is_an_error_at_that_call(app, make_worker, state, progress, message):
-    @app.task(name="bad", shared=False, ignore_result=False)
+    @app.task(name="bad", shared=False, resumable=True, ignore_result=False)
     def bad():
         checkpoint("good")
         with pytest.raises(CheckpointError, match=message):
@@ -983,7 +890,7 @@ def test_an_invalid_checkpoint_is_an_error_at_that_call(app, make_worker, state,
 def test_the_state_of_a_signed_job_is_signed(app, redis, make_worker, forgery):
     app.conf.update(signing.SETTINGS)
 
-    @app.task(name="signed", shared=False, ignore_result=False, serializer="signed")
+    @app.task(name="signed", shared=False, resumable=True, ignore_result=False, serializer="signed")
     def signed():
         if (state := last_checkpoint()) is None:
             worker.context.table.worker.stopping = True
@@ -1027,7 +934,7 @@ def test_a_tight_loop_calls_redis_only_a_few_times(app, make_worker, monkeypatch
     calls, original = [], Store.checkpoint
     monkeypatch.setattr(Store, "checkpoint", lambda *args: calls.append(1) or original(*args))
 
-    @app.task(name="tight", shared=False)
+    @app.task(name="tight", shared=False, resumable=True)
     def tight():
         for step in range(10_000):
             checkpoint(step)
@@ -1040,13 +947,13 @@ def test_a_tight_loop_calls_redis_only_a_few_times(app, make_worker, monkeypatch
 
 
 def test_a_task_that_a_job_calls_has_checkpoints_of_its_own(app, make_worker):
-    @app.task(name="inner", shared=False)
+    @app.task(name="inner", shared=False, resumable=True)
     def inner():
         before = last_checkpoint("fresh")
         checkpoint("inner")
         return [before, last_checkpoint()]
 
-    @app.task(name="outer", shared=False, ignore_result=False)
+    @app.task(name="outer", shared=False, resumable=True, ignore_result=False)
     def outer(is_nested=False):
         if is_nested:
             return last_checkpoint("fresh")
@@ -1074,7 +981,8 @@ def test_a_class_with_its_own_call_has_checkpoints(app, make_worker, define, ste
 
 
 @pytest.mark.parametrize(
-    ("option", "value"), [("time_slice", -1), ("time_slice", "1"), ("checkpoint_timeout", 0)]
+    ("option", "value"),
+    [("time_slice", -1), ("time_slice", "1"), ("checkpoint_timeout", 0), ("resumable", "yes")],
 )
 def test_an_invalid_task_option_stops_the_worker(app, define, option, value):
     define(**{option: value})
@@ -1092,31 +1000,14 @@ def test_a_checkpoint_timeout_that_the_pool_cannot_enforce_is_logged(app, define
 # Loops and coroutines
 
 
-def run_with_a_yield_at_each_checkpoint(worker):
-    """Return the number of runs."""
-    runs = []
-
-    def stop(**_):
-        runs.append(None)
-        worker.context.table.worker.stopping = True
-
-    signals.task_prerun.connect(stop)
-    try:
-        while worker.step():
-            worker.context.table.worker.stopping = False
-    finally:
-        signals.task_prerun.disconnect(stop)
-    return len(runs)
-
-
 def test_a_checkpointed_loop_handles_each_item_once(app, make_worker):
     done = []
 
-    @app.task(name="loop", shared=False)
-    def loop():
-        done.extend(checkpointed("abc"))
+    @app.task(name="loop", shared=False, resumable=True)
+    def loop(items):
+        done.extend(checkpointed(items))
 
-    loop.delay()
+    loop.delay(["a", "b", "c"])
     assert run_with_a_yield_at_each_checkpoint(make_worker()) == 4
     assert done == ["a", "b", "c"]
 
@@ -1125,7 +1016,7 @@ def test_a_checkpointed_loop_handles_each_item_once(app, make_worker):
 def test_a_loop_with_a_key_survives_changes_to_its_items(app, make_worker, key):
     pending, done = [10, 20, 30], []
 
-    @app.task(name="loop", shared=False)
+    @app.task(name="loop", shared=False, resumable=True)
     def loop():
         for item in checkpointed(iter(pending.copy()), key=key, total=3):
             pending.remove(item)
@@ -1134,17 +1025,6 @@ def test_a_loop_with_a_key_survives_changes_to_its_items(app, make_worker, key):
     loop.delay()
     run_with_a_yield_at_each_checkpoint(make_worker())
     assert done == [10, 20, 30]
-
-
-def test_a_loop_that_could_skip_items_is_an_error(app):
-    @app.task(name="loops", shared=False)
-    def loops():
-        return [*checkpointed("ab"), *checkpointed("cd")]
-
-    with pytest.raises(CheckpointError, match="only one such loop"):
-        loops()
-    with pytest.raises(CheckpointError, match="key 1 follows 2: the keys must increase"):
-        list(checkpointed([2, 1], key=int))
 
 
 @pytest.mark.parametrize(
@@ -1156,12 +1036,13 @@ def test_a_coroutine_resumes(app, make_worker, style):  # noqa: C901  # Nested f
     done = []
 
     async def generate():
-        for step in range(3):
+        for step in range(last_checkpoint(-1) + 1, 3):
             yield step
 
     async def work():
         if style in ("loop", "generator"):
-            async for step in checkpointed(range(3) if style == "loop" else generate()):
+            items, key = (range(3), None) if style == "loop" else (generate(), int)
+            async for step in checkpointed(items, key):
                 done.append(step)  # noqa: PERF401  # A comprehension would drop it at the interruption.
             return
         for step in range(last_checkpoint(0), 3):
@@ -1175,13 +1056,13 @@ def test_a_coroutine_resumes(app, make_worker, style):  # noqa: C901  # Nested f
                 checkpoint(step + 1)
                 await asyncio.sleep(0.01)
 
-    @app.task(name="inner", shared=False)
+    @app.task(name="inner", shared=False, resumable=True)
     async def inner():
         assert last_checkpoint() is None
         await checkpoint("inner")
         return last_checkpoint()
 
-    @app.task(name="outer", shared=False, ignore_result=False)
+    @app.task(name="outer", shared=False, resumable=True, ignore_result=False)
     async def outer():
         if style == "gather":
             await asyncio.gather(work(), return_exceptions=True)
@@ -1206,7 +1087,7 @@ def test_a_task_that_has_missed_an_interruption_skips_no_step(app, make_worker, 
             done.append(step)
             await checkpoint(step + 1)
 
-    @app.task(name="outer", shared=False)
+    @app.task(name="outer", shared=False, resumable=True)
     async def outer():
         if (start := last_checkpoint(0)) != "gathered":
             await asyncio.gather(work(start), return_exceptions=True)
@@ -1217,10 +1098,12 @@ def test_a_task_that_has_missed_an_interruption_skips_no_step(app, make_worker, 
     assert done == [0, 1, 2]
 
 
-def test_other_coroutines_save_the_steps_that_they_finish_after_an_interruption(app, make_worker):
+def test_the_steps_that_other_coroutines_finish_after_an_interruption_are_repeated(
+    app, make_worker
+):
     done = []
 
-    @app.task(name="outer", shared=False)
+    @app.task(name="outer", shared=False, resumable=True)
     async def outer():
         finished, lock = last_checkpoint([]), asyncio.Lock()
 
@@ -1234,17 +1117,22 @@ def test_other_coroutines_save_the_steps_that_they_finish_after_an_interruption(
         await asyncio.gather(*pending, return_exceptions=True)
 
     outer.delay()
-    assert run_with_a_yield_at_each_checkpoint(make_worker()) == 2
-    assert done == ["a", "b", "c"]
+    assert run_with_a_yield_at_each_checkpoint(make_worker()) == 4
+    assert "".join(done) == "abcbcc"
 
 
 # What the guide says about signals, restarts and starting over
 
 
-def test_each_run_sends_the_signals_of_a_run_and_only_the_last_has_a_state(app, make_worker):
+def test_each_run_sends_the_signals_of_a_run_and_none_looks_like_a_failure(app, make_worker):
     seen = []
 
-    @app.task(name="once", shared=False, after_return=lambda *_: seen.append("after_return"))
+    @app.task(
+        name="once",
+        shared=False,
+        resumable=True,
+        after_return=lambda *_: seen.append("after_return"),
+    )
     def once():
         if last_checkpoint() is None:
             checkpoint("halfway")
@@ -1261,7 +1149,7 @@ def test_each_run_sends_the_signals_of_a_run_and_only_the_last_has_a_state(app, 
     finally:
         for signal, receiver in receivers.items():
             signal.disconnect(receiver)
-    assert seen == ["received", None, "received", "after_return", "SUCCESS"]
+    assert seen == ["received", "IGNORED", "received", "after_return", "SUCCESS"]
 
 
 def test_a_job_moves_to_another_slot_when_its_own_is_replaced(make_worker, define, steps):
@@ -1277,7 +1165,7 @@ def test_a_job_moves_to_another_slot_when_its_own_is_replaced(make_worker, defin
 def test_a_retry_starts_over_after_a_checkpoint_without_a_state(app, make_worker):
     seen = []
 
-    @app.task(name="afresh", shared=False, bind=True)
+    @app.task(name="afresh", shared=False, resumable=True, bind=True)
     def afresh(self):
         seen.append(last_checkpoint("start"))
         if self.request.retries < 2:

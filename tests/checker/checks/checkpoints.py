@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
-from tests.checker.checks.scheduling import find_governed_runs
+from tests.checker.checks.scheduling import find_governed_runs, get_limit_key
 from tests.checker.events import Event, Job
 from tests.checker.history import History, Run, Violation, get_span
 
@@ -135,3 +135,35 @@ def check_groups_wait(history: History) -> Iterator[Violation]:
             ):
                 message = f"{other.job.id} ran between two slices of {job.id}"
                 yield Violation("G4 slices", message, (job.id, other.job.id))
+
+
+def check_permits(history: History) -> Iterator[Violation]:
+    """A job counts toward the concurrency of its task between two slices too."""
+    limit, governed = history.config.limit, find_governed_runs(history)
+    if not (limit and limit.is_on_task and limit.to):
+        return
+    ends = {
+        run: resumed.fetched_at
+        for run, resumed in history.resumptions.items()
+        if not run.losses and resumed in governed and not _may_have_copies(history, run.job)
+    }
+    for run in governed:
+        key = get_limit_key(history, run.job)
+        holders = [
+            other
+            for other in governed
+            if other.start < run.start < ends.get(other, other.end)
+            and get_limit_key(history, other.job) == key
+        ]
+        if key and len(holders) >= limit.to and any(each.end < run.start for each in holders):
+            message = f"{run.job.id} took the place of a job that had yielded"
+            yield Violation("G5 slices", message, (run.job.id, *(each.job.id for each in holders)))
+
+
+def check_one_copy(history: History) -> Iterator[Violation]:
+    """A run takes no step after Redis has said that its job was requeued."""
+    for run in history.runs:
+        verdicts = _find_verdicts(history, run) if run.steps else []
+        told = [each.time for each in verdicts if each.text == "requeued" and each.time > run.start]
+        if told and (run.is_complete or run.steps[-1].time > told[0]):
+            yield Violation("G2 copies", f"{run.job.id} went on beside its copy", (run.job.id,))

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import os
+from typing import Any
 
 import sentry_sdk
 from celery import signals
 from sentry_sdk.integrations.celery import CeleryIntegration
 
+from celery_strategies import checkpoint, last_checkpoint
 from tests.support.project import app
+
+spans: list[Any] = []
 
 
 def init(**_: object) -> None:
     # Importing all other integrations would only slow down the start.
-    sentry_sdk.init(integrations=[CeleryIntegration()], auto_enabling_integrations=False)
+    sentry_sdk.init(
+        integrations=[CeleryIntegration()], auto_enabling_integrations=False, traces_sample_rate=1
+    )
 
 
 if signal := os.environ.get("SENTRY_INIT"):
@@ -39,3 +45,17 @@ def fail_sync(name: str) -> None:
 async def fail_async(name: str) -> None:
     await asyncio.sleep(0)
     fail(name)
+
+
+@app.task(name="long", resumable=True, time_slice=0, ignore_result=False)
+def long() -> list[str]:
+    """Yield once, and return the statuses of the traces that have ended by then."""
+    if last_checkpoint() is None:
+        app.send_task("add", (1, 2))
+        checkpoint("halfway")
+    return [span.status for span in spans]
+
+
+@signals.task_postrun.connect
+def keep_trace(**_: object) -> None:
+    spans.append(sentry_sdk.get_current_span())

@@ -1,0 +1,92 @@
+"""Read a Django queryset by keyset pagination: each batch begins after the primary key of the last row."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Iterator
+from importlib import import_module
+from typing import Any
+
+from celery_strategies.errors import CheckpointError
+
+
+def is_queryset(items: object) -> bool:
+    """Return whether an object is a queryset, without importing Django."""
+    models = sys.modules.get("django.db.models")
+    return models is not None and isinstance(items, models.QuerySet)
+
+
+class Rows:
+    """The rows of a queryset that follow ``position``.
+
+    Raises:
+        CheckpointError: The queryset cannot be read in the order of its primary key.
+    """
+
+    #: The primary key of the latest row, or None before the first.
+    position: Any = None
+    #: The number of rows that were left at the first query.
+    count = 0
+
+    def __init__(self, queryset: Any, batch_size: int) -> None:
+        meta, query = queryset.model._meta, queryset.query
+        names = {"pk", meta.pk.name, meta.pk.attname}
+        order = str(query.order_by[0]) if query.order_by else "pk"
+        # The columns of values() or values_list(). Without any, a row has all of the model's.
+        columns = queryset._fields or [field.attname for field in meta.concrete_fields]
+        self._column = next((each for each in enumerate(columns) if each[1] in names), None)
+        problems = {
+            "must not be sliced": query.is_sliced,
+            f"must not be ordered by {order}": order.removeprefix("-") not in names,
+            "must not be reversed": not query.standard_ordering,
+            "must select it": queryset._fields is not None and self._column is None,
+            f"needs a batch_size of at least 1, not {batch_size}": batch_size < 1,
+        }
+        if problem := next(filter(problems.get, problems), None):
+            raise CheckpointError(
+                f"checkpointed: a queryset resumes by its primary key, and {problem}. For another order, pass a "
+                "key that follows it, such as key=lambda row: (row.created, row.pk)"
+            )
+        order, self._after, self._up_to = (
+            ("-pk", "pk__lt", "pk__gte") if order[0] == "-" else ("pk", "pk__gt", "pk__lte")
+        )
+        self._queryset, self._batch_size = queryset.order_by(order), batch_size
+        self.description = f"{meta.label} by {order}"
+
+    def __iter__(self) -> Iterator[Any]:
+        while batch := self._read_batch():
+            for self.position, row in batch:
+                yield row
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        while batch := await import_module("asgiref.sync").sync_to_async(self._read_batch)():
+            for self.position, row in batch:
+                yield row
+
+    def _read_batch(self) -> list[tuple[Any, Any]]:
+        """Return the primary key and the row of each of the next rows."""
+        after = {} if self.position is None else {self._after: self.position}
+        if not self.count:
+            rest = self._queryset.filter(**after)
+            if (last := rest.values_list("pk", flat=True).last()) is None:
+                return []
+            # A loop that adds rows to its own queryset would otherwise never end.
+            self._queryset = self._queryset.filter(**{self._up_to: last})
+            self.count = max(1, rest.count())
+        # One more than needed, to notice a repeated key at the end of the batch, whose second row would be skipped.
+        rows = list(self._queryset.filter(**after)[: self._batch_size + 1])
+        batch = {self._get_key(row): row for row in rows}
+        if len(batch) < len(rows):
+            raise CheckpointError(
+                "checkpointed: the queryset has several rows with the same primary key. Add distinct()"
+            )
+        return list(batch.items())[: self._batch_size]
+
+    def _get_key(self, row: Any) -> Any:
+        """Return the primary key of a model instance, or of a row of ``values()`` or ``values_list()``."""
+        if self._column is None or isinstance(row, self._queryset.model):
+            return row.pk
+        index, name = self._column
+        if isinstance(row, dict):
+            return row[name]
+        return row[index] if isinstance(row, tuple) else row

@@ -1,0 +1,342 @@
+"""A job with checkpoints never succeeds with work missing, and never runs beside a job that it excludes."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+
+import pytest
+
+from celery_strategies import (
+    Backoff,
+    CheckpointError,
+    JobCancelled,
+    JobYielded,
+    checkpoint,
+    checkpointed,
+    last_checkpoint,
+    limit,
+)
+from tests.support.waiting import sleep
+from tests.worker.long_jobs import FAIR, of, run_out, run_with_a_yield_at_each_checkpoint, tick
+
+pytestmark = pytest.mark.usefixtures("no_throttle")
+
+
+@pytest.fixture
+def task(app):
+    """A decorator for the resumable task ``long``."""
+
+    def decorate(function, **options):
+        options = {"resumable": True, "ignore_result": False, **options}
+        return app.task(function, name="long", shared=False, lazy=False, **options)
+
+    return decorate
+
+
+def deploy(worker):
+    worker.context.table.worker.stopping = True
+    worker.stop()
+
+
+# Resuming is declared
+
+
+def test_any_other_task_never_yields_or_skips(task, make_worker):
+    done = []
+
+    def loop():
+        done.extend([*checkpointed({"a"}), *checkpointed(iter("cb"), key=str)])
+        checkpoint("halfway", progress=0.5)
+        done.append(last_checkpoint("!"))
+        if not long.request.retries:
+            raise long.retry(countdown=0)
+
+    (long := task(loop, resumable=False)).delay()
+    assert run_with_a_yield_at_each_checkpoint(make_worker()) == 2
+    assert "".join(done) == "acb!acb!"
+
+
+@pytest.mark.parametrize(
+    ("resumable", "cancels", "expected"),
+    [(True, False, [JobYielded]), (True, True, [JobCancelled]), (False, True, [JobCancelled])],
+)
+def test_a_task_can_tell_a_cancel_from_a_yield(task, make_worker, resumable, cancels, expected):
+    seen = []
+
+    def look():
+        worker.context.table.worker.stopping = True
+        if cancels:
+            worker.context.store.add_revoked([result.id], 60, 100, ())
+        try:
+            checkpoint(1)
+        except (JobCancelled, JobYielded) as error:
+            seen.append(type(error))
+
+    result, worker = task(look, resumable=resumable).delay(), make_worker()
+    worker.step()
+    assert (seen, result.state) == (expected, "REVOKED" if cancels else "PENDING")
+
+
+# A state never runs ahead of the work
+
+
+@pytest.mark.parametrize("where", ["worker", "eager", "direct"])
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        (lambda ids: list(checkpointed(set(ids))), "this set may have other items"),
+        (lambda ids: list(checkpointed([n for n in ids if n])), "this list may have other items"),
+        (lambda ids: list(checkpointed(iter(ids))), "name their key"),
+        (lambda ids: [ids.pop() for _ in checkpointed(ids)], "must not add items"),
+        (lambda ids: list(checkpointed(ids, key=int)), "key 1 follows 2"),
+        (lambda ids: [*checkpointed(ids), *checkpointed(ids)], "only one such loop"),
+        (lambda ids: [checkpoint(1), *checkpointed(ids)], "only one such loop"),
+        (lambda ids: [checkpoint(9) for _ in checkpointed(ids)], "Pass only a progress"),
+        (lambda ids: checkpoint(set(ids)), "refuses the state"),
+    ],
+)
+def test_misuse_fails_the_first_run(task, make_worker, where, body, message):
+    @task
+    def long(payload):
+        with pytest.raises(CheckpointError, match=message):
+            body(payload["ids"])
+        return "refused"
+
+    arguments = [{"ids": [2, 1]}]
+    if where == "worker":
+        result = long.apply_async(arguments)
+        make_worker().drain()
+        assert result.get() == "refused"
+    else:
+        assert (long(*arguments) if where == "direct" else long.apply(arguments).get()) == "refused"
+
+
+@pytest.mark.parametrize("items", ["range", "argument"])
+def test_a_job_fails_if_its_counted_items_have_changed(task, make_worker, items):
+    pending = [1, 2, 3]
+
+    @task
+    def long(ids):
+        ids[:] = pending
+        for _ in checkpointed(ids if items == "argument" else range(len(pending))):
+            pending.pop(0)
+
+    result = long.delay(pending)
+    run_with_a_yield_at_each_checkpoint(make_worker())
+    assert (result.state, pending) == ("FAILURE", [2, 3])
+    assert "the job cannot resume" in str(result.result)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, "abc"),
+        ({"args": (["a", "b", "c"],)}, "abc"),
+        ({"args": [["b", "c"]]}, "abc"),
+        ({"kwargs": {"suffix": "!"}}, "aa!b!c!"),
+        (None, "abc"),
+    ],
+    ids=["same", "equal", "other", "keyword", "changed in place"],
+)
+def test_a_retry_resumes_only_with_the_same_arguments(task, make_worker, options, expected):
+    done = []
+
+    @task
+    def long(names, suffix=""):
+        for index in range(last_checkpoint(0), len(names)):
+            if index == 1 and not long.request.retries:
+                if options is None:
+                    names.pop(0)
+                raise long.retry(countdown=0, **options or {})
+            done.append(names[index] + suffix)
+            checkpoint(index + 1)
+
+    long.delay(["a", "b", "c"])
+    make_worker().drain()
+    assert "".join(done) == expected
+
+
+def test_a_retry_after_the_loop_makes_another_pass(task, make_worker):
+    unsent = {1, 2, 3}
+
+    @task
+    def long():
+        for number in checkpointed(sorted(unsent), key=int):
+            if number != 2 or long.request.retries:
+                unsent.remove(number)
+        if unsent:
+            raise long.retry(countdown=0)
+
+    result = long.delay()
+    make_worker().drain()
+    assert (result.state, unsent) == ("SUCCESS", set())
+
+
+@pytest.mark.parametrize("then", ["return", "checkpoint", "retry"])
+def test_a_task_that_swallows_a_yield_still_resumes(task, make_worker, then):
+    done = []
+
+    @task
+    def long():
+        with suppress(BaseException):
+            for step in range(last_checkpoint(0), 3):
+                done.append(step)
+                checkpoint(step + 1)
+            return "complete"
+        if then != "return":
+            with suppress(BaseException):
+                checkpoint(3)
+        if then == "retry":
+            raise long.retry(countdown=0)
+        return "incomplete"
+
+    result = long.delay()
+    run_with_a_yield_at_each_checkpoint(make_worker())
+    assert (done, result.get()) == ([0, 1, 2], "complete")
+
+
+def test_a_job_does_not_yield_where_it_only_reports_progress(task, make_worker):
+    done = []
+
+    @task
+    def long(names):
+        for name in checkpointed(names):
+            done.append(name)
+            checkpoint(progress=0.5)
+
+    long.delay("ab")
+    assert (run_with_a_yield_at_each_checkpoint(make_worker()), done) == (3, ["a", "b"])
+
+
+def test_catching_up_uses_neither_the_time_slice_nor_the_timeout(task, make_worker, send):
+    runs, remaining = [], []
+
+    def read_pages():
+        for page in range(12):
+            delivery = worker.slots[0].delivery
+            delivery.started_at -= 100
+            delivery.slot.state.hard_deadline -= 100
+            remaining.append(delivery.slot.state.hard_deadline - time.monotonic())
+            yield page
+
+    def long():
+        runs.append(0)
+        for _ in checkpointed(read_pages(), key=int):
+            runs[-1] += 1
+            worker.slots[0].delivery.started_at -= 10
+            send("urgent")
+
+    task(long, time_slice=200, checkpoint_timeout=150).apply_async(priority=3)
+    (worker := make_worker()).drain()
+    assert runs == [2, 2, 4, 4]
+    assert min(remaining) > 0
+
+
+# A lock stays a lock
+
+
+@pytest.fixture
+def locked(task):
+    """A task under a lock, whose jobs add their name to ``locked.order`` at each of three steps."""
+
+    @limit(to=1, key=lambda *_: "account", name="lock")
+    def sync(name, backs_off=False):
+        for step in checkpointed(range(3)):
+            sleep(1)
+            if backs_off and step == 1 and not has_backed_off:
+                has_backed_off.append(True)
+                raise Backoff(2)
+            order.append(name)
+
+    order, has_backed_off = [], []
+    return task(sync, acks_late=True, order=order)
+
+
+@pytest.mark.parametrize("event", [None, "yield", "deploy", "pause", "crash", "backoff"])
+@pytest.mark.parametrize("queue", ["jobs", "high"])
+def test_two_jobs_under_a_lock_never_interleave(
+    locked, clock, make_worker, send, log, command, event, queue
+):
+    worker = make_worker("high,jobs", slots=1 if event == "yield" else 2, **FAIR)
+    locked.apply_async(["a", event == "backoff"], priority=6, **of("a"))
+    worker.step()
+    tick(worker)
+    locked.apply_async(["b"], queue=queue, **of("b"))
+    send("short", tenant="c")
+    worker.drain()
+    if event == "pause":
+        command("pause --task long")
+    if event in ("deploy", "pause"):
+        deploy(worker)
+    elif event != "crash":
+        tick(worker)
+    if event in ("deploy", "pause", "crash"):
+        worker = make_worker("high,jobs", slots=2)
+    worker.context.store.reconcile_running()
+    worker.run_for(clock, 25 if event == "crash" else 3)
+    assert log.read() == ["short"]
+    if event == "pause":
+        assert not worker.busy_slots
+        command("resume --task long")
+        worker.run_for(clock, 2)
+    run_out(worker)
+    assert "".join(locked.order) == "aaabbb"
+
+
+@pytest.mark.parametrize(
+    "line", ["jobs cancel a -f", "jobs delete a -f", "purge jobs -f", "rollback jobs"]
+)
+def test_the_lock_of_a_job_that_has_yielded_ends_with_the_job(locked, make_worker, command, line):
+    worker = make_worker()
+    locked.apply_async(["a"], task_id="a")
+    worker.step()
+    deploy(worker)
+    locked.apply_async(["b"], queue="other")
+    run_out(worker := make_worker("other"))
+    assert "yielded" in command("jobs list")
+    assert locked.order == ["a"]
+    command(line)
+    run_out(worker)
+    assert "".join(locked.order) == "abbb"
+
+
+def test_a_job_whose_permit_was_deleted_does_not_resume_beside_another(locked, make_worker, redis):
+    worker = make_worker()
+    locked.delay("a")
+    worker.step()
+    deploy(worker)
+    redis.client.delete("strategies:running")
+    locked.apply_async(["b"], queue="high")
+    run_out(make_worker("high,jobs", slots=2))
+    assert "".join(locked.order) == "abbbaa"
+
+
+# One copy goes on
+
+
+@pytest.mark.parametrize("resumable", [False, True])
+def test_the_old_copy_of_a_requeued_job_ends_without_an_outcome(
+    app, task, clock, make_worker, log, resumable
+):
+    def long():
+        for _ in checkpointed(range(3)):
+            sleep(1)
+
+    signature = task(long, acks_late=True, resumable=resumable, time_slice=math.inf).si()
+    result, old = (signature | app.tasks["work"].si("next"))().parent, make_worker()
+    old.step()
+    (new := make_worker()).run_for(clock, 25)
+    assert (tick(old), result.state) == ([0], "PENDING")
+    run_out(new)
+    assert (result.state, log.read()) == ("SUCCESS", ["next"])
+
+
+def test_the_only_copy_of_a_job_runs_on_after_redis_has_lost_it(locked, make_worker, redis):
+    result, worker = locked.delay("a"), make_worker()
+    worker.step()
+    redis.client.flushall()
+    for _ in range(3):
+        tick(worker)
+    assert result.state == "SUCCESS"
