@@ -62,7 +62,7 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
         if (
             not isinstance(job, TaskDelivery)
             or job.has_called_function
-            or job.request.task.__class__ is not task_class
+            or job.request.task.__class__ != task_class
         ):
             return function(*args, **kwargs)
         job.has_called_function = True

@@ -35,7 +35,7 @@ EventKind: TypeAlias = Literal[
     # A job with steps records each "step" before its checkpoint, Redis' "verdict" or an "unanswered" call, and
     # the interruption as "yield", "cancelled" or "taken over".
     # The runner records "cancel" when it has seen the revoke in Redis.
-    "step", "verdict", "unanswered", "yield", "cancelled", "cancel",
+    "step", "verdict", "unanswered", "yield", "cancelled", "taken over", "cancel",
     # Read from Redis at the end. A job is "failed" if it was kept with an exception, and else a "dead_letter".
     "result", "failed", "dead_letter", "leftover", "usage", "memory",
 ]  # fmt: skip

@@ -108,7 +108,11 @@ def record_interruption(task: Task) -> Iterator[None]:
         yield
     except JobInterrupted as error:
         run = task.request.get("run")
-        kinds = {JobCancelled: "cancelled", JobYielded: "yield", JobInterrupted: "taken over"}
+        kinds: dict[type, Any] = {
+            JobCancelled: "cancelled",
+            JobYielded: "yield",
+            JobInterrupted: "taken over",
+        }
         record(kinds[type(error)], **run)
         task.request.update(completed_run=run)
         raise

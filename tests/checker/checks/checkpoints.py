@@ -155,7 +155,11 @@ def check_permits(history: History) -> Iterator[Violation]:
             if other.start < run.start < ends.get(other, other.end)
             and get_limit_key(history, other.job) == key
         ]
-        if key and len(holders) >= limit.to and any(each.end < run.start for each in holders):
+        if (
+            key is not None
+            and len(holders) >= limit.to
+            and any(each.end < run.start for each in holders)
+        ):
             message = f"{run.job.id} took the place of a job that had yielded"
             yield Violation("G5 slices", message, (run.job.id, *(each.job.id for each in holders)))
 
