@@ -18,7 +18,7 @@ from celery.exceptions import Ignore
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
 
-from celery_strategies.execution.checkpointer import is_interruption, is_resumable
+from celery_strategies.execution.checkpointer import is_interruption
 from celery_strategies.execution.current import get_current_delivery
 from celery_strategies.execution.delivery import TaskDelivery
 from celery_strategies.execution.failures import drop_tracebacks
@@ -62,11 +62,11 @@ def _observe_function(function: Callable[..., object], task_class: type) -> Call
         if (
             not isinstance(job, TaskDelivery)
             or job.has_called_function
-            or job.request.task.__class__ != task_class
+            or job.request.task.__class__ is not task_class
         ):
             return function(*args, **kwargs)
         job.has_called_function = True
-        if is_resumable(job.request.task):
+        if getattr(job.request.task, "resumable", False):
             job.get_checkpointer().arguments = args, kwargs
         try:
             job.is_interruptible = True
