@@ -13,6 +13,11 @@ REPORTS: list[tuple[str, ...]] = [
         "tests/faults/test_restarts.py::test_shutdowns_in_the_middle_of_fetching_neither_lose_nor_repeat_a_job",
     ),
     (
+        "celery#3631, #4200, #2839",
+        "SIGTERM to all processes of a worker lets its jobs finish.",
+        "tests/faults/test_sigterm.py::test_sigterm_to_every_process_is_a_warm_shutdown",
+    ),
+    (
         "celery#8030, kombu PR#2007, celery#10205",
         "A worker consumes and answers again after Redis restarts.",
         "tests/faults/test_reconnects.py::test_an_idle_worker_resumes_after_redis_restarts_five_times",

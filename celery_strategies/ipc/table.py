@@ -143,6 +143,8 @@ class SlotState(SharedStruct):
     hard_deadline: float
     #: The job for which the soft time limit signal was last sent.
     soft_timeout_job: int
+    #: The job to which the main process last sent SIGTERM.
+    terminated_job: int
     #: Whether the slot must stop after its current job.
     should_stop: bool
     #: The job that has started and not ended, or 0, and its description. See ``runs.py``.

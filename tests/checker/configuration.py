@@ -20,7 +20,7 @@ FaultKind: TypeAlias = Literal[
     "cut:short", "cut:long", "silent:short", "silent:long", "slow:short", "slow:long",
     "drop_replies:short", "drop_replies:long",
     "redis_restart:short", "redis_restart:long", "redis_failover", "redis_full", "redis_flush",
-    "deploy", "old_worker", "redis_reshard",
+    "deploy", "old_worker", "term_container", "redis_reshard",
     "silent:outlasted", "redis_freeze", "redis_full:results", "redis_expiry",
     "redis_failover:sentinel_planned", "redis_failover:sentinel_crash",
 ]  # fmt: skip

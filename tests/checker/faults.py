@@ -79,6 +79,8 @@ class Injector:
                 self.kill(victim, part)
             case ["freeze", part]:
                 self.freeze(kind, victim, part, seconds if length else lease + 0.5)
+            case ["term", "container"]:
+                self.terminate(victim)
             case ["poison"]:
                 self.publish_poison()
             case ["deploy"]:
@@ -102,6 +104,22 @@ class Injector:
                 )
         if victim.pid in pids:
             self.workload.require(lambda: victim not in self.cluster.workers, "the worker is gone")
+
+    def terminate(self, victim: Worker) -> None:
+        """Replace a worker after SIGTERM to each of its processes, in any order. This excuses no lost or second run."""
+        if not (pids := self._find_pids(victim, "container")):
+            return
+        with self._record("term_container", victim):
+            self.rng.shuffle(pids)
+            for pid in pids:
+                if pid == victim.pid:
+                    self.cluster.stop(victim)
+                else:
+                    send_signal([pid], signal.SIGTERM)
+                self.workload.run(self.rng.choice([0, 0.1]))
+            self.workload.require(lambda: victim not in self.cluster.workers, "the worker is gone")
+            if victim.is_stopping:  # Otherwise a poison job has killed it, and it was replaced.
+                self.cluster.launch(victim.spec)
 
     def freeze(self, kind: FaultKind, victim: Worker, part: str, seconds: float) -> None:
         """Suspend a part of a worker."""

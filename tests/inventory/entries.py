@@ -353,6 +353,9 @@ BEHAVIOUR = {
     "Calling `task_consumer.cancel()` from a bootstep or a command": different(
         "The slots keep fetching. Use `cancel_consumer`, or pause the queue."
     ),
+    "`SIGTERM` to a prefork child": different(
+        "The child finishes its job, and then exits. To end the job, use `revoke(terminate=True)` or `SIGKILL`."
+    ),
     "Threads that a task starts": different(
         "In the `threads` and `asyncio` pools they inherit `daemon=True`, so a shutdown does not wait for them."
     ),

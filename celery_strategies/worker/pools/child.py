@@ -109,6 +109,8 @@ class Child:
                 self.sent_signal = {job_id: signum}
                 if signum == signal.SIGUSR1:
                     self.state.soft_timeout_job = job_id
+                elif signum == signal.SIGTERM:
+                    self.state.terminated_job = job_id
                 self.send_signal(signum, to_group=to_group)
             if self.is_alive():
                 os.kill(pid, signal.SIGCONT)

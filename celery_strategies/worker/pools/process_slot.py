@@ -119,6 +119,19 @@ class ProcessConsumer(TaskConsumer):
         )
         return True
 
+    def on_sigterm(
+        self, exit_now: Callable[..., object], signum: int, frame: FrameType | None
+    ) -> None:
+        """Stop after the running job. Call billiard's handler, *exit_now*, only if the main process is ending that job.
+
+        Process managers send SIGTERM to all processes of a worker, in any order, and mean a warm shutdown.
+        """
+        slot = self.slot
+        if self.delivery is not None and slot.state.terminated_job == slot.state.job:
+            exit_now(signum, frame)
+        slot.state.should_stop = True
+        slot.context.slot_wakeup.notify(slot.table.count_slots())
+
     def on_soft_timeout(self, signum: int, frame: FrameType | None) -> None:
         """Raise SoftTimeLimitExceeded in the running job, unless the signal was meant for an earlier job."""
         state = self.slot.state
@@ -205,6 +218,9 @@ class SlotWorker(Worker):
             runner = runner_class(app, context, StorePool(context.broker, 1), config.time_limits)
             consumer = ProcessConsumer(runner, config)
             signal.signal(signal.SIGUSR1, consumer.on_soft_timeout)
+            # With REMAP_SIGTERM, or if the app has chosen so, the signal is ignored.
+            if callable(exit_now := signal.getsignal(signal.SIGTERM)):
+                signal.signal(signal.SIGTERM, partial(consumer.on_sigterm, exit_now))
             consumer.slot.state.pid = os.getpid()
             consumer.run()
         sys.exit(consumer.exit_code)
