@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
 
 from celery import Celery, signals
 
+from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY, LAST_ERROR_PROPERTY
 from celery_strategies.broker.models import Checkpoint, with_sequence_header
 from celery_strategies.consumer.delivery import build_message
@@ -18,6 +19,7 @@ from celery_strategies.execution.coroutines import defer_retry
 from celery_strategies.execution.delivery import TaskDelivery, find_delivery, note_raised_exception
 from celery_strategies.execution.failures import describe_retry
 from celery_strategies.execution.requests import get_arguments
+from celery_strategies.execution.shield import shielded
 from celery_strategies.execution.tasks import get_retry_cause
 from celery_strategies.execution.writes import repeat_backend_writes, repeat_publish
 from celery_strategies.utils import override_item
@@ -84,6 +86,14 @@ def _has_same_arguments(
         return False
 
 
+@shielded
+def _is_revoked(delivery: TaskDelivery) -> bool:
+    """Return whether Redis answers that a running job is revoked."""
+    with suppress(*REDIS_ERRORS), delivery.blocking_stores.acquire() as store:
+        return store.is_revoked(str(delivery.request.id))
+    return False
+
+
 def _annotate_lost_job(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options of a call, with the job's checkpoint if the call retries the job of a dead child."""
     if not options.get("retries") or (checkpoint := lost_job_checkpoint.get()) is None:
@@ -112,7 +122,10 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
         ):
             options[CHECKPOINT_PROPERTY] = delivery.checkpointer.get_latest()._asdict()
         send = partial(send_task, name, *args, **options)
-        publish = partial(delivery.publish_retry, send)
+        # The retry of a revoked job expires at once, because it may wait for longer than the revoke is kept.
+        publish = partial(
+            delivery.publish_retry, lambda: send(expires=0) if _is_revoked(delivery) else send()
+        )
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.
         return publish()
