@@ -48,7 +48,7 @@ class JobProgress(NamedTuple):
             None if it has reported no progress.
         has_yielded: Whether the job has given up its slot at a checkpoint, and waits to resume.
         custom_state: The name that the job has passed to `update_state()`, unless it is one of Celery's own.
-        is_revoked: Whether the job was cancelled. It keeps its state until its turn or its next checkpoint comes.
+        is_revoked: Whether the job is revoked, or was cancelled while it ran, and has not stopped yet.
     """
 
     state: JobState
@@ -239,7 +239,7 @@ class QueueState:
     ) -> bool:
         """Cancel a job that waits or runs, as [`Jobs.cancel`][celery_strategies.admin.Jobs.cancel] does.
 
-        A running job stops at its next `checkpoint()`, and runs to its end if it has none.
+        A waiting job is removed. A running job stops at its next `checkpoint()`, and runs to its end if it has none.
 
         Args:
             task_id: The id of the job.
@@ -254,8 +254,8 @@ class QueueState:
 
         Raises:
             TimeoutError: The search has not finished in time, so the job was not cancelled.
-            StrategiesError: The queue is unknown, the job has task protocol 1, or Redis has no room for the revoke.
-                Also if the job was cancelled, but could not be terminated.
+            StrategiesError: The queue is unknown, the job has task protocol 1 or a body that this app cannot read, or
+                Redis has no room for the revoke of a running job. Also if the job was cancelled, but not terminated.
             ValueError: *tenant* is not a valid name.
         """
         task_id, name = str(task_id), _get_name(tenant)
@@ -400,12 +400,7 @@ class _Locator:
 
 
 def _iter_not_running(search: StoreSearch, queues: Collection[str]) -> Iterator[Job]:
-    """Yield the selected jobs of one server, reading each place only after those from which jobs move there."""
-    for queue in queues:
-        for scheduled in search.reader.scan_scheduled(queue):
-            yield from search.select(queue, scheduled)
-        for lists in chain(search.iter_kombu_lists(queue), search.iter_subqueues(queue)):
-            for batch in chain.from_iterable(map(search.reader.scan_list, lists)):
-                yield from search.select(queue, batch)
+    """Yield the selected jobs of one server, the failed ones last."""
+    yield from search.scan_queued(queues)
     for queue in queues:
         yield from search.iter_failed(queue)

@@ -318,7 +318,7 @@ def move(
 )
 @operation_options
 def cancel(context: CLIContext, selector: JobSelector, terminate: bool, **options: bool) -> None:
-    """Revoke jobs that wait or run. They end as REVOKED.
+    """Remove jobs that wait, and stop those that run. They end as REVOKED.
 
     A running job stops at its next checkpoint. A job that never calls checkpoint() runs on, unless it is terminated.
     """

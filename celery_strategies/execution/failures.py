@@ -178,7 +178,7 @@ def report_failure(
     Raises:
         Exception: Whatever the result backend raises, or the broker when an errback is published.
     """
-    if (verified := _read_letter(app, failure.message)) is None:
+    if (verified := read_request(app, failure.message)) is None:
         return Disposal.KEEP
     message, request = verified
     task = app.tasks.get(request.task)
@@ -264,7 +264,7 @@ def _build_exception(failure: Failure, task_name: str) -> Exception:
             return StrategiesError(failure.reason)
 
 
-def _read_letter(app: Celery, raw_message: bytes) -> tuple[Message, Any] | None:
+def read_request(app: Celery, raw_message: bytes) -> tuple[Message, Any] | None:
     """Return a job's message and request, or None unless its body passes :func:`verify_body` and is that of a task."""
     try:
         message = build_message(decode_envelope(raw_message), None)
@@ -283,7 +283,7 @@ def _read_letter(app: Celery, raw_message: bytes) -> tuple[Message, Any] | None:
             "delivery_info": message.delivery_info or {},
             "properties": message.properties,
         }
-    except Exception:  # The message may be malformed in any way, and the dead letter says how.
+    except Exception:  # The message may be malformed in any way.
         return None
     is_task = isinstance(fields.get("id"), (str, UUID)) and isinstance(fields.get("task"), str)
     return (message, Context(fields)) if is_task else None

@@ -56,7 +56,9 @@ def test_a_view_learns_that_a_job_was_cancelled(queues, name):
     before = queues.get_progress(name)
     assert queues.cancel(name)
     assert not before.is_revoked
-    assert queues.get_progress(name) == before._replace(is_revoked=True)
+    assert queues.get_progress(name) == (
+        before._replace(is_revoked=True) if name == "running" else None
+    )
 
 
 def test_a_view_gets_no_progress_of_another_tenant(app, queues, redis, send):

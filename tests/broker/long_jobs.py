@@ -39,8 +39,6 @@ class LongJobSimulation(Simulation):
     ) -> None:
         super().__init__(store, random, options, workers)
         self.preemption = PreemptionModel(self)
-        #: The names of the jobs that are revoked.
-        self.revoked: set[str] = set()
         #: The calls that have not arrived, or that may arrive again.
         self._late_saves: list[Callable[[], object]] = []
         #: The jobs whose worker has lost its lease, but may still record their outcomes.
@@ -122,7 +120,7 @@ class LongJobSimulation(Simulation):
             self._check_checkpoint(job, json.loads(stored)[0])
         if delivery.was_taken_over:
             assert verdict is Verdict.REQUEUED, f"{job} was requeued, but got {verdict}"
-        elif job.name in self.revoked:
+        elif job.name in self.model.revoked:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
         elif not (is_held and competition):
             assert verdict is (Verdict.CONTINUE if is_held else Verdict.LOST), f"{job}: {verdict}"
@@ -137,13 +135,13 @@ class LongJobSimulation(Simulation):
             save()
 
     def cancel(self) -> None:
-        """Revoke a job, preferably one that has a checkpoint. The model has no keys that a revoke frees."""
-        jobs = [job for job in self.model.jobs.values() if not job.trailer]
+        """Revoke a job, preferably one that has a checkpoint."""
+        jobs = list(self.model.jobs.values())
         if jobs := [job for job in jobs if job.saved_state] or jobs:
             job = self.random.choice(jobs)
             self.log("revoke", job)
             self.store.add_revoked([job.name], REVOKE_TTL, 1000)
-            self.revoked.add(job.name)
+            self.model.revoked.add(job.name)
 
     # Yields
 

@@ -155,6 +155,8 @@ class Model:
         self.header_limits: dict[LimitId, LimitRule] = {}
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
+        #: The names of the jobs that are revoked.
+        self.revoked: set[str] = set()
 
     # Unique keys
 

@@ -161,7 +161,7 @@ class Simulation:
         )  # fmt: skip
         self.store.loses_next_reply = not job.is_retry and self.random.random() < 0.2
         job_id = self.store.run_script("publish_unique", *call.get_arguments())[0].decode()
-        if holder and not job.is_retry:
+        if holder and not job.is_retry and holder.name.rstrip("r") not in model.revoked:
             assert job_id == holder.name.rstrip("r"), f"{job} is a duplicate of {holder}"
             job = holder
         else:

@@ -32,7 +32,13 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations import browse, queries
 from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
-from celery_strategies.broker.operations.editing import Edit, Planner, QueueEditor
+from celery_strategies.broker.operations.editing import (
+    Edit,
+    Planner,
+    QueueEditor,
+    StoredMessage,
+    remove_message,
+)
 from celery_strategies.broker.scripts import load_library, load_script
 from celery_strategies.broker.store import base
 from celery_strategies.broker.store import queues as queue_operations
@@ -174,6 +180,7 @@ class RandomRun(LongJobSimulation):
             self.reach_checkpoints: 4,
             self.deliver_late_checkpoints: 1,
             self.cancel: 1,
+            self.remove_waiting: 1,
         }
         weights = {action: weight for action, weight in optional.items() if self.chance(0.6)}
         return weights | {
@@ -243,7 +250,7 @@ class RandomRun(LongJobSimulation):
         elif not delivery.started_at and self.chance(0.08):
             self.requeue(worker, slot, RequeueReason.NOT_STARTED)
         elif not delivery.started_at:
-            delivery.job.is_discarded = self.chance(0.08) or delivery.job.name in self.revoked
+            delivery.job.is_discarded = self.chance(0.08) or delivery.job.name in self.model.revoked
             self.start(worker, slot)
         elif delivery.job.limits and self.chance(0.2):
             self.back_off(worker, slot, choice(DELAYS_MS))
@@ -457,6 +464,18 @@ class RandomRun(LongJobSimulation):
                 self.seen_weights[destination, job.tenant_header].add(job.weight or 1)
                 job.queue, job.is_migrated = destination, job.is_migrated or job.is_retry
                 self.model.publish(job)
+
+    def remove_waiting(self) -> None:
+        """Remove a queued or scheduled job from where it is, as a cancel does."""
+        queue, reader = self.draw_queue(), MessageReader(self.store)
+        lists = queries.get_kombu_lists(self.store, queue, PRIORITIES)
+        lists += queries.get_subqueues(self.store, queue)
+        queued = [each for one in lists for batch in reader.scan_list(one) for each in batch]
+        messages: list[StoredMessage] = [*queued, *next(reader.iter_scheduled(queue), [])]
+        if messages:
+            message = self.random.choice(messages)
+            self.log("remove", self.model.jobs.pop(get_name(message.raw)))
+            assert [remove_message(self.store, queue, message) for _ in range(2)] == [True, False]
 
     def run_now(self) -> None:
         """Make a scheduled job due."""

@@ -78,7 +78,7 @@ class Job(NamedTuple):
     #: For the body of a chord, the ids of the jobs in its header.
     members: tuple[str, ...] = ()
     #: What an operator tries to do with the job. That makes its position in its queue unknown.
-    operation: Literal["delete", "move", "run now", "retry", "pause"] | None = None
+    operation: Literal["delete", "cancel", "move", "run now", "retry", "pause"] | None = None
     #: The unique key, or the key of the limit of ``metered``.
     key: str = ""
     cost: int = 1

@@ -48,6 +48,9 @@ class Operator:
                 selector = JobSelector(ids=[job.id], states=set(JobState) - {JobState.FAILED})
                 if self._record(job, jobs.delete(selector).changed):
                     workload.deleted.add(job.id)
+                job = workload.publish(draw(operation="cancel", queue=queue))
+                result = jobs.cancel(JobSelector(ids=[job.id]))
+                self._record(job, result.changed - result.running)
                 job = workload.publish(draw(operation="move"))
                 # The job returns, so that the limits of its queue apply to it either way.
                 if jobs.move(JobSelector(ids=[job.id]), "parked", create=True).changed:

@@ -336,9 +336,10 @@ def test_a_job_that_has_succeeded_is_not_kept():
 
 
 @pytest.mark.parametrize("has_run", [True, False])
-def test_a_deleted_job_does_not_run(has_run):
-    history = Builder().publish("a", result="SUCCESS" if has_run else "DELETED", operation="delete")
-    history.add(0.1, "operation", "a", text="delete")
+@pytest.mark.parametrize(("verb", "result"), [("delete", "DELETED"), ("cancel", "REVOKED")])
+def test_a_removed_job_does_not_run(has_run, verb, result):
+    history = Builder().publish("a", result="SUCCESS" if has_run else result, operation=verb)
+    history.add(0.1, "operation", "a", text=verb)
     expect(history.run("a", 0.2, 0.3) if has_run else history, "operation", unless=not has_run)
 
 

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import json
+import time
 from unittest.mock import Mock
 
 import pytest
-from celery import chord
+from celery import chord, signals
 
-from celery_strategies import QueueState, StrategiesError
+from celery_strategies import QueueState, StrategiesError, debounce, unique
 from celery_strategies.admin import iter_audit_log
 from celery_strategies.admin.jobs import cancel
-from celery_strategies.broker.models import Checkpoint, RaisedError, with_checkpoint
+from celery_strategies.broker.constants import MAX_LREM_DEPTH
+from celery_strategies.broker.models import (
+    Checkpoint,
+    Placement,
+    QueueOptions,
+    QueueSpec,
+    RaisedError,
+    with_checkpoint,
+)
 from celery_strategies.cluster.control import REVOKE_RETENTION
+from tests.support import signing
 
+FAIR = QueueOptions(tenant_header="fair_key")
 RUNS_ON = "stop at the next checkpoint. A job that never calls checkpoint() runs on to its end"
 
 
@@ -172,19 +183,17 @@ def test_a_message_that_is_not_a_task_is_skipped(app, command, get_revoked):
     assert get_revoked() == []
 
 
-def test_a_cancel_outlasts_an_eta_that_no_worker_has_seen(redis, command, send):
-    send("a", task_id="a", countdown=86_400)
+def test_a_cancel_outlasts_the_eta_of_a_job_that_a_slot_is_scheduling(redis, command, start):
+    start("a", countdown=86_400)
     command("jobs cancel a -f")
     assert redis.client.zcount("strategies:revoked", redis.client.time()[0] + 86_400, "inf")
 
 
-def test_no_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
-    command, send, store, queues, get_revoked, monkeypatch
+def test_no_running_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
+    command, start, store, queues, get_revoked, monkeypatch
 ):
     monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
-    for name in "abc":
-        send(name, task_id=name)
-    assert "cannot cancel more than 2 jobs" in command("jobs cancel -f", 1)
+    start("a")
     store.add_revoked(["x", "y"], 10**6, 2)
     assert "1 job skipped: Redis has too many revokes" in command("jobs cancel a -f", 1)
     with pytest.raises(StrategiesError, match="a was not cancelled: Redis has too many"):
@@ -192,19 +201,142 @@ def test_no_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
     assert get_revoked() == ["x", "y"]
 
 
-def test_a_cancel_does_not_push_out_the_revokes_of_jobs_that_still_wait(
-    command, send, get_revoked, monkeypatch
+def test_more_jobs_can_be_cancelled_than_redis_keeps_revokes(
+    redis, command, send, start, get_revoked, monkeypatch
 ):
     monkeypatch.setattr(cancel, "REVOKE_RETENTION", (REVOKE_RETENTION[0], 2))
-    for name in "abc":
+    start("a")
+    for name in "bcde":
         send(name, task_id=name)
-    command("jobs cancel a b -f")
-    command("jobs cancel a b -f")
-    assert "would forget the revoke of job a" in command("jobs cancel c -f", 1)
-    assert get_revoked() == ["a", "b"]
-    command("jobs delete a -f")
-    command("jobs cancel c -f")
-    assert get_revoked() == ["b", "c"]
+    assert "5 jobs cancelled" in command("jobs cancel -f")
+    assert ("a" in get_revoked(), redis.client.llen("jobs")) == (True, 0)
+
+
+@pytest.mark.parametrize("place", ["new", "classified", "paused", "scheduled", "ordered retry"])
+def test_a_waiting_job_is_gone_at_once_and_blocks_nothing(
+    app, command, send, store, queues, fake_worker, place
+):
+    app.conf.worker_enable_remote_control = False
+    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key", ordered=True))
+    for name in "ab":
+        send(name, task_id=name, tenant="acme")
+    worker = fake_worker()
+    if place != "new":
+        store.classify("test", QueueSpec("jobs"))
+    if place in ("scheduled", "ordered retry"):
+        placement = Placement.FRONT if place == "scheduled" else Placement.KEEP_POSITION
+        store.schedule(worker.fetch().tag, time.time() + 600, placement)
+    if place == "paused":
+        command("pause jobs")
+    assert queues.cancel("a", tenant="acme")
+    assert (queues.get_progress("a"), app.backend.get_state("a")) == (None, "REVOKED")
+    if place == "paused":
+        command("resume jobs")
+    assert json.loads(worker.fetch().message)["headers"]["id"] == "b"
+
+
+def test_a_cancel_deep_in_a_list_leaves_the_rest_to_stock_workers(redis, send, store, queues):
+    store.set_queue_options("jobs", FAIR)
+    send("x " * (MAX_LREM_DEPTH + 1), tenant="acme")
+    send("a", task_id="a", tenant="acme")
+    send("y", tenant="acme")
+    last, _, *others = redis.client.lrange("jobs", 0, -1)
+    assert queues.cancel("a")
+    assert redis.client.lrange("jobs", 0, -1) == [last, *others]
+
+
+@pytest.mark.parametrize("mover", ["worker", "operator"])
+def test_a_job_that_moves_before_its_removal_is_followed_and_announced_once(
+    app, redis, command, send, store, queues, revoke, request, mover
+):
+    def move(*_, **__):
+        if mover == "worker":
+            store.classify("test", QueueSpec("jobs"))
+        else:
+            command("jobs move --to other --create -f")
+
+    def receive(sender, request, **_):
+        received.append((sender.name, request.id))
+
+    received, revoke.side_effect = [], move
+    signals.task_revoked.connect(receive)
+    request.addfinalizer(lambda: signals.task_revoked.disconnect(receive))
+    store.set_queue_options("jobs", FAIR)
+    send("a", task_id="a", tenant="acme")
+    with redis.client.pubsub() as events:
+        events.psubscribe("*celeryev*")
+        assert events.get_message(timeout=10)
+        assert queues.cancel("a", queue="jobs")
+        assert (queues.get_progress("a"), received) == (None, [("work", "a")])
+        assert events.get_message(timeout=10)["channel"].endswith("task.revoked")
+
+
+def test_a_chain_and_its_chord_end_without_a_worker(app, queues):
+    add = app.tasks["add"]
+    steps = add.s(1, 1).set(task_id="a") | add.s(1).set(task_id="b")
+    chord([steps, add.s(1, 1).set(task_id="c")], add.s(1).set(task_id="body"))()
+    assert all(map(queues.cancel, "ac"))
+    states = [app.backend.get_state(name) for name in ("a", "b", "body")]
+    assert states == ["REVOKED", "REVOKED", "FAILURE"]
+
+
+def test_a_job_stays_if_its_state_cannot_be_stored(app, send, queues, monkeypatch):
+    send("a", task_id="a")
+    monkeypatch.setattr(app.backend, "store_result", Mock(side_effect=RuntimeError))
+    with pytest.raises(RuntimeError):
+        queues.cancel("a")
+    assert queues.get_progress("a").is_revoked
+
+
+def test_only_a_verified_message_gets_an_outcome(app, send, command, queues):
+    app.conf.update(signing.SETTINGS)
+    send("a", task_id="a", serializer="signed")
+    send("b", task_id="b", serializer="json")
+    assert command("jobs cancel -f").splitlines() == [
+        "1 job cancelled",
+        "1 job skipped: only revoked, because this app cannot read the body",
+    ]
+    assert [app.backend.get_state(name) for name in "ab"] == ["REVOKED", "PENDING"]
+    assert queues.get_progress("b").is_revoked
+
+
+@pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
+def test_a_waiting_job_leaves_no_key(app, redis, queues, decorator):
+    @app.task(name="sync", shared=False)
+    @decorator
+    def sync(): ...
+
+    [job_id] = {sync.delay().id, sync.delay().id}
+    assert queues.cancel(job_id)
+    assert redis.client.keys("*unique*") + redis.client.keys("*generation*") == []
+
+
+def test_a_cancelled_running_job_absorbs_no_call(app, store, queues, fake_worker):
+    @app.task(name="sync", shared=False)
+    @unique(until="end")
+    def sync(): ...
+
+    first, reservation = sync.delay().id, fake_worker().fetch()
+    assert queues.cancel(first)
+    second = sync.delay().id
+    store.ack(reservation.tag)
+    assert first != second == sync.delay().id
+
+
+def test_the_retry_of_a_cancelled_job_does_not_run_after_the_revoke_has_expired(
+    app, redis, queues, make_worker
+):
+    @app.task(name="flaky", shared=False, bind=True, ignore_result=False)
+    def flaky(self):
+        if not self.request.retries:
+            assert queues.cancel(self.request.id)
+            retry = self.retry(countdown=0, throw=False)
+            redis.client.delete("strategies:revoked")
+            raise retry
+
+    worker, result = make_worker(), flaky.delay()
+    worker.drain()
+    assert result.state == "REVOKED"
 
 
 def test_an_application_cancels_only_the_jobs_of_the_given_tenant(
@@ -218,7 +350,7 @@ def test_an_application_cancels_only_the_jobs_of_the_given_tenant(
     assert not any(queues.cancel(name) for name in ("failed", "gone"))
     assert get_revoked() == []
     assert queues.cancel("waits", queue="jobs", tenant="acme")
-    assert [queues.get_progress(name).is_revoked for name in ("waits", "runs")] == [True, False]
+    assert (queues.get_progress("waits"), queues.get_progress("runs").is_revoked) == (None, False)
     with pytest.raises(StrategiesError, match="cancelled, but not terminated: the threads pool"):
         queues.cancel("runs", terminate=True)
     assert get_revoked() == ["runs", "waits"]

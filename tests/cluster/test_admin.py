@@ -268,11 +268,13 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
     assert len(json.loads(command("audit-log --json"))["entries"]) == 10
 
 
-def test_a_cancel_reaches_every_partition(map_queues, store, send, command):
+def test_a_cancel_reaches_every_partition(app, map_queues, store, send, command):
     map_queues(jobs=["a", "b"], reports="c")
     send("a", task_id="a")
     assert command("jobs cancel a -f") == "1 job cancelled\n"
     assert all(store(name).is_revoked("a") for name in "abc")
+    assert "not found" in command("jobs show a", 1)
+    assert app.backend.get_state("a") == "REVOKED"
 
 
 def test_a_job_is_terminated_during_a_warm_shutdown(

@@ -48,7 +48,7 @@ class JobNotFoundError(StrategiesError):
 class Jobs:
     """Find jobs and act on them, beside running workers.
 
-    A message's body is never deserialized. The operations work in small atomic steps, so an interrupted one has
+    Only `cancel` deserializes a message's body. The operations work in small atomic steps, so an interrupted one has
     changed some jobs and left the others as they were. A job that a worker fetches meanwhile is not changed.
 
     `list` and `show` also read the app's result backend, for what up to 200 jobs have reported with `update_state()`.
@@ -277,9 +277,9 @@ class Jobs:
     def cancel(
         self, selector: JobSelector, *, terminate: bool = False, dry_run: bool = False
     ) -> CancelResult:
-        """Revoke jobs. They end as `REVOKED`, and the chords of which they are members fail.
+        """Cancel jobs. They end as `REVOKED`, and the chords of which they are members fail.
 
-        A job that waits is discarded when a worker fetches it. A running job stops at its next `checkpoint()`, and
+        A waiting job is removed, and `task_revoked` is sent here. A running job stops at its next `checkpoint()`, and
         runs to its end if it has none. Unlike Celery's `revoke`, this needs neither a worker nor remote control.
 
         Args:
@@ -289,7 +289,7 @@ class Jobs:
             dry_run: Count the jobs, and change none.
 
         Raises:
-            StrategiesError: Only failed jobs are selected, or more jobs than Redis has room for revokes.
+            StrategiesError: Only failed jobs are selected.
         """
         cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate=terminate)
         return cancellation.run(dry_run=dry_run)

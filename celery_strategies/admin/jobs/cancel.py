@@ -1,4 +1,4 @@
-"""Cancel jobs. That is a revoke which is written straight to Redis, so that no worker has to receive it."""
+"""Cancel jobs: revoke their ids in Redis, so that none can start, and then remove those that wait."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
+from typing import Any
 
-from celery import Celery
+from celery import Celery, signals
+from celery.exceptions import TaskRevokedError
+from celery.states import REVOKED
 from celery.utils.functional import chunks
 
+from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.operation import describe_selector
 from celery_strategies.admin.jobs.search import DERIVED_ID_PREFIX, Search, StoreSearch
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
@@ -19,9 +22,11 @@ from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor
 from celery_strategies.broker.operations.browse import ReservedMessage
+from celery_strategies.broker.operations.editing import remove_message
 from celery_strategies.cluster.control import REVOKE_RETENTION
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
+from celery_strategies.execution.failures import read_request
 
 #: A failed job has ended already.
 CANCELLABLE_STATES = frozenset(JobState) - {JobState.FAILED}
@@ -29,12 +34,14 @@ CANCELLABLE_STATES = frozenset(JobState) - {JobState.FAILED}
 UNINTERRUPTIBLE_POOLS = ("solo", "threads")
 #: Seconds for which to wait for terminated jobs to end, and between two looks at them.
 TERMINATION_TIMEOUT, POLL_INTERVAL = 5.0, 0.1
-#: The number of task ids in one call to Redis, and in one remote control command.
+#: The number of task ids in one remote control command.
 BATCH_SIZE = 1000
+#: How often to look for a job that is neither running nor removed. It may be moving, or a worker has discarded it.
+SEARCHES = 4
 
 
 class Cancellation:
-    """Revoke the jobs that a selector matches, and record that in the audit log.
+    """Cancel the jobs that a selector matches, and record that in the audit log.
 
     Raises:
         StrategiesError: The selector's queue is unknown, or it matches only failed jobs.
@@ -56,10 +63,12 @@ class Cancellation:
         self._search = Search(app, store, replace(selector, states=states))
         self._workers = {each.id: each for part in self._search.parts for each in part.workers}
         self._skipped = Counter[str]()
+        self._unreadable: set[str] = set()
 
     def run(self, *, dry_run: bool) -> CancelResult:
         """Find the jobs, and cancel or only count them."""
         if not dry_run:
+            import_task_names(self._app)  # For their backends and signal receivers.
             return self.apply(self._find())
         jobs = self._select(self._find())
         running = [job for job in jobs if job.state is JobState.RUNNING]
@@ -69,47 +78,31 @@ class Cancellation:
     def apply(self, jobs: Iterable[Job]) -> CancelResult:
         """Cancel jobs that a search has found. They may have moved or started since."""
         jobs = self._select(jobs)
-        task_ids = self._store_revokes(jobs)
+        task_ids = [job.id for job in jobs]
+        self._store_revokes(task_ids)
         details = describe_selector(self._selector)
         details.update(terminate=self._terminate or None, changed=len(task_ids))
         audit.add_entry(self._store, self._actor, "cancel jobs", details)
-        # Read again, because no other job can start from now on.
-        waiting = self._find_waiting([job for job in jobs if job.state is not JobState.RUNNING])
+        self._remove_waiting(jobs)
         running = self._find_running(task_ids)
-        # On the command, workers may store REVOKED even for a job that runs or has ended. A stock worker needs it for
-        # the jobs that it holds, though.
-        told = waiting | {job.id for job in running if not job.worker}
-        self._broadcast(filter(told.__contains__, task_ids))
+        # Not for our own running jobs: on the command, other workers would store REVOKED while they still run.
+        self._broadcast(job.id for job in running if not job.worker)
+        unkept = self._extend_revokes(running)
+        self._skipped["Redis has too many revokes"] = len(unkept)
+        self._skipped["only revoked, because this app cannot read the body"] = len(self._unreadable)
+        task_ids = list(set(task_ids) - unkept - self._unreadable)
         obstacles = self._terminate_jobs(running) if self._terminate else {}
         return self._get_result(task_ids, running, obstacles)
 
     def _find(self) -> Iterable[Job]:
-        """Return the selected jobs, one for each id. Raise StrategiesError if Redis cannot keep that many revokes."""
+        """Return the selected jobs, one for each id. A second search finds those that have moved during the first."""
         search = self._search
-        capacity = min(part.store.get_revoke_capacity(*REVOKE_RETENTION) for part in search.parts)
-        jobs: dict[str, Job] = {}
-        # A job may start while the queues are searched.
-        for job in chain(search, _iter_later(search)):
-            jobs.setdefault(job.id, job)
-            if len(jobs) > capacity:
-                raise StrategiesError(
-                    f"cannot cancel more than {capacity:,} jobs, the number of revokes that Redis keeps. "
-                    "Select fewer, or delete those that wait"
-                )
-        self._protect_earlier_revokes(jobs, capacity)
+        jobs = {job.id: job for job in search}
+        if not jobs or set(jobs) != set(self._selector.ids or ()):
+            for part in search.parts:
+                jobs.update((job.id, job) for job in part.scan_queued(part.queues))
+            jobs.update((job.id, job) for job in search.iter_running())
         return jobs.values()
-
-    def _protect_earlier_revokes(self, task_ids: Collection[str], capacity: int) -> None:
-        """Raise StrategiesError if new revokes would push out that of a job which has not ended, and would then run."""
-        room = capacity - len(task_ids)
-        surplus = (queries.get_surplus_revokes(part.store, room) for part in self._search.parts)
-        if dropped := set(chain.from_iterable(surplus)).difference(task_ids):
-            selector = JobSelector(ids=dropped, states=CANCELLABLE_STATES)
-            for job in Search(self._app, self._store, selector):
-                raise StrategiesError(
-                    f"Redis keeps {capacity:,} revokes, and would forget the revoke of job {job.id}, which has not "
-                    "ended yet. Cancel the jobs later, or delete those that wait"
-                )
 
     def _select(self, jobs: Iterable[Job]) -> list[Job]:
         """Return the jobs that a revoke can stop, and count the others."""
@@ -122,41 +115,67 @@ class Cancellation:
                 selected.append(job)
         return selected
 
-    def _store_revokes(self, jobs: Sequence[Job]) -> list[str]:
-        """Store revokes in every partition, since a retry may go to another. Return the ids that all have kept."""
+    def _store_revokes(self, task_ids: Sequence[str], extra_seconds: int = 0) -> None:
+        """Store revokes in every partition, since a retry may go to another."""
         retention, max_records = REVOKE_RETENTION
-        task_ids = [job.id for job in jobs]
-        kept, due_at_ms = set(task_ids), max((job.eta_ms or 0 for job in jobs), default=0)
         for part in self._search.parts:
-            # The script knows only the ETAs of the jobs that a worker has scheduled already.
-            ttl = retention + max(0, math.ceil((due_at_ms - part.now_ms) / 1000))
-            part.store.add_revoked(task_ids, ttl, max_records, part.queues)
-            for batch in chunks(iter(task_ids), BATCH_SIZE):
-                kept -= set(batch) - queries.find_revoked(part.store, batch)
-        self._skipped["Redis has too many revokes"] = len(task_ids) - len(kept)
-        return [each for each in task_ids if each in kept]
+            part.store.add_revoked(task_ids, retention + extra_seconds, max_records, part.queues)
+
+    def _extend_revokes(self, running: Sequence[Job]) -> set[str]:
+        """Make the revokes of running jobs outlast those of removed ones. Return the ids that Redis has not kept."""
+        task_ids, parts = [job.id for job in running], self._search.parts
+        # A slot may have fetched a job only to schedule it.
+        delay_ms = max((job.eta_ms or 0 for job in running), default=0) - self._search.now_ms
+        self._store_revokes(task_ids, REVOKE_RETENTION[0] + max(0, int(delay_ms / 1000)))
+        kept = (queries.find_revoked(part.store, task_ids) for part in parts)
+        return set(task_ids) - set.intersection(*kept)
 
     def _search_again(self, task_ids: Collection[str]) -> list[StoreSearch]:
         """Return a new search for some jobs in each partition. Unlike a ``Search``, it scans no keys for queues."""
         if not task_ids:
             return []
-        selector = JobSelector(
-            queue=self._selector.queue, tenant=self._selector.tenant, ids=task_ids
-        )
+        selector = JobSelector(tenant=self._selector.tenant, ids=task_ids)
         return [
             StoreSearch(self._app, part.store, selector, math.inf) for part in self._search.parts
         ]
 
-    def _find_waiting(self, jobs: Sequence[Job]) -> set[str]:
-        """Return the ids of those of some jobs that still wait in their queues."""
-        found: set[str] = set()
-        for part in self._search_again([job.id for job in jobs]):
-            part.queues = sorted({job.queue for job in jobs})
-            for job in part.iter_queued():
-                found.add(job.id)
-                if len(found) == len(jobs):
-                    return found
-        return found
+    def _remove_waiting(self, jobs: Sequence[Job]) -> None:
+        """Remove those of some revoked jobs that wait, wherever they are by now."""
+        left, queues = {job.id for job in jobs}, {job.queue for job in jobs}
+        for _ in range(SEARCHES):
+            for part in self._search_again(left - {job.id for job in self._find_running(left)}):
+                waiting = list(part.scan_queued(queues))
+                self._broadcast(job.id for job in waiting)
+                left -= {job.id for job in waiting if self._remove(job)} | self._unreadable
+                queues.update(
+                    part.options
+                )  # Includes any queue to which an operator has moved a job.
+
+    def _remove(self, job: Job) -> bool:
+        """Remove a waiting job and tell its callers. Return False if it has moved, or its body cannot be verified."""
+        assert not isinstance(job.stored, ReservedMessage)
+        if (verified := read_request(self._app, job.stored.raw)) is None:
+            self._unreadable.add(job.id)  # A worker may be able to read it, and to tell its chord.
+            return False
+        request, error = verified[1], TaskRevokedError("cancelled")
+        task = self._app.tasks.get(request.task)
+        backend: Any = (task or self._app).backend
+        # First, so that the message stays if the backend is down. The rest is for whoever takes the message.
+        backend.store_result(job.id, error, REVOKED, request=request)
+        if not remove_message(self._store.partitions.get(job.partition), job.queue, job.stored):
+            return False
+        if request.chord or request.chain:
+            # Unlike mark_as_revoked, this also ends the later steps of a chain, and a chord that waits for them.
+            backend.mark_as_failure(
+                job.id, error, request=request, call_errbacks=False, state=REVOKED
+            )
+        fields: dict[str, Any] = {"terminated": False, "signum": None, "expired": False}
+        signals.task_revoked.send(sender=task, request=request, **fields)
+        if task is None or task.send_events:
+            # Monitors list each sender as a worker, so all processes use one name.
+            with self._app.events.default_dispatcher("cancel@strategies") as dispatcher:
+                dispatcher.send("task-revoked", uuid=job.id, **fields)
+        return True
 
     def _find_running(self, task_ids: Collection[str]) -> list[Job]:
         """Return those of some jobs that are running now."""
@@ -165,7 +184,7 @@ class Cancellation:
         return list({job.id: job for part in parts for job in part.find_running()}.values())
 
     def _broadcast(self, task_ids: Iterable[str], *, terminate: bool = False) -> None:
-        """Send Celery's ``revoke`` command, on which a worker stores the state ``REVOKED`` at once."""
+        """Send Celery's ``revoke`` command. A stock worker does not read the revokes in Redis."""
         if self._app.conf.worker_enable_remote_control:
             for batch in chunks(iter(task_ids), BATCH_SIZE):
                 self._app.control.revoke(batch, terminate=terminate)
@@ -217,8 +236,3 @@ class Cancellation:
             terminated=terminated,
             not_terminated=dict(not_terminated),
         )
-
-
-def _iter_later(search: Search) -> Iterable[Job]:
-    """Yield the running jobs as they are when the first one is asked for."""
-    yield from search.iter_running()

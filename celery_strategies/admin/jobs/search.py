@@ -194,6 +194,15 @@ class StoreSearch:
             for scheduled in self.iter_scheduled(queue):
                 yield from self.select(queue, scheduled)
 
+    def scan_queued(self, queues: Iterable[str]) -> Iterator[Job]:
+        """Like :meth:`iter_queued`, but read each place only after those from which jobs move there."""
+        for queue in queues:
+            for scheduled in self.reader.scan_scheduled(queue):
+                yield from self.select(queue, scheduled)
+            for lists in chain(self.iter_kombu_lists(queue), self.iter_subqueues(queue)):
+                for batch in chain.from_iterable(map(self.reader.scan_list, lists)):
+                    yield from self.select(queue, batch)
+
     def find_running(self) -> list[Job]:
         """Return the selected running jobs."""
         jobs: list[Job] = []

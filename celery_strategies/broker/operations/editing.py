@@ -106,7 +106,7 @@ class QueueEditor:
         for batch in _split(edits):
             self._renew_hold()
             arguments = chain.from_iterable(edit.encode() for edit in batch)
-            self._on_applied(self._store.run_script("edit_jobs", self._queue, *arguments))
+            self._on_applied(self._store.run_script("edit_jobs", self._queue, 0, *arguments))
 
     def edit_lists(self, lists: Sequence[JobList], plan: Planner) -> None:
         """Plan and apply the edits for one of Kombu's lists, or for the lists of one subqueue in fetch order.
@@ -178,6 +178,11 @@ class QueueEditor:
                 time.sleep(LEASE_RETRY_DELAY)
             elif reply != b"more":
                 return bool(reply == b"done")
+
+
+def remove_message(store: Store, queue: str, message: StoredMessage) -> bool:
+    """Delete a message at any depth, and return whether it was there. Unlike a scan, this moves no other message."""
+    return bool(store.run_script("edit_jobs", queue, 1, *Edit(message).encode()))
 
 
 def _can_apply_without_scan(edits: Sequence[Edit]) -> bool:

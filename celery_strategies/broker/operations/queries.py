@@ -249,12 +249,6 @@ def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
     return {task_id for task_id, score in zip(task_ids, scores, strict=True) if score}
 
 
-def get_surplus_revokes(store: Store, room: int) -> list[str]:
-    """Return the task ids that would be dropped if Redis had *room* for only so many revokes."""
-    surplus = store.connection.execute("ZRANGE", store.keys.revoked, 0, -room - 1)
-    return [task_id.decode() for task_id in surplus]
-
-
 def get_queue_options(store: Store) -> dict[str, QueueOptions]:
     """Return the stored options by queue name. A queue without an entry has no subqueues."""
     stored = _read_pairs(store, "HGETALL", store.keys.queues)

@@ -168,10 +168,6 @@ class WorkerOperations(BaseStore):
             page = map(str, task_ids[start : start + PAGE_SIZE])
             self.run_script("add_revoked", ttl, max_records, json.dumps(queues), *page)
 
-    def get_revoke_capacity(self, ttl: int, max_records: int) -> int:
-        """Drop expired and surplus revokes as :meth:`add_revoked` does, and return how many the server can keep."""
-        return int(self.run_script("add_revoked", ttl, max_records, "[]"))
-
     def is_revoked(self, task_id: str) -> bool:
         """Return whether a task id has a revoke that has not expired."""
         member = task_id.encode(errors="replace")

@@ -88,6 +88,8 @@ def _is_result_justified(history: History, job: Job) -> bool:
         case ["REVOKED", *_] if job.task == "debounced":
             later = (run.job for run in history.runs if run.job.call > job.call)
             return any((other.task, other.key) == (job.task, job.key) for other in later)
+        case ["REVOKED", *_] if job.operation == "cancel":
+            return True
         case ["REVOKED", *_]:
             return job.expires is not None or job.behavior in ("revoke", "terminate", "cancel")
         case ["FAILURE", _] if job.operation == "retry" and history.select("operation", job.id):
@@ -212,7 +214,7 @@ def check_failed_jobs(history: History) -> Iterator[Violation]:
 
 
 def check_operations(history: History) -> Iterator[Violation]:
-    """An operation changes a job once. A deleted job does not run, and a retried one runs again."""
+    """An operation changes a job once. A deleted or cancelled job does not run, and a retried one runs again."""
     for job in (
         job for job in history.jobs.values() if job.operation and not history.is_stock(job)
     ):
@@ -220,8 +222,8 @@ def check_operations(history: History) -> Iterator[Violation]:
         later = [run for run in runs if operations and run.start > operations[0].time]
         if len(operations) > 1 and not any(run.losses for run in runs):
             yield Violation("operation", f"{job.id} was changed twice", (job.id,))
-        elif job.operation == "delete" and any(not run.lost_lease for run in later):
-            yield Violation("operation", f"{job.id} ran although it was deleted", (job.id,))
+        elif job.operation in ("delete", "cancel") and any(not run.lost_lease for run in later):
+            yield Violation("operation", f"{job.id} ran although it was removed", (job.id,))
         elif job.operation == "retry" and operations and len(runs) < 2 and not history.losses:
             yield Violation("operation", f"{job.id} did not run after its retry", (job.id,))
 

@@ -1,7 +1,7 @@
 -- Remove jobs from a queue, and enqueue their replacements. A job that is no longer where the caller saw it is skipped.
--- ARGV: prefix, queue, then for each job (see Edit in editing.py): source ('kombu', 'due', 'scanned', 'jobs',
---   'scheduled' or 'failed'), priority, subqueue, the list's or set's member or the stream's entry id, replacement
---   (empty to delete), destination queue (empty to run the job now), destination priority
+-- ARGV: prefix, queue, 1 to search whole lists (else 0), then for each job (see Edit in editing.py): source ('kombu',
+--   'due', 'scanned', 'jobs', 'scheduled' or 'failed'), priority, subqueue, the list's or set's member or the stream's
+--   entry id, replacement (empty to delete), destination queue (empty to run the job now), destination priority
 -- Returns: the number of jobs removed
 -- Safe to repeat: the second call finds none of the jobs.
 local classifier = require('classifier')
@@ -19,13 +19,13 @@ local unique = require('unique')
 
 local call = commands.call
 
-local queue = ARGV[2]
+local queue, at_any_depth = ARGV[2], ARGV[3] == '1'
 local ARGUMENTS_PER_JOB = 7
 
--- Remove a message that is near the front of a list, and return whether there was one.
+-- Remove a message from a list, and return whether it was there. Unless it is near the front, search from the back.
 local function remove_from_list(key, message)
   local position = commands.call_list('LPOS', key, message, 'RANK', -1, 'MAXLEN', constants.MAX_LREM_DEPTH)
-  return position and call('LREM', key, -1, message) == 1
+  return (position or at_any_depth) and commands.call_list('LREM', key, position and -1 or 1, message) == 1
 end
 
 -- Remove a job from where it is stored, and return whether it was there. The caller must delete an emptied subqueue.
@@ -67,7 +67,7 @@ end
 
 lookups.note_edit()
 local removed = 0
-for i = 3, #ARGV, ARGUMENTS_PER_JOB do
+for i = 4, #ARGV, ARGUMENTS_PER_JOB do
   local source, priority, subqueue, member, replacement, destination, destination_priority =
     unpack(ARGV, i, i + ARGUMENTS_PER_JOB - 1)
   local is_removed, stopped_tenant = remove(source, priority, subqueue, member, replacement ~= '')

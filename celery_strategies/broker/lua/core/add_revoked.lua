@@ -1,7 +1,7 @@
 -- Record revoked tasks for workers that connect later, and drop expired and surplus records. A slot sees a scheduled
 -- job again only when it is due, so the time to live counts from the latest ETA or timer of the given queues.
 -- ARGV: prefix, time to live (seconds), the most records to keep, queues (JSON array), task id, ...
--- Returns: the most records that this server keeps
+-- Returns: nil
 -- Safe to repeat: the call only overwrites state.
 local call = require('commands').call
 local clock = require('clock')
@@ -32,4 +32,3 @@ for i = 5, #ARGV do
 end
 call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds)
 call('ZREMRANGEBYRANK', keys.revoked, 0, -max_records - 1)
-return max_records

@@ -53,15 +53,17 @@ local function has_left_list()
   return true
 end
 
--- Return whether a job holds the key that is running, or that a worker is still going to run.
+-- Return whether a job holds the key that is not revoked, and is running or still going to run.
 local function is_held()
-  if not token or is_reserved then
-    return token and token ~= request.finished_token
+  if not token or call('ZSCORE', keys.revoked, id) then
+    return false
+  elseif is_reserved then
+    return token ~= request.finished_token
   end
   -- A call is not dropped for a job with less than half as much time left. Equal `expires` options still match.
   local needed_ms = request.mode == 'start' and ((request.expires_at or math.huge) - request.now_ms) / 2 or 0
   local expires_early = (tonumber(expires_at) or math.huge) - request.now_ms < math.max(0, needed_ms)
-  return not (expires_early or call('ZSCORE', keys.revoked, id) or list and has_left_list())
+  return not (expires_early or list and has_left_list())
 end
 
 -- Return the message with its trailer. A debounced message has placeholders for its task id and its generation.
