@@ -27,7 +27,7 @@ PERMANENT_KEYS = (
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
 LASTING_KEYS = (
     r"strategies:(revision|clock|usage_queues|"
-    r"(usage_report_number|unknown_since|crashes):.*|"
+    r"(usage_report_number|unknown_since|crashes|requeued):.*|"
     r"limit:(queue:\w+|task:[^[]+)|"
     r"\{\w+\}:(stats.*|usage.*|run_times))"
 )

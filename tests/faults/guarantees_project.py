@@ -71,12 +71,13 @@ def retry_quietly(self):
         self.retry(countdown=0, throw=False)
 
 
-@app.task(name="retry_while_backend_is_full", bind=True, ignore_result=False)
-def retry_while_backend_is_full(self):
+@app.task(name="retry_while_backend_fails", bind=True, ignore_result=False)
+def retry_while_backend_fails(self):
     backend = redis.Redis.from_url(app.conf.result_backend)
-    backend.config_set("maxmemory", 0 if self.request.retries else 1)
+    backend.delete(key := self.backend.get_key_for_task(self.request.id))
     write(f"attempt {self.request.retries}")
     if not self.request.retries:
+        backend.lpush(key, "wrong type")  # A slot would wait for a backend that is only full.
         raise self.retry(countdown=0)
 
 

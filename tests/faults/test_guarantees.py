@@ -131,7 +131,7 @@ def test_a_job_whose_retry_is_published_does_not_fail_with_the_result_backend(
     redis, app, start_redis, start, send, log, acks_late
 ):
     start(result_backend=start_redis().url, task_acks_late=acks_late)
-    app.send_task("retry_while_backend_is_full")
+    app.send_task("retry_while_backend_fails")
     log.wait(2)
     send("next")
     assert log.wait(3) == ["attempt 0", "attempt 1", "next"]
