@@ -102,7 +102,8 @@ class MarkerConnection:
 
     def _enable_tracking(self) -> bool:
         upstream.set_invalidation_handler(self._raw, self._on_invalidation)
-        self._raw.send_command("CLIENT", "TRACKING", "ON")
+        # Without NOLOOP, Redis 6.2 reports this connection's own pop in the middle of its reply.
+        self._raw.send_command("CLIENT", "TRACKING", "ON", "NOLOOP")
         try:
             self._raw.read_response()
         except ResponseError:
@@ -112,6 +113,7 @@ class MarkerConnection:
     def _on_marker(self, reply: Reply) -> None:
         if reply:  # Otherwise the time has run out.
             key, member, _ = reply
+            self.watched.discard(self._markers[key])
             self._received.append((self._markers[key], Marker(member.decode())))
 
     def _on_lists(self, queue: QueueSpec, has_messages: bool) -> None:
