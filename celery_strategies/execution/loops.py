@@ -14,11 +14,14 @@ from collections.abc import (
     Sequence,
     Sized,
 )
+from datetime import date, time
+from decimal import Decimal
 from typing import Any, Generic, TypeVar
+from uuid import UUID
 
 from celery_strategies.errors import CheckpointError
 from celery_strategies.execution.checkpoints import get_checkpointer
-from celery_strategies.execution.querysets import Rows, is_queryset
+from celery_strategies.execution.querysets import KeysetPaginator, is_queryset
 
 T = TypeVar("T")
 
@@ -41,7 +44,8 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         items: An iterable or an asynchronous iterable.
         key: Returns a value that identifies an item, and that increases from item to item, such as an id or a file
             name. A job that resumes reads the items again, up to the value of the last finished one.
-        total: The number of items, for the progress. By default their `len()`, if they have one.
+        total: The number of items, for the progress. By default their `len()`, if they have one. A resumable
+            task counts the rows of a queryset itself.
         batch_size: The number of rows that a resumable task reads from a queryset at once.
 
     Raises:
@@ -65,7 +69,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
     ) -> None:
         self._items: Any = items
         self._key, self._total, self._batch_size = key, total, batch_size
-        self._rows: Rows | None = None
+        self._rows: KeysetPaginator | None = None
         #: The number of items that this run has read, and the position of the latest.
         self._count = 0
         self._position: Any = None
@@ -96,7 +100,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         self._checkpointer = checkpointer = get_checkpointer()
         items = self._items
         if checkpointer.is_resumable and not self._key and is_queryset(items):
-            self._rows = rows = Rows(items, self._batch_size)
+            self._rows = rows = KeysetPaginator(items, self._batch_size)
             rows.position = _to_tuples(checkpointer.begin_loop(rows.description))
             self._earlier_progress = 0 if rows.position is None else checkpointer.progress or 0
             return rows
@@ -152,9 +156,13 @@ def _describe(items: object, arguments: object) -> str:
             "could skip some. Pass a queryset, a range or one of the task's own arguments, or else sort the items "
             "and name their key, as in checkpointed(sorted(paths), key=str)"
         )
-    # Not repr(), which may contain addresses.
-    content = json.dumps(items, default=lambda _: None, skipkeys=True).encode()
+    content = json.dumps(items, default=_to_text, skipkeys=True).encode()
     return f"{len(items)} items with the digest {hashlib.sha256(content).hexdigest()[:16]}"
+
+
+def _to_text(value: object) -> str | None:
+    """Return a value of the types that Kombu adds to JSON as text. The text of other objects may have an address."""
+    return str(value) if isinstance(value, (UUID, Decimal, date, time, bytes)) else None
 
 
 def _contains(value: object, part: object) -> bool:

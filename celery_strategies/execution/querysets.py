@@ -16,7 +16,7 @@ def is_queryset(items: object) -> bool:
     return models is not None and isinstance(items, models.QuerySet)
 
 
-class Rows:
+class KeysetPaginator:
     """The rows of a queryset that follow ``position``.
 
     Raises:
@@ -39,6 +39,9 @@ class Rows:
             "must not be sliced": query.is_sliced,
             f"must not be ordered by {order}": order.removeprefix("-") not in names,
             "must not be reversed": not query.standard_ordering,
+            "must have no window function, which would see only a part of the rows": any(
+                each.contains_over_clause for each in query.annotations.values()
+            ),
             "must select it": queryset._fields is not None and self._column is None,
             f"needs a batch_size of at least 1, not {batch_size}": batch_size < 1,
         }

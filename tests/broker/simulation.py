@@ -331,7 +331,6 @@ class Simulation:
             state.backoff_until, self.model.now + delay_ms + 1
         )  # The script rounds up.
         job.throttled_by = limit
-        self.model.suspend(job, self.model.now + delay_ms + 1)
         self.model.requeue_front(job)
 
     def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:

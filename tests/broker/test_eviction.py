@@ -9,6 +9,7 @@ import pytest
 from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet
+from tests.support.waiting import wait_until
 
 DAY = 86_400
 
@@ -23,8 +24,7 @@ def evict(request, fleet: Fleet):
         assert client.info("keyspace")["db0"]["expires"]
         client.config_set("maxmemory-policy", request.param)
         client.config_set("maxmemory", 1)
-        while client.info("keyspace")["db0"]["expires"]:
-            pass
+        wait_until(lambda: not client.info("keyspace")["db0"]["expires"], "the keys are evicted")
         client.config_set("maxmemory", 0)
 
     yield evict_all

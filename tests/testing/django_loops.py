@@ -126,6 +126,7 @@ def test_a_loop_does_not_reach_the_rows_that_it_adds(task):
         (lambda rows: rows.reverse(), "must not be reversed"),
         (lambda rows: rows.values("sent"), "must select it"),
         (lambda rows: rows.extra(tables=["sqlite_master"]), "the same primary key"),
+        (lambda rows: rows.annotate(of=models.Window(models.Count("pk"))), "window function"),
         (lambda rows: rows.iterator(), "Pass a queryset"),
     ],
 )

@@ -225,6 +225,20 @@ def test_interrupting_a_job_shows_whether_it_loses_work(app, worker, tmp_path, m
     assert len((tmp_path / "export").read_text().split()) == lines
 
 
+def test_an_asynchronous_source_is_read_again_without_repeating_its_items(app, worker):
+    async def read():
+        for number in range(3):
+            yield number
+
+    async def export():
+        async for number in checkpointed(read(), key=int):
+            counts[number] += 1
+
+    counts = [0] * 3
+    add_task(app, "export", export, resumable=True).delay()
+    assert (len(worker.run(interrupt=True)), counts) == (4, [1, 1, 1])
+
+
 def test_a_job_that_is_cancelled_at_a_checkpoint_is_no_failure(app, worker):
     def export():
         result.revoke()

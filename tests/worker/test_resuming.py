@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import time
 from contextlib import suppress
+from uuid import UUID
 
 import pytest
+from celery import signals
 
 from celery_strategies import (
     Backoff,
@@ -62,8 +64,15 @@ def test_any_other_task_never_yields_or_skips(task, make_worker):
     ("resumable", "cancels", "expected"),
     [(True, False, [JobYielded]), (True, True, [JobCancelled]), (False, True, [JobCancelled])],
 )
-def test_a_task_can_tell_a_cancel_from_a_yield(task, make_worker, resumable, cancels, expected):
-    seen = []
+def test_a_task_can_tell_a_cancel_from_a_yield(
+    task, make_worker, request, resumable, cancels, expected
+):
+    def note_state(state, **_):
+        states.append(state)
+
+    seen, states = [], []
+    signals.task_postrun.connect(note_state)
+    request.addfinalizer(lambda: signals.task_postrun.disconnect(note_state))
 
     def look():
         worker.context.table.worker.stopping = True
@@ -77,6 +86,7 @@ def test_a_task_can_tell_a_cancel_from_a_yield(task, make_worker, resumable, can
     result, worker = task(look, resumable=resumable).delay(), make_worker()
     worker.step()
     assert (seen, result.state) == (expected, "REVOKED" if cancels else "PENDING")
+    assert states == ["IGNORED"]
 
 
 # A state never runs ahead of the work
@@ -156,6 +166,17 @@ def test_a_retry_resumes_only_with_the_same_arguments(task, make_worker, options
     long.delay(["a", "b", "c"])
     make_worker().drain()
     assert "".join(done) == expected
+
+
+def test_a_job_fails_if_it_has_reordered_a_list_of_uuids(task, make_worker):
+    @task
+    def long(ids):
+        ids.sort(reverse=last_checkpoint() is None)
+        list(checkpointed(ids))
+
+    result = long.delay([UUID(int=1), UUID(int=2)])
+    run_with_a_yield_at_each_checkpoint(make_worker())
+    assert "the job cannot resume" in str(result.result)
 
 
 def test_a_retry_after_the_loop_makes_another_pass(task, make_worker):
@@ -300,6 +321,36 @@ def test_the_lock_of_a_job_that_has_yielded_ends_with_the_job(locked, make_worke
     command(line)
     run_out(worker)
     assert "".join(locked.order) == "abbb"
+
+
+def test_a_reset_ends_the_backoff_of_a_job_that_keeps_its_lock(task, clock, make_worker, command):
+    @task
+    @limit(to=1, name="api")
+    def long():
+        if last_checkpoint() is None:
+            checkpoint("halfway")
+            raise Backoff(600)
+
+    result, worker = long.delay(), make_worker()
+    worker.run_for(clock, 3)
+    assert result.state == "RETRY"
+    command("limit --name api --reset")
+    worker.run_for(clock, 2)
+    assert result.state == "SUCCESS"
+
+
+def test_a_job_keeps_its_lock_while_its_tenant_is_paused(locked, make_worker, command):
+    worker = make_worker(**FAIR)
+    for name in "ab":
+        locked.apply_async([name], **of(name))
+    worker.step()
+    command("pause --tenant a")
+    deploy(worker)
+    run_out(worker := make_worker())
+    assert locked.order == ["a"]
+    command("resume --tenant a")
+    run_out(worker)
+    assert "".join(locked.order) == "aaabbb"
 
 
 def test_a_job_whose_permit_was_deleted_does_not_resume_beside_another(locked, make_worker, redis):

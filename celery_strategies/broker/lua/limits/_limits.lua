@@ -72,7 +72,7 @@ end
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
 --   has_capacity  whether a job may start now
 --   is_blocked    whether anything but the rate is in the way
---   is_suspended  whether a pause or a back-off is in the way
+--   is_paused     whether a pause or a back-off is in the way
 --   saturated     whether the concurrency is used up; nil if there is no concurrency
 --   is_exceeded   whether more jobs run than the concurrency allows, as after it was lowered
 --   available_at  the time (ms) from which rate, pause and back-off allow a start
@@ -116,7 +116,7 @@ function limits.get_state(limit_id, options)
   return {
     has_capacity = not saturated and available_at <= now,
     is_blocked = saturated or resumes_at > now,
-    is_suspended = resumes_at > now,
+    is_paused = resumes_at > now,
     saturated = saturated,
     is_exceeded = saturated and excess > 0,
     available_at = available_at,

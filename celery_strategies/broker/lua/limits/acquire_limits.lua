@@ -85,15 +85,15 @@ local function keep_if_held(request)
 end
 
 -- Make a job wait for the end of a limit's pause or back-off, with its permits if it has any.
-local function wait_out(_, message, limit_id)
+local function wait_for_pause(_, message, limit_id)
   if not settlement.suspend(reservation, message, clock.now_ms + PAUSE_POLL_MS) then
     settlement.throttle_first(reservation, message, limit_id)
   end
 end
 
 for _, request in ipairs(reservation.has_state and requests or {}) do
-  if limits.get_state(request.id).is_suspended then
-    return give_up(wait_out, request.id)
+  if limits.get_state(request.id).is_paused then
+    return give_up(wait_for_pause, request.id)
   end
 end
 
