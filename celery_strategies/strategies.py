@@ -4,7 +4,7 @@ A fetch takes a job from the first queue in that order which has one that may ru
 functions in ``broker/lua/core/_strategies.lua``, so that choosing a queue and taking its job are one atomic step. The
 functions here serve ``simulate`` and ``explain``, and ``tests/admin/test_simulate.py`` compares the two.
 
-Each takes the length of every queue, in rank order, and the queue of the worker's previous job.
+Each takes the length of every queue, in rank order, the queue of the worker's previous job, and the running jobs.
 """
 
 from __future__ import annotations
@@ -15,39 +15,49 @@ from typing import Literal, TypeAlias, get_args
 
 from celery_strategies.errors import invalid_setting
 
-Strategy: TypeAlias = Literal["priority", "round_robin", "max_len", "min_len"]
+Strategy: TypeAlias = Literal["priority", "round_robin", "max_len", "min_len", "least_busy"]
 STRATEGIES: tuple[Strategy, ...] = get_args(Strategy)
 #: A user's own strategy. It receives the names of a worker's queues in rank order, and returns them in any order.
 CustomStrategy: TypeAlias = Callable[[list[str]], Iterable[str]]
+#: A number of jobs for each queue.
+Counts: TypeAlias = Mapping[str, int]
 
 
-def priority(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+def priority(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
     """Try the queue with the lowest rank first."""
     return list(lengths)
 
 
-def round_robin(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+def round_robin(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
     """Give each queue a turn."""
     queues = list(lengths)
     start = queues.index(previous) + 1 if previous in queues else 0
     return queues[start:] + queues[:start]
 
 
-def max_len(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+def max_len(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
     """Try the longest queue first."""
     return sorted(lengths, key=lambda queue: -lengths[queue])
 
 
-def min_len(lengths: Mapping[str, int], previous: str | None) -> list[str]:
+def min_len(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
     """Try the shortest queue first."""
     return sorted(lengths, key=lambda queue: lengths[queue])
 
 
-FUNCTIONS = {each.__name__: each for each in (priority, round_robin, max_len, min_len)}
+def least_busy(lengths: Counts, previous: str | None, running: Counts) -> list[str]:
+    """Try the queue with the fewest running jobs first. Equals take turns."""
+    return sorted(round_robin(lengths, previous, running), key=lambda queue: running.get(queue, 0))
+
+
+FUNCTIONS = {each.__name__: each for each in (priority, round_robin, max_len, min_len, least_busy)}
 
 
 def order_queues(
-    strategy: str | CustomStrategy, lengths: Mapping[str, int], previous: str | None = None
+    strategy: str | CustomStrategy,
+    lengths: Counts,
+    previous: str | None = None,
+    running: Counts | None = None,
 ) -> list[str]:
     """Return the queues in the order in which a strategy tries them. Among equals, the lower rank goes first.
 
@@ -58,7 +68,7 @@ def order_queues(
         return call_custom_strategy(strategy, list(lengths))
     if strategy not in FUNCTIONS:
         raise invalid_setting("strategy", strategy, f"must be one of {', '.join(STRATEGIES)}")
-    return FUNCTIONS[strategy](lengths, previous)
+    return FUNCTIONS[strategy](lengths, previous, running or {})
 
 
 def call_custom_strategy(strategy: CustomStrategy, queues: Sequence[str]) -> list[str]:
@@ -89,6 +99,7 @@ def describe_order(
         "round_robin": f"{names} in turn",
         "max_len": f"the longest of {names}",
         "min_len": f"the shortest of {names}",
+        "least_busy": f"the least busy of {names}",
     }
     name = get_strategy_name(strategy)
     choice = phrases.get(name, f"{names} in the order of {name}")

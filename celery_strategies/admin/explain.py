@@ -417,7 +417,10 @@ def _is_preferred(worker: Worker, queue: Queue, other: Queue) -> bool:
         return False
     pair = sorted((queue, other), key=lambda each: worker.queues.index(each.name))
     lengths = {each.name: each.counts.backlog for each in pair}
-    return all(order_queues(worker.strategy, lengths, name)[0] == queue.name for name in lengths)
+    running = {each.name: len(each.running_jobs) for each in pair}
+    return all(
+        order_queues(worker.strategy, lengths, name, running)[0] == queue.name for name in lengths
+    )
 
 
 def _describe_tenants(jobs: Sequence[RunningJob]) -> str:

@@ -78,6 +78,10 @@ MAX_IDLE_CANDIDATES = 64
 #: A tenant that was passed over makes up at most this many turns for each running job. With fewer, jobs of varying
 #: length would distort the weights.
 CATCH_UP_TURNS = 4
+#: When sharing by time, a quiet tenant goes first for the run time of this many average jobs.
+CREDIT_JOBS = 16
+#: The tenants with a backlog get a turn at least once for this many tenants that come and go on their credit.
+VISITS_PER_TURN = 64
 #: Makes loads that differ only by rounding, such as 3 / 0.3 and 1 / 0.1, count as equal.
 LOAD_TOLERANCE = 1 - 1e-9
 #: A load is stored higher by this fraction for each running job, so that 10 jobs at weight 10 sort after 1 at weight 1.

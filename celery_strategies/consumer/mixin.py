@@ -234,10 +234,6 @@ class StrategyConsumerMixin(ConsumerMixin):
         """Return the queues and the strategy for a fetch. A custom strategy runs here, and the others in Redis."""
         context = self._slot.context
         queues, strategy = context.control_log.queues, context.settings.strategy
-        waiting_queue, self._slot.waiting_queue = self._slot.waiting_queue, None
-        if waiting_queue and strategy != "priority":
-            # If another queue took the slot, one job after the other would yield for the same waiting job.
-            return sorted(queues, key=lambda queue: queue.name != waiting_queue), "priority"
         if isinstance(strategy, str):
             return queues, strategy
         named = {queue.name: queue for queue in queues if not is_broadcast_queue(queue.name)}

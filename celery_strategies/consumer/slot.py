@@ -51,7 +51,7 @@ class Slot:
         #: What the next fetch acks, and the last ack that Redis has confirmed.
         self.pending_ack: DeliveryTag | None = None
         self.last_ack: DeliveryTag | None = None
-        #: The queue for which the last job has yielded. The next fetch tries it first.
+        #: The queue for which the last job has yielded. The next fetch tries it first, unless ranks decide.
         self.waiting_queue: str | None = None
 
     @property
@@ -85,10 +85,12 @@ class Slot:
                 call_number=state.call_number,
                 stats_entry=state.stats_entry,
                 woken_for=self._get_wakeup_queue() if is_woken else "",
+                yielded_for=None if context.settings.strategy == "priority" else self.waiting_queue,
                 on_timer=self.request_promotion,
             )
         finally:
             self.stores.idle.put(store)
+        self.waiting_queue = None
         if self.pending_ack:
             self.last_ack, self.pending_ack = self.pending_ack, None
         if is_woken and wakeup_number == worker.wakeup_number:

@@ -356,7 +356,7 @@ class JobCheckpointer(Checkpointer):
         return Competition(
             self._time_slice,
             context.control_log.queues,
-            by_rank=context.settings.strategy == "priority",
+            context.info.strategy,
             across_queues=context.info.priority_across_queues,
         )
 

@@ -13,6 +13,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from celery_strategies.broker.constants import (
     CATCH_UP_TURNS,
+    CREDIT_JOBS,
     LOAD_SKEW,
     LOAD_TOLERANCE,
     MAX_CANDIDATES,
@@ -20,6 +21,7 @@ from celery_strategies.broker.constants import (
     RUN_TIME_SMOOTHING,
     TIE_RANGE,
     TURN_UNITS,
+    VISITS_PER_TURN,
 )
 
 Job = TypeVar("Job")
@@ -48,6 +50,7 @@ class _TenantState(Generic[Job]):
     weight: float = 1
     running: int = 0
     finish_time: int = 0
+    last_turn: int = 0
     jobs: deque[Job] = field(default_factory=deque)
 
 
@@ -60,12 +63,18 @@ def _select_among(candidates: list[_TenantState[Job]]) -> _TenantState[Job]:
     )
 
 
+def _smooth(mean: float | None, value: float) -> float:
+    """Return a moving average after one more value."""
+    return mean + (value - mean) / RUN_TIME_SMOOTHING if mean else value
+
+
 class Start(NamedTuple):
     """What :meth:`FairQueue.finish` needs to know about a job that has started."""
 
     tenant: str
     #: The virtual time that the tenant was charged.
     stride: int
+    weight: float
 
 
 class FairQueue(Generic[Job]):
@@ -84,6 +93,7 @@ class FairQueue(Generic[Job]):
         self._virtual_time = self._running = 0
         #: In seconds, by tenant. None stands for all tenants.
         self._mean_run_times: dict[str | None, float] = {}
+        self._mean_stride = 0.0
 
     def __bool__(self) -> bool:
         return bool(self._idle or self._busy)
@@ -98,7 +108,8 @@ class FairQueue(Generic[Job]):
         tenant.jobs.append(job)
         if len(tenant.jobs) == 1:
             tie_breaker = min(len(self._idle) + len(self._busy), TIE_RANGE - 1)
-            start = max(self._virtual_time - TIE_RANGE, 0)
+            latest = self._virtual_time - TIE_RANGE
+            start = max(0, latest - self._get_span(CREDIT_JOBS), min(latest, tenant.last_turn))
             tenant.finish_time = start + self._get_stride(tenant) + tie_breaker
             self._place(tenant)
 
@@ -110,23 +121,34 @@ class FairQueue(Generic[Job]):
         stride, remainder = self._get_stride(tenant), tenant.finish_time % TIE_RANGE
         self._virtual_time = max(self._virtual_time, tenant.finish_time - remainder)
         earliest = self._virtual_time - CATCH_UP_TURNS * self._running * stride + remainder
-        tenant.finish_time = max(tenant.finish_time, earliest) + stride
+        tenant.finish_time = (
+            max(tenant.finish_time, earliest - self._get_span(CREDIT_JOBS)) + stride
+        )
+        tenant.last_turn = tenant.finish_time - stride - remainder
         tenant.running, self._running = tenant.running + 1, self._running + 1
         job = tenant.jobs.popleft()
+        if not tenant.jobs:
+            self._virtual_time += self._get_span(1 / VISITS_PER_TURN)
         self._place(tenant)
-        return job, Start(tenant.name, stride)
+        return job, Start(tenant.name, stride, tenant.weight)
 
     def finish(self, start: Start, run_time: float) -> None:
         """End a job that has run for *run_time* seconds."""
         tenant, run_time = self._tenants[start.tenant], max(0.001, run_time)
         tenant.running, self._running = tenant.running - 1, self._running - 1
         if self._by_time:
-            tenant.finish_time += self._get_stride(tenant, run_time) - start.stride
+            tenant.weight = tenant.weight if tenant.jobs else start.weight
+            stride = self._get_stride(tenant, run_time)
+            tenant.finish_time += stride - start.stride
+            self._mean_stride = _smooth(self._mean_stride, stride)
             for name in (tenant.name, None):
-                mean = self._mean_run_times.get(name, run_time)
-                self._mean_run_times[name] = mean + (run_time - mean) / RUN_TIME_SMOOTHING
+                self._mean_run_times[name] = _smooth(self._mean_run_times.get(name), run_time)
         self._busy.pop(tenant.name, None)
         self._place(tenant)
+
+    def _get_span(self, jobs: float) -> int:
+        """Return the virtual time of some average jobs when sharing by time, else 0."""
+        return TIE_RANGE * math.ceil(jobs * self._mean_stride / TIE_RANGE)
 
     def _place(self, tenant: _TenantState[Job]) -> None:
         """List a tenant that is not listed, if it has waiting jobs."""

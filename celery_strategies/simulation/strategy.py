@@ -62,4 +62,4 @@ def _describe_choice(
         return f"{', '.join(skipped)} {'is' if len(skipped) == 1 else 'are'} empty"
     if strategy == "priority":
         return "first in the list"
-    return "next in turn" if strategy == "round_robin" else "first in the strategy's order"
+    return "first in the strategy's order" if callable(strategy) else "next in turn"

@@ -237,8 +237,9 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
 
         reservation = web1.fetch(slot)
         fetched = {json.loads(reservation.message)["headers"]["id"]} if reservation else set()
-        # With round robin, each queue has a job that could be next.
-        assert fetched <= predicted if strategy == "round_robin" else fetched == predicted
+        # If queues take turns, each has a job that could be next.
+        takes_turns = strategy in ("round_robin", "least_busy")
+        assert fetched <= predicted if takes_turns else fetched == predicted
         assert bool(fetched) == bool(predicted)
         if reservation and (rng.random() < 0.5 or web1.acquire(reservation, rng.choice(limits))):
             running[slot] = reservation.tag

@@ -1,4 +1,4 @@
-"""The simulation of the four strategies."""
+"""The simulation of the strategies."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ ORDERS = {
     "priority": "alerts alerts reports emails emails emails",
     "round_robin": "alerts reports emails alerts emails emails",
     "max_len": "emails alerts emails alerts reports emails",
+    "least_busy": "alerts reports emails alerts emails emails",
     "min_len": "reports alerts alerts emails emails emails",
 }
 

@@ -68,9 +68,8 @@ class LongJobSimulation(Simulation):
             return
         competition = None
         if self.chance(0.85):
-            by_rank = worker.strategy == "priority"
             competition = Competition(
-                TIME_SLICE, self.queues, by_rank, worker.priority_across_queues
+                TIME_SLICE, self.queues, worker.strategy, worker.priority_across_queues
             )
         self.store.loses_next_reply = self.chance(0.2)
         limits = self.model.header_limits

@@ -422,13 +422,21 @@ class Model:
         limit = LimitId.for_tenant(queue, tenant or "")
         return sum(limit in job.acquired for job in self.jobs.values())
 
+    def count_queue(self, queue: str) -> int:
+        """Return the number of jobs that make a queue busy."""
+        held = (limit for job in self.jobs.values() for limit in job.acquired)
+        return sum(limit[:2] == ("tenant", queue) for limit in held)
+
     def order_queues(
         self, strategy: Strategy, served: list[str], *, priority_across_queues: bool
     ) -> list[str]:
         """Return the queues in the order of a strategy. The worker's latest job came from the last of *served*."""
         queues = list(self.options)
+        turns = [queue for queue in queues if queue not in served] + served
         if strategy == "round_robin" and priority_across_queues:
-            return [queue for queue in queues if queue not in served] + served
+            return turns
+        if strategy == "least_busy":
+            return sorted(turns, key=self.count_queue)
         if strategy in ("max_len", "min_len"):
             sign = -1 if strategy == "max_len" else 1
             return sorted(queues, key=lambda queue: sign * len(self.select(State.QUEUED, queue)))

@@ -84,18 +84,44 @@ class PreemptionModel:
     def _find_preferred_queues(self, worker: Worker, job: Job) -> tuple[set[str], set[str]]:
         """Return the queues with a job that a fetch may prefer to a running one, and those with one that it must."""
         queues, possible, certain = list(self._model.options), set[str](), set[str]()
+        may_refuse = False
         for queue in () if worker.is_standby else queues:
             if not (waiting := self._get_waiting(worker, job, queue)):
                 continue
             is_compared = worker.priority_across_queues or queue == job.queue
             lead = job.priority - waiting[0].priority if is_compared else 0
             outranks = worker.strategy == "priority" and queue in queues[: queues.index(job.queue)]
+            if worker.strategy == "least_busy":
+                outranks = self._model.count_queue(queue) < self._model.count_queue(job.queue)
             may = must = lead > 0 or (lead == 0 and outranks)
             if lead == 0 and queue == job.queue and self._model.options[queue].tenant_header:
                 may, must = self._compare_tenants(job, waiting)
+            may_hold_less, must_hold_less = self._compare_holdings(job, waiting)
+            may_refuse |= may and not must_hold_less
+            may &= may_hold_less
             possible |= {queue} if may else set()
             certain |= {queue} if must else set()
-        return possible, certain
+        return possible, set() if may_refuse else certain
+
+    def _compare_holdings(self, job: Job, waiting: list[Job]) -> tuple[bool, bool]:
+        """Return whether the next waiting job may be of a tenant to which a job can yield, and whether it must."""
+        if any(each.is_migrated for each in (job, *waiting)):
+            return True, False
+
+        def get_loads(each: Job, least: int = 0) -> list[float]:
+            model, weights = self._model, self._simulation.get_weights(each.queue, each.tenant)
+            count = sum(model.count_running(queue, each.tenant) for queue in model.options)
+            loads = [max(least, count) / weight for weight in weights]
+            # A job in Kombu's list has no tenant to compare.
+            return loads if least or model.options[each.queue].tenant_header else [0, *loads]
+
+        own = get_loads(job, 1)
+        others = [
+            load
+            for each in waiting
+            for load in ([0] if each.tenant == job.tenant else get_loads(each))
+        ]
+        return min(others) < max(own), max(others) < min(own)
 
     def _get_waiting(self, worker: Worker, job: Job, queue: str) -> list[Job]:
         """Return the jobs of a queue that the slot could fetch, if its job left room in its queue."""

@@ -230,6 +230,8 @@ class Simulation:
         assert reservation.throttled_by == job.throttled_by
         assert bool(reservation.sequence_id) == model.is_ordered(job)
         model.reserve(job, worker.id, reservation.fencing_token)
+        if worker.strategy == "least_busy":
+            job.acquired.add(LimitId.for_tenant(job.queue, job.tenant or ""))
         job.tag = reservation.tag.encode()
         worker.deliveries[slot] = Delivery(job, reservation)
         worker.served = [*(queue for queue in worker.served if queue != job.queue), job.queue]

@@ -173,7 +173,7 @@ class Configuration:
 DIMENSIONS: dict[str, tuple[Any, ...]] = {
     "pool": ("prefork", "threads", "solo", "asyncio", "gevent", "eventlet"),
     "acks": (*get_args(Acks), "mixed"),
-    "strategy": ("priority", "round_robin", "max_len", "min_len"),
+    "strategy": ("priority", "round_robin", "max_len", "min_len", "least_busy"),
     "sharing": (None, "jobs", "time", "groups"),
     "limit": (
         None,

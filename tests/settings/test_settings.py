@@ -72,12 +72,12 @@ def test_valid_values_are_normalized(name: str, value: Any, expected: Any) -> No
         (
             "strategy",
             "fifo",
-            "must be one of priority, round_robin, max_len, min_len, or a callable or its import path",
+            "must be one of priority, round_robin, max_len, min_len, least_busy, or a callable or its import path",
         ),
         (
             "strategy",
             3,
-            "must be one of priority, round_robin, max_len, min_len, or a callable or its import path",
+            "must be one of priority, round_robin, max_len, min_len, least_busy, or a callable or its import path",
         ),
         ("ranks", "a=1", "must be a dict of names and integers"),
         ("priority_levels", 11, "must be an integer from 1 to 10"),

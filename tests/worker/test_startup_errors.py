@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 INVALID_SETTINGS = {"strategies_strategy": "fastest"}
 ERROR_MESSAGE = (
-    "strategies_strategy = 'fastest': must be one of priority, round_robin, max_len, min_len, "
+    "strategies_strategy = 'fastest': must be one of priority, round_robin, max_len, min_len, least_busy, "
     "or a callable or its import path"
 )
 CELERY = ("-m", "celery", "-A", "tests.support.project")

@@ -71,8 +71,8 @@ class Competition(NamedTuple):
     time_slice: float
     #: The queues of the job's worker, in rank order.
     queues: Sequence[QueueSpec]
-    #: Whether the worker prefers a queue of a lower rank, and whether priorities count across its queues.
-    by_rank: bool = True
+    #: The name of the worker's strategy, and whether priorities count across its queues.
+    strategy: str = "priority"
     across_queues: bool = False
 
 

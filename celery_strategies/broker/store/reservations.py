@@ -56,6 +56,7 @@ class ReservationOperations(BaseStore):
         call_number: int = 0,
         stats_entry: bytes = b"",
         woken_for: str = "",
+        yielded_for: str | None = None,
         on_timer: Callable[[float], None] | None = None,
     ) -> Reservation | None:
         """Ack a slot's previous message and reserve its next one.
@@ -70,6 +71,7 @@ class ReservationOperations(BaseStore):
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
             stats_entry: How the acked job has ended, from ``stats.encode_stats_entry``.
             woken_for: The queue whose marker has woken the slot. The call passes that marker on.
+            yielded_for: The queue for which the slot's last job has yielded. It is tried first.
             on_timer: If the call has set timers of limits, this is called with the seconds until the first is due.
 
         Returns:
@@ -86,6 +88,7 @@ class ReservationOperations(BaseStore):
             stats_entry,
             "1" if priority_across_queues else "0",
             woken_for,
+            yielded_for or "",
             *queue_arguments,
             keys=lists,
         )
@@ -199,8 +202,8 @@ class ReservationOperations(BaseStore):
         arguments: list[Any] = [tag.encode(), number, task_id.encode(errors="replace"), message]
         arguments.append(int(has_state))
         if competition:
-            time_slice, queues, by_rank, across_queues = competition
-            arguments += (time_slice * 1000, int(by_rank), int(across_queues))
+            time_slice, queues, strategy, across_queues = competition
+            arguments += (time_slice * 1000, strategy, int(across_queues))
             arguments += encode_queues(self.keys.names, tuple(queues))[1]
         verdict, *queue = self.run_script("checkpoint", *arguments)
         return Verdict(verdict.decode()), queue[0].decode() if queue else None

@@ -34,8 +34,6 @@ local function release_holds(reservation, started)
     if call('HINCRBY', keys.state(reservation.queue), 'unstarted', 1) % UNSTARTED_JOBS_PER_TURN ~= 0 then
       refund_turn(reservation)
     end
-  elseif reservation.stride and reservation.share_by_time then
-    fair_share.charge_run_time(reservation)
   end
   if reservation.fencing_token then
     require('locks').clear_active_job(reservation.queue)

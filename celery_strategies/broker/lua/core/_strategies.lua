@@ -4,6 +4,8 @@
 --   count       the number of queues
 --   previous    the position of the queue of the worker's previous job, or 0
 --   get_length  a function that returns the length of the queue at a position, or nil if it is certainly empty
+--   turns       the positions in the order of _turns.lua, for the strategies that have them
+--   get_running a function that returns how many jobs of the queue at a position are running, or nil as above
 local strategies = {}
 
 -- Return all positions, beginning after `offset`. For example, rotate(3, 1) is {2, 3, 1}.
@@ -15,13 +17,13 @@ local function rotate(count, offset)
   return order
 end
 
--- Return the positions of the queues that may have jobs, by `sign` times their length. The lower rank wins a tie.
-local function sort_by_length(count, get_length, sign)
+-- Return the numbers from 1 to `count` that have a value, sorted by `sign` times that. The lower number wins a tie.
+local function sort_by(count, get_value, sign)
   local order, sort_keys = {}, {}
-  for position = 1, count do
-    local length = get_length(position)
-    if length then
-      order[#order + 1], sort_keys[position] = position, sign * length
+  for number = 1, count do
+    local value = get_value(number)
+    if value then
+      order[#order + 1], sort_keys[number] = number, sign * value
     end
   end
   table.sort(order, function(a, b)
@@ -36,18 +38,29 @@ function strategies.priority(count)
 end
 
 -- Give each queue a turn.
-function strategies.round_robin(count, previous)
-  return rotate(count, previous)
+function strategies.round_robin(count, previous, _, turns)
+  return turns or rotate(count, previous)
+end
+
+-- Try the queue with the fewest running jobs first. Equals take turns.
+function strategies.least_busy(count, _, _, turns, get_running)
+  local order = sort_by(count, function(turn)
+    return get_running(turns[turn])
+  end, 1)
+  for i, turn in ipairs(order) do
+    order[i] = turns[turn]
+  end
+  return order
 end
 
 -- Try the longest queue first.
 function strategies.max_len(count, _, get_length)
-  return sort_by_length(count, get_length, -1)
+  return sort_by(count, get_length, -1)
 end
 
 -- Try the shortest queue first.
 function strategies.min_len(count, _, get_length)
-  return sort_by_length(count, get_length, 1)
+  return sort_by(count, get_length, 1)
 end
 
 return strategies

@@ -1,18 +1,16 @@
--- The turns of the round_robin strategy when priorities count across queues. As in Kombu, the queue that has had a job
--- goes to the end, and the others keep their order.
+-- The turns of least_busy, and those of round_robin when priorities count across queues. As in Kombu, the queue that
+-- has had a job goes to the end, and the others keep their order.
 --
 -- Continuing after the previous job's queue would starve some. With the queues a, b and c, a stream of urgent jobs in c
 -- would give every other turn to a, and none to b.
 --
 -- The field `turns` of the worker's hash has the order, as positions in the rank order: for example, '2 3 1'.
-local call = require('commands').call
-
 local turns = {}
 
 -- Return the positions from 1 to `count` in the order of their turns. A queue that is new to the worker goes first.
-function turns.get_order(worker_key, count)
+function turns.get_order(encoded, count)
   local stored, is_stored, order = {}, {}, {}
-  for digits in (call('HGET', worker_key, 'turns') or ''):gmatch('%d+') do
+  for digits in (encoded or ''):gmatch('%d+') do
     local position = tonumber(digits)
     if position >= 1 and position <= count then
       stored[#stored + 1], is_stored[position] = position, true
@@ -29,15 +27,15 @@ function turns.get_order(worker_key, count)
   return order
 end
 
--- Store a result of get_order(), with the position `served` moved to its end.
-function turns.record(worker_key, order, served)
+-- Return a result of get_order() as it is stored, with the position `served` moved to its end.
+function turns.encode(order, served)
   local others = {}
   for _, position in ipairs(order) do
     if position ~= served then
       others[#others + 1] = position
     end
   end
-  call('HSET', worker_key, 'turns', table.concat(others, ' ') .. ' ' .. served)
+  return table.concat(others, ' ') .. ' ' .. served
 end
 
 return turns

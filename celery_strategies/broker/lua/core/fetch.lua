@@ -2,7 +2,8 @@
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
 --   job (optional; see stats.py), 1 if priorities count across queues, the queue for whose marker the slot was woken
---   (optional), then for each queue in rank order: name, priorities (digits, such as '0369')
+--   (optional), the queue for which the slot's last job has yielded (optional), then for each queue in rank order:
+--   name, priorities (digits, such as '0369')
 -- Returns: {job, milliseconds until the first timer that the call has set}. The job is {delivery tag, queue, message,
 --   fencing token, subqueue, sequence id, paused tasks, 1 if any task id is revoked}, or nil if no job may run.
 -- Errors: UNKNOWN if the worker is not registered; LATE if the slot has since called with a higher call number;
@@ -19,7 +20,7 @@ local reservations = require('reservations')
 local call = commands.call
 
 local worker_id, slot, acked_tag, strategy, call_number, stats_entry, across_queues, woken_for = unpack(ARGV, 2, 9)
-local FIRST_QUEUE_ARGUMENT = 10
+local yielded_for, FIRST_QUEUE_ARGUMENT = ARGV[10], 11
 -- A worker with more queues than this checks them in groups of this size, because most of them are usually empty.
 local GROUP_SIZE = 16
 
@@ -31,8 +32,10 @@ if not order_queues then
 end
 
 local worker_key, call_field = keys.worker(worker_id), slot .. ':call_number'
-local held, last_call, registered, last_position, standby, visibility_seconds =
-  unpack(call('HMGET', worker_key, slot, call_field, 'registered', 'round_robin', 'standby', 'visibility_seconds'))
+local takes_turns = strategy == 'least_busy' or strategy == 'round_robin' and across_queues == '1'
+local turn_field = takes_turns and 'turns' or 'round_robin'
+local held, last_call, registered, last_turn, standby, visibility_seconds =
+  unpack(call('HMGET', worker_key, slot, call_field, 'registered', turn_field, 'standby', 'visibility_seconds'))
 if not registered then
   return redis.error_reply('UNKNOWN worker: it must send a heartbeat first')
 elseif tonumber(call_number) < tonumber(last_call or 0) then
@@ -60,7 +63,7 @@ end
 
 -- Return whether ending a job takes more than deleting its message and lowering its tenant's load.
 local function needs_settlement(reservation)
-  if reservation.fencing_token or reservation.share_by_time or reservation.has_header_limits then
+  if reservation.fencing_token or reservation.has_header_limits then
     return true
   elseif reservation.detached then
     return true
@@ -91,7 +94,7 @@ else
   -- Even with nothing to ack: if these keys cannot be written, the call must fail before a message leaves its queue.
   reservations.delete_message(acked_tag)
   if previous and previous.limits then
-    require('fair_share').end_job(previous)
+    require('fair_share').end_job(previous, true)
   end
 end
 if previous then
@@ -202,13 +205,35 @@ local function get_length(position)
   return (length > 0 or encoded_options[position]) and length or nil -- A damaged counter must not hide a queue's jobs.
 end
 
+-- Return how many jobs of the queue at a position are running on all workers, or nil if it has no job to start.
+local function get_running(position)
+  return not is_known_empty(position) and require('running').count_queue(queue_names[position]) or nil
+end
+
+-- Count a job toward its queue's running jobs, unless fair share has done so.
+local function count_as_running(reservation, has_options)
+  local ids = require('ids')
+  local tenant = ids.parse_subqueue(reservation.subqueue)
+  local limit_id = ids.tenant_limit(reservation.queue, tenant)
+  reservation.limits = reservation.limits or {}
+  if reservation.limits[1] ~= limit_id and require('running').add(limit_id, tenant, reservation.tag) then
+    table.insert(reservation.limits, 1, limit_id)
+    if has_options then
+      require('fair_share').update_load(reservation.queue, tenant)
+    end
+  end
+end
+
 -- Reserve the next job that may run, and return its description and its queue, or nil. Also stores the call number and
--- the round robin position, and acquires the lock of a single-active queue.
+-- the queue's turn, and acquires the lock of a single-active queue.
 local function reserve_next()
   local pop = across_queues == '1' and pop_by_priority or pop_by_queue
-  local turns = across_queues == '1' and strategy == 'round_robin' and require('turns')
-  local order = turns and turns.get_order(worker_key, #queue_names)
-    or order_queues(#queue_names, tonumber(last_position) or 0, get_length)
+  local turns = takes_turns and require('turns').get_order(last_turn, #queue_names)
+  local order = order_queues(#queue_names, tonumber(last_turn) or 0, get_length, turns, get_running)
+  for position, queue in ipairs(yielded_for ~= '' and queue_names or {}) do
+    -- If another queue took the slot, one job after the other would yield for the same waiting job.
+    order = queue == yielded_for and { position, unpack(order) } or order
+  end
   local position, message, reservation = pop(order)
   if not position then
     return nil
@@ -218,13 +243,12 @@ local function reserve_next()
   if message:byte(-2) == constants.TRAILER_BYTE then
     message = require('unique').on_reserved(reservation, message)
   end
-  reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
-  call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number)
-  if turns then
-    turns.record(worker_key, order, position)
-  elseif position ~= tonumber(last_position) then
-    call('HSET', worker_key, 'round_robin', position)
+  if strategy == 'least_busy' then
+    count_as_running(reservation, encoded_options[position])
   end
+  reservations.store_message(reservation, message, tonumber(visibility_seconds) or 0)
+  local turn = turns and require('turns').encode(turns, position) or ('%d'):format(position)
+  call('HSET', worker_key, slot, cjson.encode(reservation), call_field, call_number, turn_field, turn)
   if reservation.fencing_token then
     require('locks').acquire(worker_id, reservation)
   end

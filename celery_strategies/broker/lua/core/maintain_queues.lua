@@ -92,6 +92,7 @@ for i = 2, #ARGV, 2 do
     break
   end
   stats.baseline(queue)
+  call('PEXPIRE', keys.run_times(queue), clock.DAY_MS)
   local options = queues.get_options(queue)
   if options and options.has_paused_tenants and queues.note_paused_tenants(options) then
     queues.save_options(queue, options) -- The last pause has expired, so fetches need not check any more.

@@ -8,6 +8,9 @@
 -- tenant, even after starting one more job, would have no higher load. At equal weights, 2 running jobs wait for 1. At
 -- weights 3 and 1, 3 running jobs wait for 0, but 2 do not.
 --
+-- When sharing by time, recent usage counts too. A tenant that returns continues from its last turn, but from no
+-- earlier than its credit before the virtual time. So a quiet tenant goes before those that have had their turns.
+--
 -- A priority's index lists its subqueues, and the score of a tenant's main subqueue is one of these:
 --   its finish time  if the tenant has no running job
 --   BUSY             if it has. The priority's set `loads` then has an entry for it, scored by its load.
@@ -22,8 +25,10 @@ local reservations = require('reservations')
 local running = require('running')
 
 local TIE_RANGE = constants.TIE_RANGE
--- The number of tenants whose mean run time a queue remembers.
-local MAX_RUN_TIMES = 10000
+-- The size of a queue's hash `run_times`, which has a mean run time and a last turn for each tenant.
+local MAX_RUN_TIMES = 20000
+-- The field of that hash with the mean stride of the queue's jobs.
+local MEAN_STRIDE = ids.ALL_TENANTS .. 'stride'
 -- An entry of `loads`: finish time, running jobs, weight, tenant. Equal loads are thus sorted by finish time.
 local ENTRY_FORMAT = '%020.0f %d %s %s'
 local BUSY = '-inf'
@@ -87,12 +92,47 @@ local function get_state(queue, priority, tenant, known_header)
   }
 end
 
+-- Return what the hash `run_times` says about a tenant of a queue that shares by time. Any field may be nil.
+--   tenant_mean, queue_mean  moving averages of the run time (ms)
+--   mean_stride              that of the strides of all tenants
+--   last_turn, field         the finish time of the tenant's last job, and the field that holds it
+local function get_usage(state)
+  if not state.usage then
+    local field = state.tenant .. constants.ID_SEPARATOR .. state.priority
+    local stored = call('HMGET', keys.run_times(state.queue), state.tenant, ids.ALL_TENANTS, MEAN_STRIDE, field)
+    state.usage = {
+      tenant_mean = tonumber(stored[1]),
+      queue_mean = tonumber(stored[2]),
+      mean_stride = tonumber(stored[3]),
+      last_turn = tonumber(stored[4]),
+      field = field,
+    }
+  end
+  return state.usage
+end
+
+-- Store fields and values in `run_times`. If the hash is full, random tenants are forgotten and so count as quiet.
+local function save_usage(queue, ...)
+  local key = keys.run_times(queue)
+  local added = call('HSET', key, ...)
+  if added > 0 then
+    call('PEXPIRE', key, clock.DAY_MS)
+    if call('HLEN', key) > MAX_RUN_TIMES then
+      call('HDEL', key, unpack(call('HRANDFIELD', key, added)))
+    end
+  end
+end
+
+-- Return the virtual time of some average jobs of a queue that shares by time. For any other queue, that is 0.
+local function get_span(state, jobs)
+  return state.share_by_time and TIE_RANGE * math.ceil(jobs * (get_usage(state).mean_stride or 0) / TIE_RANGE) or 0
+end
+
 -- Return a tenant's stride. When sharing by time, that is for `run_time_ms`, which defaults to the tenant's mean.
 local function compute_stride(state, run_time_ms)
   local size = 1
   if state.share_by_time then
-    local tenant_mean, queue_mean = unpack(call('HMGET', keys.run_times(state.queue), state.tenant, ids.ALL_TENANTS))
-    size = (run_time_ms or tonumber(tenant_mean) or tonumber(queue_mean) or 1000) / 1000
+    size = (run_time_ms or get_usage(state).tenant_mean or get_usage(state).queue_mean or 1000) / 1000
   end
   return TIE_RANGE * math.max(1, math.floor(constants.TURN_UNITS * size / state.weight + 0.5))
 end
@@ -172,9 +212,9 @@ function fair_share.is_passed_over(load, level)
   return load >= level * constants.LOAD_TOLERANCE
 end
 
--- Return a tenant's stride, which is for `run_time_ms` when sharing by time.
-function fair_share.get_stride(queue, priority, tenant, run_time_ms)
-  return compute_stride(get_state(queue, priority, tenant), run_time_ms)
+-- Return a tenant's stride.
+function fair_share.get_stride(queue, priority, tenant)
+  return compute_stride(get_state(queue, priority, tenant))
 end
 
 -- Remember the weight header of a tenant's message, and move the tenant's next turn to where that weight puts it. With
@@ -339,11 +379,13 @@ end
 -- Return the finish time with which a tenant becomes eligible. See activate().
 local function get_first_finish_time(state)
   local tie_breaker = math.min(call('ZCARD', keys.subqueues(state.queue, state.priority)), TIE_RANGE - 1)
-  return math.max(state.virtual_time - TIE_RANGE, 0) + compute_stride(state) + tie_breaker
+  local latest, last_turn = state.virtual_time - TIE_RANGE, state.share_by_time and get_usage(state).last_turn or 0
+  local start = math.max(0, latest - get_span(state, constants.CREDIT_JOBS), math.min(latest, last_turn))
+  return start + compute_stride(state) + tie_breaker
 end
 
--- Make a tenant eligible, one stride after the current virtual time: the tenant neither waits for another's backlog
--- nor has credit saved up. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
+-- Make a tenant eligible, one stride after the current virtual time, less its credit. The tenant thus waits for no
+-- other's backlog. It wins ties with tenants already served; new ones tie in arrival order. Overwrites any
 -- score, so the caller must check that the tenant is new or blocked. Marks the queue as activated.
 -- With `resume`, a tenant that remove() has set aside keeps its turn, but has saved up no more while it waited.
 function fair_share.activate(queue, priority, tenant, resume)
@@ -371,27 +413,29 @@ end
 
 -- Remove a tenant's main subqueue from the index. If the tenant `has_throttled` jobs, keep its weight and its turn.
 -- Otherwise each of those jobs would wait for a whole stride twice: on the limit's wait list, and again here.
-function fair_share.remove(queue, priority, tenant, has_throttled)
+local function unlist(state, has_throttled)
+  local queue, priority, tenant = state.queue, state.priority, state.tenant
   if has_throttled then
-    local state = get_state(queue, priority, tenant)
     local finish_time = get_finish_time(state)
     local turn = finish_time and ('%.0f %.0f'):format(finish_time, math.max(0, state.virtual_time - finish_time))
     call('HSET', keys.state(queue), turn_field(priority, tenant), turn or '')
+    call('HDEL', keys.state(queue), state.field)
   else
-    call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant))
+    call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant), state.field)
   end
-  delete_entry(queue, priority, tenant)
-  call('ZREM', keys.subqueues(queue, priority), tenant)
-end
-
--- Do what remove() does for a tenant without throttled jobs, given its state.
-local function unlist(state)
-  local queue, priority, tenant = state.queue, state.priority, state.tenant
-  call('HDEL', keys.state(queue), turn_field(priority, tenant), weight_field(priority, tenant), state.field)
   if state.entry then
     call('ZREM', keys.loads(queue, priority), state.entry)
   end
-  call('ZREM', keys.subqueues(queue, priority), tenant)
+  if call('ZREM', keys.subqueues(queue, priority), tenant) == 1 and state.share_by_time then
+    -- Jobs on credit do not advance the virtual time. Without this, a stream of new tenants would starve the others.
+    local virtual_time = state.virtual_time + get_span(state, 1 / constants.VISITS_PER_TURN)
+    call('HSET', keys.state(queue), 'time:' .. priority, virtual_time)
+  end
+end
+
+-- Do what unlist() does, given a tenant's name.
+function fair_share.remove(queue, priority, tenant, has_throttled)
+  unlist(get_state(queue, priority, tenant), has_throttled)
 end
 
 -- Update a tenant's load in the other priorities of its queue.
@@ -409,11 +453,16 @@ end
 -- remove the tenant. Returns the stride.
 function fair_share.charge(turn, tag, is_last)
   local queue, finish_time, stride = turn.queue, turn.finish_time, compute_stride(turn)
+  local earliest = turn.virtual_time - get_span(turn, constants.CREDIT_JOBS)
   if finish_time > turn.virtual_time and not turn.subqueue then -- An overdue job is served ahead of its time.
-    call('HSET', keys.state(queue), 'time:' .. turn.priority, finish_time - finish_time % TIE_RANGE)
-  elseif turn.virtual_time - finish_time > constants.CATCH_UP_TURNS * turn.count * stride then
-    local credit = constants.CATCH_UP_TURNS * running.count_prefix(ids.tenant_limit(queue, '')) * stride
-    finish_time = math.max(finish_time, turn.virtual_time - credit + finish_time % TIE_RANGE)
+    turn.virtual_time = finish_time - finish_time % TIE_RANGE
+    call('HSET', keys.state(queue), 'time:' .. turn.priority, turn.virtual_time)
+  elseif earliest - finish_time > constants.CATCH_UP_TURNS * turn.count * stride then
+    earliest = earliest - constants.CATCH_UP_TURNS * running.count_queue(queue) * stride
+    finish_time = math.max(finish_time, earliest + finish_time % TIE_RANGE)
+  end
+  if turn.share_by_time then
+    save_usage(queue, get_usage(turn).field, finish_time - finish_time % TIE_RANGE)
   end
   if is_last then
     unlist(turn)
@@ -430,22 +479,11 @@ function fair_share.charge(turn, tag, is_last)
   return stride
 end
 
--- Update a tenant's load in all priorities, after the number of its running jobs has changed. `priority` is that of the
--- job, if known.
-function fair_share.update_load(queue, tenant, priority)
-  local state = get_state(queue, priority or '0', tenant)
+-- Update a tenant's load in all priorities, after the number of its running jobs has changed.
+function fair_share.update_load(queue, tenant)
+  local state = get_state(queue, '0', tenant)
   reposition(state, 0)
   reposition_elsewhere(state)
-end
-
--- Stop counting a reserved job as running for its tenant.
-function fair_share.end_job(reservation)
-  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
-  running.remove(ids.tenant_limit(queue, tenant), tenant, reservation.tag)
-  if reservation.overdue then
-    call('HDEL', keys.state(queue), overdue_job_field(tenant))
-  end
-  fair_share.update_load(queue, tenant, reservation.priority)
 end
 
 -- Add `delta` to the virtual finish time of a tenant. A blocked tenant stays blocked, and an unlisted one unlisted.
@@ -459,22 +497,32 @@ local function get_run_time_ms(reservation)
   return math.max(1, clock.now_ms - math.floor(fetched_at_us / 1000))
 end
 
--- Charge a tenant the difference between a finished job's run time and the estimate that the fetch charged. Also update
--- the moving averages of the tenant and the queue.
-function fair_share.charge_run_time(reservation)
-  local queue, priority, tenant = reservation.queue, reservation.priority, ids.parse_subqueue(reservation.subqueue)
-  local run_time_ms = get_run_time_ms(reservation)
-  local actual_stride = fair_share.get_stride(queue, priority, tenant, run_time_ms)
-  fair_share.adjust(queue, priority, tenant, actual_stride - reservation.stride)
-  local run_times = keys.run_times(queue)
-  if call('HLEN', run_times) > MAX_RUN_TIMES then
-    call('HDEL', run_times, call('HRANDFIELD', run_times))
+-- Return a moving average, which may be nil at first, after one more value.
+local function smooth(mean, value)
+  return mean and mean + (value - mean) / constants.RUN_TIME_SMOOTHING or value
+end
+
+-- Add a finished job to the moving averages. Returns by how much its stride exceeds the estimate of its fetch.
+local function record_run_time(state, reservation)
+  local usage, run_time_ms = get_usage(state), get_run_time_ms(reservation)
+  local stride = compute_stride(state, run_time_ms)
+  local tenant_mean, queue_mean = smooth(usage.tenant_mean, run_time_ms), smooth(usage.queue_mean, run_time_ms)
+  local mean_stride = smooth(usage.mean_stride, stride)
+  save_usage(state.queue, state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride)
+  return stride - reservation.stride
+end
+
+-- Stop counting a reserved job as running. If it has `started` in a queue that shares by time, charge its run time.
+function fair_share.end_job(reservation, started)
+  local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
+  running.remove(ids.tenant_limit(queue, tenant), tenant, reservation.tag)
+  if reservation.overdue then
+    call('HDEL', keys.state(queue), overdue_job_field(tenant))
   end
-  for _, field in ipairs({ tenant, ids.ALL_TENANTS }) do
-    local mean = tonumber(call('HGET', run_times, field)) or run_time_ms
-    call('HSET', run_times, field, mean + (run_time_ms - mean) / constants.RUN_TIME_SMOOTHING)
-  end
-  call('PEXPIRE', run_times, clock.DAY_MS)
+  local state = get_state(queue, reservation.priority, tenant, reservation.weight)
+  local is_timed = started and reservation.stride and reservation.share_by_time
+  reposition(state, is_timed and record_run_time(state, reservation) or 0)
+  reposition_elsewhere(state)
 end
 
 -- Return the turn (see build_turn) that the tenant of a running job would have if that job waited.
@@ -482,7 +530,7 @@ local function build_running_turn(reservation)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   local turn = get_state(reservation.queue, reservation.priority, tenant, reservation.weight)
   turn.finish_time, turn.count = get_finish_time(turn) or get_first_finish_time(turn), count_running(turn) - 1
-  if reservation.share_by_time and reservation.stride then -- As charge_run_time() would do at a yield.
+  if reservation.share_by_time and reservation.stride then -- As end_job() would do at a yield.
     turn.finish_time = turn.finish_time + compute_stride(turn, get_run_time_ms(reservation)) - reservation.stride
   end
   return turn

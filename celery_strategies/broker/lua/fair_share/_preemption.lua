@@ -2,7 +2,7 @@
 --
 -- The job competes for its own slot, as if it were the first waiting job of its tenant. It yields if a fetch would
 -- prefer another job, and no free slot is about to take that one. The job keeps its task limits (see _permits.lua), so
--- it never yields to a job that waits for one of them.
+-- it never yields to a job that waits for one of them. Nor does it yield to a tenant that holds as many slots.
 --
 -- Two keys keep the yields to those that are needed:
 --   yield_claim      names the slot that is being vacated for a queue. No other job yields until that slot has fetched.
@@ -106,25 +106,47 @@ local function select_priorities(reservation, queue, priorities, outranks, acros
   return selected
 end
 
--- Return the first queue with a job that may run, and that goes before a reserved job by its rank or priority.
-local function find_urgent_queue(reservation, selection, standby)
-  local outranks = selection.by_rank
+-- Return whether the tenant of a result of dequeue.peek() is not that of a reserved job, and already holds as many
+-- slots for its weight, in all of the worker's queues together.
+local function holds_as_much(turn, reservation, selection)
+  local tenant, own, other = ids.parse_subqueue(reservation.subqueue), 0, 0
+  if turn == true or turn.tenant == tenant then
+    return false
+  end
+  for _, each in ipairs(selection) do
+    own = own + running.count(ids.tenant_limit(each.queue, tenant))
+    other = other + running.count(ids.tenant_limit(each.queue, turn.tenant))
+  end
+  return fair_share.is_passed_over(other / turn.weight, math.max(1, own) / fair_share.get_running_weight(reservation))
+end
+
+-- Return the queues with a job that may run, and that goes before a reserved job by the strategy or by its priority.
+-- Returns nil if the slot could thus go to a tenant that holds as much.
+local function find_urgent_queues(reservation, selection, standby)
+  local outranks, found = selection.strategy == 'priority', {}
+  local own_count = selection.strategy == 'least_busy' and running.count_queue(reservation.queue)
   for _, each in ipairs(selection) do
     local queue = each.queue
     outranks = outranks and queue ~= reservation.queue
-    local priorities = select_priorities(reservation, queue, each.priorities, outranks, selection.across_queues)
+    local goes_first = outranks or own_count and running.count_queue(queue) < own_count
+    local priorities = select_priorities(reservation, queue, each.priorities, goes_first, selection.across_queues)
     for _, priority in ipairs(standby[queue] and {} or priorities) do
-      if dequeue.peek(reservation, queue, priority) then
-        return queue
+      local turn = dequeue.peek(reservation, queue, priority)
+      if turn and holds_as_much(turn, reservation, selection) then
+        return nil
+      elseif turn then
+        found[#found + 1] = queue
+        break
       end
     end
   end
+  return found
 end
 
 -- Return whether fair share prefers another tenant to a reserved job. A job that keeps its slot while others wait uses
 -- a turn for each time slice. Otherwise a tenant with a high weight would never come to the end of its turns. If the
 -- queue shares by time, the job's run time has that effect.
-local function loses_turn(reservation, time_slice_ms)
+local function loses_turn(reservation, selection, time_slice_ms)
   local options = queues.get_options(reservation.queue) or {}
   local turn = options.tenant_header and dequeue.peek(reservation, reservation.queue, reservation.priority)
   if not turn then
@@ -137,7 +159,7 @@ local function loses_turn(reservation, time_slice_ms)
     reservation.charged_at = clock.now_ms
     reservations.save(reservation)
   end
-  return loses
+  return loses and not holds_as_much(turn, reservation, selection)
 end
 
 -- Return whether a queue can start no job before a reserved one ends, however many slots are free.
@@ -156,7 +178,7 @@ local function claim_yield(reservation, queue)
 end
 
 -- Return the queue for which a reserved job must yield, or nil. `selection` is an array of the worker's queues in rank
--- order, each {queue, priorities}, and has the flags `by_rank` and `across_queues`. Like a fetch, this may classify new
+-- order, each {queue, priorities}, and has the fields `strategy`, `across_queues`. Like a fetch, this may classify new
 -- messages and block subqueues, so the caller must call limits.finish().
 function preemption.decide(reservation, selection, time_slice_ms)
   local worker_id = reservations.parse_tag(reservation.tag)
@@ -167,11 +189,14 @@ function preemption.decide(reservation, selection, time_slice_ms)
   if candidate_worker == worker_id then
     return nil
   end
-  local queue = find_urgent_queue(reservation, selection, standby)
-  if candidate_worker and (not queue or queue == reservation.queue) then
+  local urgent = find_urgent_queues(reservation, selection, standby)
+  local queue = urgent and urgent[1]
+  if not urgent then
+    return nil
+  elseif candidate_worker and (not queue or queue == reservation.queue) then
     return nil -- The candidate's worker may not consume this worker's other queues.
   end
-  queue = queue or is_served and loses_turn(reservation, time_slice_ms) and reservation.queue
+  queue = queue or is_served and loses_turn(reservation, selection, time_slice_ms) and reservation.queue
   return queue and claim_yield(reservation, queue) or nil
 end
 

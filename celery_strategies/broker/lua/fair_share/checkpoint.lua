@@ -1,6 +1,6 @@
 -- Save a running job's checkpoint, and tell the job whether to go on.
 -- ARGV: prefix, delivery tag, number of this call for the job, task id, message with the new checkpoint (optional),
---   1 if that has a state, then if the job is ready to yield: time slice (ms), 1 if queues count by rank, 1 if
+--   1 if that has a state, then if the job is ready to yield: time slice (ms), the worker's strategy, 1 if
 --   priorities count across queues, and for each of the worker's queues in rank order: name, priorities (as '0369')
 -- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits
 -- Safe to repeat: a call that arrives after a later one saves nothing, and a job that was told to yield is told again.
@@ -29,7 +29,7 @@ elseif not time_slice_ms or reservation.detached then
   return { models.Verdict.CONTINUE }
 end
 
-local selection = { by_rank = ARGV[8] == '1', across_queues = ARGV[9] == '1' }
+local selection = { strategy = ARGV[8], across_queues = ARGV[9] == '1' }
 for i = FIRST_QUEUE_ARGUMENT, #ARGV, 2 do
   selection[#selection + 1] = { queue = ARGV[i], priorities = ARGV[i + 1] }
 end

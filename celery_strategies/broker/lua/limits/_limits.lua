@@ -181,7 +181,7 @@ end
 function limits.release(limit_id, reservation, refund)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
-    fair_share.end_job(reservation)
+    fair_share.end_job(reservation, not refund)
   else
     running.remove(limit_id, tenant, reservation.tag)
   end

@@ -4,6 +4,7 @@
 --
 -- In a queue with tenants, every job counts toward its tenant's limit, even if that has no rule. Fair share needs that.
 local call = require('commands').call
+local ids = require('ids')
 local keys = require('keys')
 
 local running = {}
@@ -13,8 +14,9 @@ function running.count(limit_id)
   return call('ZLEXCOUNT', keys.running, '[' .. limit_id .. '\0', '(' .. limit_id .. '\1')
 end
 
--- Return the number of running jobs of all limits whose ids begin with a prefix.
-function running.count_prefix(prefix)
+-- Return the number of running jobs of a queue that has tenants, or whose workers use least_busy.
+function running.count_queue(queue)
+  local prefix = ids.tenant_limit(queue, '')
   return call('ZLEXCOUNT', keys.running, '[' .. prefix, '(' .. prefix .. '\255')
 end
 

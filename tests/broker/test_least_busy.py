@@ -1,0 +1,106 @@
+"""Queues share slots as tenants do."""
+
+from __future__ import annotations
+
+import pytest
+
+from celery_strategies.broker.models import Competition, QueueOptions, WorkerInfo
+from celery_strategies.strategies import STRATEGIES
+from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot
+
+QUEUES = "mail exports"
+with_and_without_tenants = pytest.mark.parametrize(
+    "options", [FAIR, QueueOptions()], ids=["fair", "plain"]
+)
+
+
+def start_worker(fleet: Fleet, count: int, options=FAIR, strategy="least_busy") -> list[Slot]:
+    fleet.declare(WorkerInfo("worker", queues=tuple(QUEUES.split()), slots=count), options, options)
+    return [fleet.slot(QUEUES, strategy) for _ in range(count)]
+
+
+def fetch(slots: list[Slot]) -> str:
+    return "".join((slot.fetch() or ".")[0] for slot in slots)
+
+
+def find_yield(slot: Slot) -> str | None:
+    """Return the queue for which a slot's job must yield."""
+    assert slot.held
+    competition = Competition(1, slot.queues, slot.strategy)
+    return slot.store.checkpoint(slot.held.tag, 1, "id", None, competition)[1]
+
+
+@with_and_without_tenants
+def test_short_jobs_keep_the_slot_that_a_long_job_of_another_queue_has_left(fleet, options):
+    slots = start_worker(fleet, 4, options)
+    fleet.publish("hog*9", "exports")
+    assert fetch(slots) == "hhhh"
+    fleet.publish("a*4", "mail")
+    assert fetch(slots[:1] * 5) == "aaaah"
+
+
+@with_and_without_tenants
+def test_a_shared_worker_helps_the_queue_that_has_no_workers_of_its_own(fleet, options):
+    slots = start_worker(fleet, 4, options)
+    fleet.heartbeat("mailer")
+    fleet.publish("m*9", "mail")
+    fleet.publish("e*9", "exports")
+    assert fetch([fleet.slot("mail", "least_busy", "mailer") for _ in range(4)]) == "mmmm"
+    assert fetch(slots) == "eeee"
+
+
+def test_a_less_busy_queue_does_not_upset_the_turns_of_the_others(fleet):
+    slots, starts = [fleet.slot("a b c", "least_busy") for _ in range(3)], ""
+    for queue in "ab":
+        fleet.publish(f"{queue}*9", queue)
+    assert fetch(slots[:2]) == "ab"
+    for _ in range(4):
+        fleet.publish("c*1", "c")
+        starts += fetch(slots[2:] * 2)
+    assert starts == "cacbcacb"
+
+
+@pytest.mark.parametrize("settle", SETTLEMENTS)
+def test_a_job_without_a_tenant_stops_counting_however_it_ends(fleet, settle):
+    [slot] = start_worker(fleet, 1, QueueOptions())
+    fleet.publish("-*1", "mail")
+    slot.fetch()
+    assert fleet.client.zcard(KEYS.running) == 1
+    SETTLEMENTS[settle](fleet.store, slot.pop_tag())
+    assert not fleet.client.exists(KEYS.running)
+
+
+@with_and_without_tenants
+@pytest.mark.parametrize(("mails", "expected"), [(0, "mail"), (1, "mail"), (2, None), (3, None)])
+def test_a_job_yields_only_for_a_less_busy_queue(fleet, options, mails, expected):
+    slots = start_worker(fleet, 4, options)
+    fleet.publish(f"hog*{4 - mails}", "exports")
+    fetch(slots)
+    fleet.publish("a*1 b*1 c*1 d*1", "mail")
+    fetch(slots[4 - mails :])
+    assert find_yield(slots[0]) == expected
+
+
+def test_the_slot_goes_to_the_queue_for_which_its_job_has_yielded(fleet):
+    [slot] = start_worker(fleet, 1)
+    for queue in QUEUES.split():
+        fleet.publish("a*1", queue)
+    fetched = fleet.store.fetch("worker", 0, slot.queues, "least_busy", yielded_for="exports")
+    assert fetched.queue == "exports"
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("slot_count", [2, 4])
+@pytest.mark.parametrize("where", [("mail", 5), ("exports", 0), ("exports", 5)], ids=str)
+def test_no_job_yields_to_a_tenant_that_holds_as_many_slots(
+    fleet, clock, strategy, slot_count, where
+):
+    slots = start_worker(fleet, slot_count, FAIR, strategy)
+    fleet.publish("minnow*1", "exports", 5)
+    fetch(slots[:1])
+    fleet.publish(f"whale*{slot_count - 1}", "mail")
+    assert set(fetch(slots[1:])) == {"w"}
+    fleet.publish("whale*5", *where)
+    for _ in range(3):
+        clock.advance(1)
+        assert find_yield(slots[0]) is None

@@ -1,0 +1,74 @@
+"""When sharing by time, a quiet tenant goes before those that have had their turns."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.broker.constants import CREDIT_JOBS, VISITS_PER_TURN
+from tests.broker.fleet import FAIR, KEYS
+
+
+@pytest.fixture
+def run(fleet, clock):
+    """Run jobs of one second in one slot, and return the first letters of their tenants."""
+    fleet.store.set_queue_options("jobs", replace(FAIR, share_by_time=True))
+    slot = fleet.slot()
+
+    def run(count: int) -> str:
+        fleet.classify()
+        starts = ""
+        for _ in range(count):
+            starts += slot.fetch()[0]
+            clock.advance(1)
+        return starts
+
+    return run
+
+
+@pytest.mark.parametrize("weight", [0.01, 1, 100])
+def test_a_quiet_tenant_does_not_wait_for_the_round_to_end(fleet, run, weight):
+    fleet.publish(" ".join(f"night{number}-*5:{weight}" for number in range(20)))
+    run(42)
+    fleet.publish(f"day*1:{weight}")
+    assert run(1) == "d"
+
+
+@pytest.mark.parametrize("weight", [0.01, 1, 100])
+def test_the_credit_ends_after_a_few_jobs(fleet, run, weight):
+    fleet.publish(f"a*60:{weight}")
+    run(30)
+    fleet.publish(f"b*30:{weight}")
+    assert run(CREDIT_JOBS + 6) == "b" * CREDIT_JOBS + "bababa"
+
+
+def test_publishing_one_job_at_a_time_does_not_renew_the_credit(fleet, run):
+    fleet.publish("a*90")
+    run(30)
+    fleet.publish("b*1")
+    starts = ""
+    for _ in range(40):
+        starts += run(1)
+        fleet.publish("b*1" * starts.endswith("b"))
+    assert starts[20:].count("a") == 10
+
+
+@pytest.mark.slow
+def test_a_stream_of_new_tenants_does_not_starve_a_heavy_one(fleet, run):
+    fleet.publish("heavy*30")
+    run(20)
+    starts = ""
+    for number in range((CREDIT_JOBS + 2) * VISITS_PER_TURN):
+        fleet.publish(f"new{number}-*1")
+        starts += run(1)
+    assert starts.count("h") == 2
+
+
+def test_the_memory_of_usage_is_bounded(fleet, run):
+    key = KEYS.root + "{jobs}:run_times"
+    fleet.client.hset(key, mapping=dict.fromkeys(range(20_000), 1))
+    fleet.publish("a*1 b*1 c*1")
+    run(3)
+    assert fleet.client.hlen(key) == 20_000
+    assert fleet.client.ttl(key) > 0
