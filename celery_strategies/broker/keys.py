@@ -44,7 +44,6 @@ TEMPLATES = {
     "crashes": "crashes:<digest>",
     "unique": "unique:<digest>",
     "generations": "generations:<digest>",
-    "prepaid": "prepaid:<digest>",
     "audit_log": "audit_log:<stream>",
     "audited": "audited:<digest>",
     "foreign_value": "displaced:<key>",

@@ -209,7 +209,7 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
     task_id = envelope["headers"].get("id") or envelope["properties"].get("correlation_id")
     is_acquired = delivery.slot.call_with_retry(
         lambda store: store.acquire_limits(
-            delivery.reservation.tag, limits, task_id, resumes=delivery.resumes
+            delivery.reservation.tag, limits, resumes=delivery.resumes
         )
     )
     if (

@@ -80,7 +80,11 @@ class LongJobSimulation(Simulation):
         if competition:
             # A message that the call classifies may lift a limit behind which it has just left an urgent job.
             self.header_limits.read()
-            self.preemption.check(worker, slot, queue, may_miss=limits != self.model.header_limits)
+            self.read_head_starts()
+            held_back, self.model.held_back = self.model.held_back, set()
+            self.preemption.check(
+                worker, slot, queue, may_miss=bool(held_back) or limits != self.model.header_limits
+            )
         # Without a verdict, a job yields because its worker shuts down.
         if self.chance(0.7 if queue else 0.2):
             self.check()
@@ -199,9 +203,7 @@ class LongJobSimulation(Simulation):
         ]
         self.store.loses_next_reply = self.chance(0.1)
         tag = delivery.reservation.tag
-        if not self.send(
-            partial(self.store.acquire_limits, tag, job.limits, job.name, resumes=True)
-        ):
+        if not self.send(partial(self.store.acquire_limits, tag, job.limits, resumes=True)):
             self._throttle_resumed(worker, slot, needed)
             return False
         for limit, rule in rules.items():

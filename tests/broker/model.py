@@ -89,8 +89,7 @@ class Job:
     stops_sequence: bool = False
     #: The limits that count the job as running.
     acquired: set[LimitId] = field(default_factory=set)
-    #: For limits with costs: what the job has paid in advance, and what its start has paid.
-    prepaid: dict[LimitId, float] = field(default_factory=dict)
+    #: For limits with costs: what the job's start has paid.
     charged: dict[LimitId, float] = field(default_factory=dict)
     #: For a debounced job: the number of its last call, when it may start, and the latest such time.
     last_call: int = 0
@@ -119,8 +118,6 @@ class Limit:
     backoff_until: int = 0
     #: How many units beyond the burst a job with a cost has used.
     debt: float = 0
-    #: The units that waiting jobs have paid in advance.
-    prepaid: float = 0
 
 
 @dataclass
@@ -157,6 +154,8 @@ class Model:
         self._holders: dict[str, Job] = {}
         #: The names of the jobs that are revoked.
         self.revoked: set[str] = set()
+        #: The jobs that stay on a wait list during another waiter's head start. The simulation reads these from Redis.
+        self.held_back: set[str] = set()
 
     # Unique keys
 
@@ -297,41 +296,9 @@ class Model:
         after_backoff = state.backoff_until + rule.interval_ms * (rule.burst - 1)
         return max(self.now if is_stale else state.next_start, after_backoff)
 
-    def _get_prepaid(self, limit: LimitId) -> float:
-        """Return the units paid in advance toward a rate that still fit in its burst."""
-        rule = self.get_rule(limit)
-        if not (rule and rule.interval_ms):
-            return 0
-        used_ms = max(0, self._get_next_start(limit, rule) - self.now + RATE_TOLERANCE_MS)
-        return min(self.limits[limit].prepaid, used_ms / rule.interval_ms)
-
-    def _get_credit(self, job: Job, limit: LimitId) -> float:
-        return min(job.prepaid.get(limit, 0), self._get_prepaid(limit))
-
-    def can_afford(self, job: Job, limit: LimitId, cost: float) -> bool:
-        """Return whether a rate and a job's advance have as many units as the job costs, or the whole burst."""
-        rule = self.get_rule(limit) or LimitRule()
-        spare = rule.burst - max(1, min(cost, rule.burst) - self._get_credit(job, limit))
-        return self._get_next_start(limit, rule) - rule.interval_ms * spare <= self.now
-
-    def preempt(self, job: Job, limit: LimitId) -> None:
-        """Cancel all advances toward a limit without capacity, in favour of a job that has paid one."""
-        rule, state = self.get_rule(limit), self.limits[limit]
-        if rule and limit in job.prepaid and not self.has_capacity(limit):
-            refund_ms = self._get_prepaid(limit) * rule.interval_ms
-            state.next_start, state.prepaid = self._get_next_start(limit, rule) - refund_ms, 0
-
-    def pay_in_advance(self, job: Job, limit: LimitId, cost: float) -> None:
-        """Charge all but one of the units that a job needs."""
-        advance = min(cost, (self.get_rule(limit) or LimitRule()).burst) - 1
-        missing = advance - self._get_credit(job, limit)
-        self.charge(limit, missing, prepaid=missing)
-        job.prepaid[limit] = advance
-
-    def charge(self, limit: LimitId, cost: float, prepaid: float = 0) -> None:
+    def charge(self, limit: LimitId, cost: float) -> None:
         rule, state = self.get_rule(limit), self.limits[limit]
         if rule and rule.interval_ms:
-            state.prepaid = self._get_prepaid(limit) + prepaid
             start = max(self.now - RATE_TOLERANCE_MS, self._get_next_start(limit, rule))
             state.next_start = start + cost * rule.interval_ms
             if cost != 1:
@@ -356,12 +323,8 @@ class Model:
     def acquire(self, job: Job, limit: LimitId, cost: float | None = None) -> None:
         if self.get_rule(limit):
             job.acquired.add(limit)
-            credit = 0.0
-            if cost is not None:
-                credit = self._get_credit(job, limit)
-                job.prepaid.pop(limit, None)
-            job.charged[limit] = 1 if cost is None else max(0, cost - credit)
-            self.charge(limit, job.charged[limit], prepaid=-credit)
+            job.charged[limit] = 1 if cost is None else cost
+            self.charge(limit, job.charged[limit])
 
     def refund(self, job: Job, limit: LimitId) -> None:
         job.acquired.remove(limit)
@@ -412,6 +375,7 @@ class Model:
             for job in jobs
             if not any(self.is_behind(job, other) for other in jobs)
             and not self.is_stopped(job)
+            and job.name not in self.held_back
             and all(map(self.has_capacity, self.get_fetch_limits(job)))
         ]
         highest = min((job.priority for job in runnable), default=0)

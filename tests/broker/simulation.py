@@ -38,7 +38,7 @@ from tests.broker.usage_model import UsageModel
 
 START_MS = 1_800_000_000_000
 LEASE_MS, STANDBY_BACKOFF_MS, SUSPECT_DELAY_MS = 10_000, 3000, 1000
-LOST_JOB_GRACE_MS = 2000
+LOST_JOB_GRACE_MS, MAX_HEAD_START_MS = 2000, 1000
 MAX_CRASHES_AT_FRONT = 5
 DEBOUNCE_MS, MAX_DEBOUNCE_MS = 300, 1200
 KEY_NAMES = (KombuNames(), KombuNames("app:", sep=":"))
@@ -80,6 +80,10 @@ class Worker:
     served: list[str] = field(default_factory=list)
     last_fetch_at: int = 0
     last_job_at: int = 0
+
+
+def _get_subqueue(job: Job) -> tuple[object, ...]:
+    return job.queue, job.priority, job.tenant, job.throttled_by
 
 
 class Simulation:
@@ -208,6 +212,7 @@ class Simulation:
             assert reported_ms <= due_ms, f"the fetch has not reported a timer at {due_ms}"
 
         self.header_limits.read()
+        self.read_head_starts(job)
         queues = model.order_queues(
             worker.strategy, worker.served, priority_across_queues=worker.priority_across_queues
         )
@@ -239,6 +244,31 @@ class Simulation:
         self._passed_on |= {job.queue, woken_for}
         return job
 
+    def read_head_starts(self, fetched: Job | None = None) -> None:
+        """Note the jobs that may have had to let another waiter go first, and check that such a wait is short."""
+        model, execute = self.model, self.store.connection.execute
+        waiting = [job for job in model.select(State.QUEUED) if job.throttled_by]
+        model.held_back = set()
+        for limit in {job.throttled_by for job in waiting if job.throttled_by}:
+            until = float(execute("HGET", self.store.keys.limit(limit), "head_start") or 0)
+            assert until <= model.now + MAX_HEAD_START_MS, f"{limit} stands idle for too long"
+            jobs = [job for job in waiting if job.throttled_by == limit]
+            # A fetch ends the head start of its own job.
+            may_have_had_one = (
+                fetched in jobs
+                and any(job.tenant for job in jobs)
+                and (
+                    len({job.queue for job in jobs}) > 1
+                    or any(each.cost for each in fetched.limits)
+                )
+            )
+            if until > model.now or may_have_had_one:
+                model.held_back |= {
+                    job.name
+                    for job in jobs
+                    if not fetched or _get_subqueue(job) != _get_subqueue(fetched)
+                }
+
     def _read_timers(self) -> set[tuple[str, bytes, float]]:
         """Return the queue, the limit and the due time of each timer."""
         names = [queue.name for queue in self.queues]
@@ -266,7 +296,7 @@ class Simulation:
             other.tenant == job.tenant and job.throttled_by in other.acquired
             for other in model.jobs.values()
         ):
-            return  # The job may have been overtaken on its limit's wait list.
+            return  # The job may lag on its limit's wait list.
         rivals = {each.tenant for each in candidates if not each.throttled_by} - {job.tenant}
         counts = {each: model.count_running(job.queue, each) for each in {job.tenant, *rivals}}
         # The largest weight that the job's tenant may have, against the smallest of each rival.
@@ -365,17 +395,12 @@ class Simulation:
             or model.limits[limit].backoff_until > model.now
         ]
         self.store.loses_next_reply = self.random.random() < 0.1
-        if self.send(
-            partial(self.store.acquire_limits, delivery.reservation.tag, job.limits, job.name)
-        ):
+        if self.send(partial(self.store.acquire_limits, delivery.reservation.tag, job.limits)):
             for limit, rule in rules.items():
                 model.limits[limit].default = rule
             for limit in needed:
                 if limit in job.acquired:
                     model.refund(job, limit)
-                model.preempt(job, limit)
-                is_paid = model.can_afford(job, limit, costs[limit] or 1)
-                assert is_paid, f"{job} cannot afford {limit}"
                 assert model.has_capacity(limit), f"{job} exceeds {limit}"
                 model.acquire(job, limit, costs[limit])
             job.throttled_by = job.throttled_by or needed[0]
@@ -389,32 +414,9 @@ class Simulation:
         del worker.deliveries[slot]
         model.release(job, started=False)
         model.throttle(job, exhausted)
-        self._record_advances(job, exhausted, costs)
         assert has_waiters or not model.has_capacity(exhausted), f"{job} was throttled needlessly"
         self.log("throttle", job)
         return False
-
-    def _record_advances(
-        self, job: Job, exhausted: LimitId, costs: dict[LimitId, float | None]
-    ) -> None:
-        """Follow what a throttled job has paid in advance, and check that it had to."""
-        model, has_paid = self.model, bool(job.prepaid)
-        for limit, cost in costs.items():
-            if cost and self._was_charged(limit):
-                model.preempt(job, limit)
-                is_needed = (
-                    has_paid if limit != exhausted else not model.can_afford(job, limit, cost)
-                )
-                assert is_needed, f"{job} paid needlessly"
-                model.pay_in_advance(job, limit, cost)
-                if limit == exhausted:
-                    model.requeue_front(job)
-
-    def _was_charged(self, limit: LimitId) -> bool:
-        """Return whether a script has charged a limit for something that the model has not."""
-        key = f"{self.store.keys.root}limit:{limit.encode()}"
-        next_start = float(self.store.connection.execute("HGET", key, "next_start") or 0)
-        return abs(next_start - self.model.limits[limit].next_start) > 0.01 and next_start > 0
 
     def _settle(self, worker: Worker, slot: int, call: partial[bool]) -> Job:
         """End a reservation with a method of the store, and return its job."""
@@ -464,7 +466,7 @@ class Simulation:
         delivery, eta = worker.deliveries[slot], self.model.now + delay_ms
         job = delivery.job
         retry = replace(job, name=f"{job.name}r", eta=eta, is_retry=True, crashes=0, acquired=set())
-        retry.prepaid, retry.charged = {}, {}
+        retry.charged = {}
         retry.retried_in = delivery.reservation.sequence_id
         self.publish(retry)
         if retry.retried_in:
@@ -650,6 +652,7 @@ class Simulation:
         )
         self._read_default_rules(snapshot)
         self.header_limits.check(snapshot)
+        self.read_head_starts()
         self._check_wakeups(snapshot)
         self._check_loads(snapshot)
         self._check_backlog(snapshot)

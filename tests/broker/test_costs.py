@@ -26,20 +26,20 @@ def run_at(fleet: Fleet, set_clock):
         fleet.store.promote_scheduled(queues.split())
         slot, started = fleet.slot(queues), []
         while name := slot.fetch():
-            if fleet.store.acquire_limits(slot.held.tag, [get_limit(costs.get(name[0]))], name):
+            if fleet.store.acquire_limits(slot.held.tag, [get_limit(costs.get(name[0]))]):
                 started.append(name)
         return started
 
     return run_at
 
 
-def test_a_job_starts_when_its_cost_has_accrued(fleet: Fleet, run_at):
-    fleet.publish("a*4")
+def test_a_job_starts_when_the_debt_of_earlier_jobs_is_paid(fleet: Fleet, run_at):
+    fleet.publish("a*5")
     starts = {minute: run_at(minute, {"a": 4}) for minute in range(8)}
     assert {minute: names for minute, names in starts.items() if names} == {
-        0: ["a1", "a2"],
-        2: ["a3"],
-        6: ["a4"],
+        0: ["a1", "a2", "a3"],
+        3: ["a4"],
+        7: ["a5"],
     }
 
 
@@ -54,7 +54,7 @@ def test_small_jobs_of_other_tenants_do_not_starve_a_large_one(fleet: Fleet, run
     fleet.publish("a*100")
     assert len(run_at(0, {"a": 1})) == 10
     fleet.publish("b*1")
-    assert "b1" in [name for minute in range(1, 14) for name in run_at(minute, {"a": 1, "b": 50})]
+    assert "b1" in [name for minute in range(1, 24) for name in run_at(minute, {"a": 1, "b": 20})]
 
 
 def test_a_job_that_does_not_start_gets_its_cost_back(fleet: Fleet, run_at):
@@ -92,19 +92,11 @@ def test_a_job_that_was_fetched_before_a_backoff_does_not_start(fleet: Fleet, ru
     assert sorted(fleet.drain().split()) == ["a2", "b1"]
 
 
-def test_advances_do_not_add_up_to_more_than_the_burst(fleet: Fleet, run_at, set_clock):
-    queues = [f"queue{number}" for number in range(3)]
-    for number, queue in enumerate(
-        queues
-    ):  # Each large job pays in advance, and is not fetched again.
-        fleet.publish("a*1", queue="first")
-        assert run_at(100 * number, {"a": 10}, "first")
-        fleet.publish(f"{'bcd'[number]}*1", queue=queue)
-        assert run_at(100 * number + 1, dict.fromkeys("bcd", 10), queue) == []
-    starts = [
-        run_at(minute, dict.fromkeys("bcd", 10), " ".join(queues)) for minute in range(400, 421)
-    ]
-    assert [minute for minute, names in enumerate(starts) for _ in names] == [0, 10, 20]
+def test_a_reset_clears_a_debt(fleet: Fleet, run_at):
+    fleet.publish("a*1 b*1")
+    assert run_at(0, {"a": 10**10, "b": 1}) == ["a1"]
+    fleet.store.override_limit(LimitId.for_task("api"), None)
+    assert run_at(0, {"b": 1}) == ["b1"]
 
 
 def test_small_jobs_do_not_starve_a_job_by_using_its_two_limits_in_turn(fleet: Fleet, set_clock):
@@ -118,6 +110,6 @@ def test_small_jobs_do_not_starve_a_job_by_using_its_two_limits_in_turn(fleet: F
         fleet.publish({0: "a*1", 5: "b*1"}.get(minute % 10, "") + " c*1" * (minute == 6))
         slot = fleet.slot()
         while name := slot.fetch():
-            if fleet.store.acquire_limits(slot.held.tag, limits[name[0]], name):
+            if fleet.store.acquire_limits(slot.held.tag, limits[name[0]]):
                 started.append(name)
     assert "c1" in started[:6]

@@ -334,6 +334,7 @@ class RandomRun(LongJobSimulation):
         self.log("override", limit, rule)
         self.store.override_limit(limit, rule)
         self.model.limits[limit].override, self.model.limits[limit].backoff_until = rule, 0
+        self.model.limits[limit].debt = 0
         self.reconcile()
 
     def pause_or_resume(self) -> None:
@@ -662,8 +663,10 @@ class FairShareRun(Simulation):
                     starts += [str(job.tenant)] if job else []
             self.wait(1000)
         counts = Counter(starts[self.WARM_UP_STARTS :])
+        # A rate is shared by calls.
+        by_time = self.by_time and not any(each.rule.interval_ms for each in self.limits)
         shares = {
-            tenant: weight / (self.run_times[tenant] if self.by_time else 1)
+            tenant: weight / (self.run_times[tenant] if by_time else 1)
             for tenant, weight in self.weights.items()
         }
         self.log(self.weights, self.run_times, self.limits, self.slots, self.misbehaviour)

@@ -116,8 +116,8 @@ MUTATIONS = {
     ),
     "wait-list-ignores-weight": Mutation(
         "broker/lua/limits/_wait_lists.lua",
-        "to_step(fair_share.get_stride(queue, priority, tenant))",
-        "DEFAULT_STEP",
+        "fair_share.get_stride(queue, priority, tenant, is_rate)",
+        "fair_share.DEFAULT_STRIDE",
     ),
     "position-is-never-deleted": Mutation(
         "broker/lua/fair_share/_subqueues.lua",
@@ -165,7 +165,15 @@ MUTATIONS = {
         "broker/lua/core/unregister.lua", "call('SADD', keys.requeued(worker_id), reservation.tag)"
     ),
     "yield-beside-free-slot": Mutation(
-        "broker/lua/fair_share/_preemption.lua", "not has_free_slot(queue)", "true"
+        "broker/lua/fair_share/_preemption.lua", "not workers.has_free_slot(queue)", "true"
+    ),
+    "yield-to-heavier-tenant": Mutation(
+        "broker/lua/fair_share/_preemption.lua",
+        "turn and holds_as_much(turn, reservation, selection)",
+        "false",
+    ),
+    "plain-queue-is-never-busy": Mutation(
+        "broker/lua/core/fetch.lua", "count_as_running(reservation, encoded_options[position])"
     ),
     "two-jobs-yield-for-one": Mutation(
         "broker/lua/fair_share/_preemption.lua", "not is_claimed(queue, reservation.tag)", "true"

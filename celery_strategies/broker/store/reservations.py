@@ -114,14 +114,12 @@ class ReservationOperations(BaseStore):
         self,
         tag: DeliveryTag,
         limits: Iterable[TaskLimit],
-        task_id: object = "",
         *,
         resumes: bool = False,
     ) -> bool:
         """Acquire all of a reserved job's task limits, or none.
 
-        *task_id* identifies what the job has paid in advance toward a limit with costs. A job that *resumes* after a
-        yield has paid for its start already, and is charged to no rate.
+        A job that *resumes* after a yield has paid for its start already, and is charged to no rate.
 
         Returns:
             True if the job may start. Otherwise the reservation has ended, and the job is throttled in Redis.
@@ -136,7 +134,7 @@ class ReservationOperations(BaseStore):
             }
             for limit in limits
         ]
-        arguments = (tag.encode(), json.dumps(requests), ascii(task_id), int(resumes))
+        arguments = (tag.encode(), json.dumps(requests), int(resumes))
         return bool(self.run_script("acquire_limits", *arguments))
 
     def start_unique(self, tag: DeliveryTag) -> bool:

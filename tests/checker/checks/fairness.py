@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from celery_strategies.broker.constants import CATCH_UP_TURNS
+from celery_strategies.broker.constants import CATCH_UP_TURNS, CREDIT_JOBS
 from tests.checker.checks.scheduling import (
     find_governed_runs,
     find_queued_spans,
@@ -58,6 +58,7 @@ def check_fairness(history: History) -> Iterator[Violation]:
         slots = history.count_slots(span.start)
         allowance: float = slots + MAX_LEAD
         if config.sharing == "time":
+            allowance += CREDIT_JOBS  # A rival may have been quiet.
             allowance *= max(
                 _get_cost(history, each) for each in history.runs if each.start <= run.start
             )
@@ -113,7 +114,7 @@ def check_loads(history: History) -> Iterator[Violation]:
             continue
         peers = [each for each in governed if each.job.queue == job.queue and not each.losses]
         starts = []
-        # A job that was overtaken on a limit's wait list may exceed its tenant's share.
+        # A job that lags on a limit's wait list may exceed its tenant's share.
         for rival in (each for each in peers if each.job.task in ("plain", "new")):
             tenant, time = rival.job.tenant, rival.fetched_at
             if (

@@ -11,7 +11,7 @@
 --   has_header_limits   true if the end of the job may make its tenant's entry in `header_limits` needless
 --   fencing_token  set if the queue has a single active consumer
 --   due            true if the message came from its subqueue's list of due jobs
---   overdue        true if the job started out of turn; see fair_share.take_turn()
+--   out_of_turn    true if the job started out of turn; see fair_share.take_turn()
 --   stride, weight the virtual time that the fetch charged the tenant, and the tenant's weight header
 --   ordered        true if the job is the first of an ordered sequence
 --   detached       true if the job had started when its worker lost the lease; see unregister.lua

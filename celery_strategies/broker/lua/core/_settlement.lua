@@ -23,7 +23,7 @@ local function refund_turn(reservation)
   local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
   fair_share.adjust(queue, priority, tenant, -stride)
   if throttled_by then
-    wait_lists.refund(queue, priority, reservation.subqueue, stride)
+    wait_lists.shift(queue, priority, reservation.subqueue, -1)
   end
   reservation.stride = nil
 end

@@ -7,6 +7,9 @@ local call = commands.call
 
 local workers = {}
 
+-- How many of a queue's workers are searched for a free slot.
+local MAX_WORKERS = 100
+
 -- Once a heartbeat is this late, standby workers take over the worker's queues, though not its jobs.
 local MAX_DELAY_MS = 1000
 -- How many consumers of a higher priority are checked for a recent heartbeat.
@@ -96,6 +99,22 @@ function workers.find_preferred_consumer(queue, consumer_priority)
       return consumer
     end
   end
+end
+
+-- Return whether a worker that serves a queue has a slot without a job. Standby workers do not count.
+function workers.has_free_slot(queue)
+  local consumers = keys.consumers(queue)
+  local highest = call('ZREVRANGE', consumers, 0, 0, 'WITHSCORES')[2] or 0
+  for _, worker_id in ipairs(call('ZRANGEBYSCORE', consumers, highest, highest, 'LIMIT', 0, MAX_WORKERS)) do
+    local free = tonumber(call('HGET', keys.worker(worker_id), 'slots')) or 0
+    for _, field in ipairs(call('HKEYS', keys.worker(worker_id))) do
+      free = free - (field:find('^%d+$') and 1 or 0)
+    end
+    if free > 0 and workers.has_recent_heartbeat(worker_id) then
+      return true
+    end
+  end
+  return false
 end
 
 return workers

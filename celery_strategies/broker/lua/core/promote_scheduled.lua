@@ -30,7 +30,6 @@ local ids = require('ids')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local scheduled = require('scheduled')
-local wait_lists = require_lazily('wait_lists')
 local workers = require_lazily('workers')
 
 this_call.caller_promotes = true
@@ -89,10 +88,8 @@ end
 local function fire_timers(queue)
   local key = keys.timers(queue)
   for _, limit_id in ipairs(call('ZRANGEBYSCORE', key, '-inf', clock.now_ms, 'LIMIT', 0, math.max(0, remaining))) do
-    if not wait_lists.postpone_timer(limit_id, queue) then
-      call('ZREM', key, limit_id)
-      limits.mark_changed(limit_id)
-    end
+    call('ZREM', key, limit_id)
+    limits.mark_changed(limit_id)
     remaining = remaining - 1
   end
   local is_reviewing = review_timers(queue)

@@ -177,7 +177,7 @@ local function serve_tenant(turn, options, tag)
       limits = is_counted and { limit_id } or nil,
       share_by_time = options.share_by_time,
       has_header_limits = options.has_header_limits,
-      overdue = turn.subqueue and true,
+      out_of_turn = turn.subqueue and true,
     }
     if kept then
       require('permits').restore(reservation, tag, kept)

@@ -54,9 +54,9 @@ local function turn_field(priority, tenant)
   return 'turn:' .. priority .. ':' .. tenant
 end
 
--- Return the field of the queue's state hash with the delivery tag of a tenant's running job that was overdue.
-local function overdue_job_field(tenant)
-  return 'overdue_job:' .. tenant
+-- Return the field of the queue's state hash with the delivery tag of a tenant's job that has started out of turn.
+local function out_of_turn_field(tenant)
+  return 'out_of_turn:' .. tenant
 end
 
 -- Return what the queue's state hash says about a tenant in a priority, as the tenant's state:
@@ -66,16 +66,16 @@ end
 --   entry, field  the tenant's entry in `loads` or false, and the field that holds it
 --   virtual_time  the priority's
 --   priorities    the digits of the priorities in which the queue has had tenants
---   overdue       the priority's overdue subqueue, or false
+--   lagging       the subqueue from mark_lagging(), or false
 --   share_by_time
 -- Redis forgets the header when a tenant has no waiting job. A reservation then gives it as `known_header`.
 local function get_state(queue, priority, tenant, known_header)
   priority = '' .. priority
   local field, header_field = entry_field(priority, tenant), weight_field(priority, tenant)
-  local override_field, time_field, overdue = 'weight_override:' .. tenant, 'time:' .. priority, 'overdue:' .. priority
+  local override_field, time_field, lagging = 'weight_override:' .. tenant, 'time:' .. priority, 'lagging:' .. priority
   local key = keys.state(queue)
   local stored =
-    call('HMGET', key, field, header_field, override_field, time_field, 'priorities', 'share_by_time', overdue)
+    call('HMGET', key, field, header_field, override_field, time_field, 'priorities', 'share_by_time', lagging)
   local header, override = tonumber(stored[2]), tonumber(stored[3])
   return {
     queue = queue,
@@ -88,7 +88,7 @@ local function get_state(queue, priority, tenant, known_header)
     virtual_time = tonumber(stored[4]) or 0,
     priorities = stored[5] or '',
     share_by_time = stored[6],
-    overdue = stored[7],
+    lagging = stored[7],
   }
 end
 
@@ -212,9 +212,9 @@ function fair_share.is_passed_over(load, level)
   return load >= level * constants.LOAD_TOLERANCE
 end
 
--- Return a tenant's stride.
-function fair_share.get_stride(queue, priority, tenant)
-  return compute_stride(get_state(queue, priority, tenant))
+-- Return a tenant's stride. With `by_jobs`, the run time of its jobs does not count.
+function fair_share.get_stride(queue, priority, tenant, by_jobs)
+  return compute_stride(get_state(queue, priority, tenant), by_jobs and 1000)
 end
 
 -- Remember the weight header of a tenant's message, and move the tenant's next turn to where that weight puts it. With
@@ -329,44 +329,34 @@ function fair_share.peek(queue, priority)
   return turn
 end
 
--- Return whether a tenant is eligible and has not missed its turn, and only a few turns of a few tenants come before.
-function fair_share.is_turn_near(queue, priority, tenant)
-  local state = get_state(queue, priority, tenant)
-  local finish_time = get_finish_time(state)
-  local turn = finish_time and finish_time >= state.virtual_time and fair_share.peek(queue, priority)
-  return turn
-    and finish_time - state.virtual_time <= constants.CATCH_UP_TURNS * compute_stride(turn)
-    and call('ZCOUNT', keys.subqueues(queue, priority), '(-inf', finish_time) <= constants.MAX_CANDIDATES
-end
-
 -- Let an unblocked subqueue start the priority's next job, even if its tenant is passed over. A priority has at most
 -- one such subqueue. The first keeps the mark, or the waiters behind it could take its slot every time.
-function fair_share.mark_overdue(queue, priority, subqueue)
-  call('HSETNX', keys.state(queue), 'overdue:' .. priority, subqueue)
+function fair_share.mark_lagging(queue, priority, subqueue)
+  call('HSETNX', keys.state(queue), 'lagging:' .. priority, subqueue)
 end
 
--- Undo mark_overdue(), if this subqueue is the marked one.
-function fair_share.clear_overdue(queue, priority, subqueue)
-  if call('HGET', keys.state(queue), 'overdue:' .. priority) == subqueue then
-    call('HDEL', keys.state(queue), 'overdue:' .. priority)
+-- Undo mark_lagging(), if this subqueue is the marked one.
+function fair_share.clear_lagging(queue, priority, subqueue)
+  if call('HGET', keys.state(queue), 'lagging:' .. priority) == subqueue then
+    call('HDEL', keys.state(queue), 'lagging:' .. priority)
   end
 end
 
--- Return the turn that a fetch serves: that of peek(), unless a subqueue is overdue and can still be served. The turn
--- is then its tenant's, and names it as `subqueue`. Either way, the subqueue is no longer overdue.
+-- Return the turn that a fetch serves: that of peek(), unless a subqueue is lagging and can still be served. The turn
+-- is then its tenant's, and names it as `subqueue`. Either way, the subqueue is no longer lagging.
 function fair_share.take_turn(queue, priority)
   local turn = fair_share.peek(queue, priority)
-  local subqueue = turn and turn.overdue
+  local subqueue = turn and turn.lagging
   if not subqueue then
     return turn
   end
-  fair_share.clear_overdue(queue, priority, subqueue)
+  fair_share.clear_lagging(queue, priority, subqueue)
   local state = get_state(queue, priority, (ids.parse_subqueue(subqueue)))
   state.finish_time, state.count, state.subqueue = get_finish_time(state), count_running(state), subqueue
   local is_unblocked = call('ZSCORE', keys.unblocked(queue, priority, state.tenant), subqueue)
-  -- However many limits it waits for, a tenant runs one overdue job at a time. Its load is no criterion, because a
+  -- However many limits it waits for, a tenant runs one such job at a time. Its load is no criterion, because a
   -- tenant that fills the slots that the others leave idle is always far over its share.
-  local tag = call('HGET', keys.state(queue), overdue_job_field(state.tenant))
+  local tag = call('HGET', keys.state(queue), out_of_turn_field(state.tenant))
   local runs_another = tag and running.contains(ids.tenant_limit(queue, state.tenant), state.tenant, tag)
   return state.finish_time and is_unblocked and not runs_another and state or turn
 end
@@ -454,7 +444,7 @@ end
 function fair_share.charge(turn, tag, is_last)
   local queue, finish_time, stride = turn.queue, turn.finish_time, compute_stride(turn)
   local earliest = turn.virtual_time - get_span(turn, constants.CREDIT_JOBS)
-  if finish_time > turn.virtual_time and not turn.subqueue then -- An overdue job is served ahead of its time.
+  if finish_time > turn.virtual_time and not turn.subqueue then -- A lagging job is served ahead of its time.
     turn.virtual_time = finish_time - finish_time % TIE_RANGE
     call('HSET', keys.state(queue), 'time:' .. turn.priority, turn.virtual_time)
   elseif earliest - finish_time > constants.CATCH_UP_TURNS * turn.count * stride then
@@ -473,7 +463,7 @@ function fair_share.charge(turn, tag, is_last)
     running.add(ids.tenant_limit(queue, turn.tenant), turn.tenant, tag)
     reposition_elsewhere(turn)
     if turn.subqueue then
-      call('HSET', keys.state(queue), overdue_job_field(turn.tenant), tag)
+      call('HSET', keys.state(queue), out_of_turn_field(turn.tenant), tag)
     end
   end
   return stride
@@ -516,8 +506,8 @@ end
 function fair_share.end_job(reservation, started)
   local queue, tenant = reservation.queue, ids.parse_subqueue(reservation.subqueue)
   running.remove(ids.tenant_limit(queue, tenant), tenant, reservation.tag)
-  if reservation.overdue then
-    call('HDEL', keys.state(queue), overdue_job_field(tenant))
+  if reservation.out_of_turn then
+    call('HDEL', keys.state(queue), out_of_turn_field(tenant))
   end
   local state = get_state(queue, reservation.priority, tenant, reservation.weight)
   local is_timed = started and reservation.stride and reservation.share_by_time

@@ -29,8 +29,6 @@ local CLAIM_MS = 5000
 -- A candidate that has not reached a checkpoint for this long is not waited for.
 local CANDIDATE_MS = 1000
 local KEY_TTL_MS = 60000
--- How many of a queue's workers are searched for a free slot.
-local MAX_WORKERS = 100
 
 -- Return the record in one of the two keys, unless it is older than `max_age_ms`.
 local function read_record(key, max_age_ms)
@@ -54,22 +52,6 @@ end
 local function is_claimed(queue, tag)
   local claim = read_record(keys.yield_claim(queue), CLAIM_MS)
   return claim and claim.tag ~= tag and get_call_number(claim.tag) == claim.call_number
-end
-
--- Return whether a worker that serves a queue has a slot without a job. Standby workers do not count.
-local function has_free_slot(queue)
-  local consumers = keys.consumers(queue)
-  local highest = call('ZREVRANGE', consumers, 0, 0, 'WITHSCORES')[2] or 0
-  for _, worker_id in ipairs(call('ZRANGEBYSCORE', consumers, highest, highest, 'LIMIT', 0, MAX_WORKERS)) do
-    local free = tonumber(call('HGET', keys.worker(worker_id), 'slots')) or 0
-    for _, field in ipairs(call('HKEYS', keys.worker(worker_id))) do
-      free = free - (field:find('^%d+$') and 1 or 0)
-    end
-    if free > 0 and workers.has_recent_heartbeat(worker_id) then
-      return true
-    end
-  end
-  return false
 end
 
 -- Return the current load of a candidate's tenant.
@@ -171,7 +153,9 @@ end
 -- Return `queue` and record that a reserved job yields for it, unless another job is doing so, or a free slot will do.
 local function claim_yield(reservation, queue)
   -- In this order, because all jobs of a queue get here at each checkpoint, and the search reads all slots.
-  if not is_claimed(queue, reservation.tag) and (fills_queue(reservation, queue) or not has_free_slot(queue)) then
+  if
+    not is_claimed(queue, reservation.tag) and (fills_queue(reservation, queue) or not workers.has_free_slot(queue))
+  then
     write_record(keys.yield_claim(queue), { tag = reservation.tag, call_number = get_call_number(reservation.tag) })
     return queue
   end

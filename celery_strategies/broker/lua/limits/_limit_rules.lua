@@ -88,9 +88,9 @@ function limit_rules.back_off(limit_id, until_ms)
   limits.mark_changed(limit_id)
 end
 
--- End the back-off of a limit, and mark it as changed.
-function limit_rules.end_backoff(limit_id)
-  call('HDEL', keys.limit(limit_id), 'backoff_until')
+-- End the back-off of a limit, forgive its debt, and mark it as changed.
+function limit_rules.end_delays(limit_id)
+  call('HDEL', keys.limit(limit_id), 'backoff_until', 'debt')
   limits.mark_changed(limit_id)
 end
 

@@ -31,8 +31,9 @@ local STATE_FIELDS = {
   'held_until',
   'backoff_until',
   'debt',
-  'prepaid',
+  'head_start',
   'percent',
+  'total_cost',
 }
 local EXPIRY_FIELDS = {
   'override',
@@ -77,7 +78,7 @@ end
 --   is_exceeded   whether more jobs run than the concurrency allows, as after it was lowered
 --   available_at  the time (ms) from which rate, pause and back-off allow a start
 --   has_rule      whether there is a concurrency or a rate
---   prepaid       the units that waiting jobs have paid in advance, or nil; see _costs.lua
+--   has_costs, head_start   see wait_lists.give_head_start()
 --   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override ('1' or false)
 -- A queue or tenant limit without a stored rule takes the rule from the options.
 function limits.get_state(limit_id, options)
@@ -85,7 +86,7 @@ function limits.get_state(limit_id, options)
   options = queue and (options or queues.get_options(queue)) or {}
   local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
   local concurrency, interval_ms, burst, override, workers, next_start = unpack(stored)
-  local paused_until, held_until, backoff_until, debt, prepaid, percent = unpack(stored, 7)
+  local paused_until, held_until, backoff_until, debt, head_start, percent, total_cost = unpack(stored, 7)
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not percent and not interval_ms then
     local rule = get_configured_rule(options, queue, tenant) or {}
@@ -112,7 +113,6 @@ function limits.get_state(limit_id, options)
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
-  local used_ms = math.max(0, next_start - now + RATE_TOLERANCE_MS)
   return {
     has_capacity = not saturated and available_at <= now,
     is_blocked = saturated or resumes_at > now,
@@ -124,26 +124,27 @@ function limits.get_state(limit_id, options)
     interval_ms = interval_ms,
     next_start = next_start,
     burst = burst,
-    prepaid = prepaid and interval_ms > 0 and math.min(prepaid, used_ms / interval_ms) or nil,
+    has_costs = total_cost and true,
+    head_start = tonumber(head_start),
     is_backing_off = backoff_until > now,
     override = override,
   }
 end
 
 -- Use up `cost` units of a limit's rate, and mark the limit as changed. Unless it is overridden, renew its expiry.
--- `state` comes from get_state(). A cost above the burst leaves a debt, which later jobs wait for.
+-- `state` comes from get_state(). A cost above the available units leaves a debt, which later jobs wait for.
 function limits.charge(limit_id, state, cost)
   local key = keys.limit(limit_id)
   local now = clock.now_ms
   local next_start = math.max(now - RATE_TOLERANCE_MS, state.next_start) + cost * state.interval_ms
   if state.interval_ms > 0 then
     call('HSET', key, 'next_start', next_start)
-    if state.prepaid then
-      call('HSET', key, 'prepaid', state.prepaid)
-    end
     if cost ~= 1 then
       call('HSET', key, 'debt', math.ceil((next_start - now) / state.interval_ms) + 1)
     end
+  end
+  if state.head_start then
+    call('HDEL', key, 'head_start')
   end
   if not state.override then
     call('PEXPIRE', key, clock.DAY_MS + math.floor(math.min(next_start - now, MAX_DEBT_MS)))
@@ -207,16 +208,18 @@ local function unblock_waiters(limit_id)
     return
   end
   local state = limits.get_state(limit_id)
+  local head_start, first_queue
+  if state.has_capacity then
+    head_start, first_queue = wait_lists.give_head_start(limit_id, state, blocked_queues)
+  end
   for _, queue in ipairs(blocked_queues) do
-    if state.has_capacity then
-      -- Loads apply only to a limit with a concurrency: for a mere rate, `saturated` is nil. They also do not apply
-      -- while a job has paid toward its cost in advance, because that job must stay first.
-      local by_load = state.saturated == false and (state.prepaid or 0) == 0
-      if not wait_lists.unblock_next(limit_id, queue, by_load) then
+    if state.has_capacity and (not head_start or queue == first_queue) then
+      -- Loads apply only to a limit with a concurrency: for a mere rate, `saturated` is nil.
+      if not wait_lists.unblock_next(limit_id, queue, state.saturated == false) then
         queues.wake_worker(queue) -- The whole queue was blocked.
       end
     elseif not state.saturated then
-      queues.set_timer(queue, limit_id, state.available_at)
+      queues.set_timer(queue, limit_id, head_start or state.available_at)
     end
   end
 end

@@ -1,8 +1,11 @@
 -- The subqueues that wait for a limit, in one sorted set for each limit and queue. Higher priorities go first.
 --
--- A tenant limit's wait list is in order of arrival. A task limit's wait list is a fair queue of its own, with a
--- virtual time for each priority, so that tenants share the limit by weight. As in _fair_share.lua, a tenant that holds
--- more than its share of the limit's concurrency is passed over.
+-- A tenant limit's wait list is in order of arrival. A task limit goes to the waiter that has had the least of it for
+-- its weight: the fewest calls or units of a rate, or the fewest slots of a concurrency. As in _fair_share.lua, that is
+-- measured in virtual time. The limit has one for each priority, which its wait lists in all queues share.
+--
+-- An unblocked waiter still needs a slot, and the limit does not stand idle until it has one. A waiter therefore *lags*
+-- if the virtual time has passed its position. It then does not wait for its tenant's turn.
 local call = require('commands').call
 local clock = require('clock')
 local fair_share = require('fair_share')
@@ -22,11 +25,16 @@ local MAX_COMPARED = 64
 -- If no slot fetches an unblocked waiter within this time, the next one is unblocked too. A tenant that is passed over
 -- may not get a slot for hours, and must not keep the limit from the others.
 local UNBLOCK_DELAY_MS = 100
--- How often a waiter is checked whose turn is near: see postpone_timer().
-local RECHECK_MS = 500
+-- A cost counts as one job for each STEP_MS that it takes to accrue, up to an hour. The virtual time thus grows at the
+-- same pace whatever the unit, and stays far below PRIORITY_SCALE.
+local STEP_MS, MAX_STEPS = 100, 36000
+-- See give_head_start().
+local MAX_HEAD_START_MS = 1000
 
--- Convert a fair share stride to the coarser virtual time of a wait list.
-local function to_step(stride)
+-- Return the virtual time of one job of a tenant on a task limit's wait list, which is coarser than that of fair share.
+local function get_step(queue, priority, tenant, limit_id)
+  local is_rate = call('HEXISTS', keys.limit(limit_id), 'interval_ms') == 1
+  local stride = fair_share.get_stride(queue, priority, tenant, is_rate)
   return math.max(1, math.min(MAX_STEP, math.floor(DEFAULT_STEP * stride / fair_share.DEFAULT_STRIDE + 0.5)))
 end
 
@@ -35,19 +43,9 @@ local function position_field(priority, subqueue)
   return 'position:' .. ids.waiter(priority, subqueue)
 end
 
--- Return the field of the queue's state hash that is set if a subqueue was overtaken since its last job.
-local function overtaken_field(priority, subqueue)
-  return 'overtaken:' .. ids.waiter(priority, subqueue)
-end
-
--- Return the field of the queue's state hash with the waiter that a limit has unblocked last, while others remain.
-local function unblocked_field(limit_id)
-  return 'unblocked:' .. limit_id
-end
-
--- Return the field of a limit's hash with the virtual time of its wait list for a queue and priority.
-local function time_field(queue, priority)
-  return 'time:' .. priority .. ':' .. queue
+-- Return the virtual time of a task limit in a priority.
+local function get_time(limit_id, priority)
+  return tonumber(call('HGET', keys.limit(limit_id), 'time:' .. priority)) or 0
 end
 
 -- Add a subqueue to a limit's wait list, or move it, at a position within its priority. Also adds the queue to the
@@ -66,13 +64,13 @@ end
 -- passed over may make up some turns.
 function wait_lists.join(queue, priority, subqueue)
   local tenant, limit_id = ids.parse_subqueue(subqueue)
-  local virtual_time = tonumber(call('HGET', keys.limit(limit_id), time_field(queue, priority))) or 0
+  local virtual_time = get_time(limit_id, priority)
   -- The fraction breaks ties in order of arrival, and a subqueue keeps it from one job to the next.
   local previous = tonumber(call('HGET', keys.state(queue), position_field(priority, subqueue)))
   local tie_breaker = previous and previous % 1 or math.min(call('ZCARD', keys.wait_list(queue, limit_id)), 7) / 8
-  local step = to_step(fair_share.get_stride(queue, priority, tenant))
+  local step = get_step(queue, priority, tenant, limit_id)
   local lag = virtual_time - math.floor(previous or virtual_time)
-  local credit = lag > 0 and math.min(lag, constants.CATCH_UP_TURNS * running.count(limit_id) * step) or 0
+  local credit = lag > 0 and math.min(lag, constants.CATCH_UP_TURNS * math.max(1, running.count(limit_id)) * step) or 0
   local position = virtual_time - credit + step + tie_breaker
   call('HSET', keys.state(queue), position_field(priority, subqueue), position)
   wait_lists.add(limit_id, queue, priority, subqueue, position)
@@ -81,18 +79,16 @@ end
 -- Put an unblocked subqueue back at its position, because others have used up its task limit before its turn came.
 function wait_lists.put_back(queue, priority, subqueue)
   local _, limit_id = ids.parse_subqueue(subqueue)
-  call('HSET', keys.state(queue), overtaken_field(priority, subqueue), 1)
   wait_lists.add(limit_id, queue, priority, subqueue, wait_lists.get_position(queue, priority, subqueue))
 end
 
 -- Advance the virtual time of a task limit's wait list to the position of the throttled subqueue just served. The time
--- never goes back. Also forgets that the subqueue was overtaken.
+-- never goes back.
 function wait_lists.advance_time(queue, priority, subqueue)
-  call('HDEL', keys.state(queue), overtaken_field(priority, subqueue))
   local _, limit_id = ids.parse_subqueue(subqueue)
-  local key, field = keys.limit(limit_id), time_field(queue, priority)
+  local key, field = keys.limit(limit_id), 'time:' .. priority
   local position = math.floor(wait_lists.get_position(queue, priority, subqueue))
-  if position > (tonumber(call('HGET', key, field)) or 0) then
+  if position > get_time(limit_id, priority) then
     local is_new = call('EXISTS', key) == 0
     call('HSET', key, field, position)
     if is_new then
@@ -101,14 +97,29 @@ function wait_lists.advance_time(queue, priority, subqueue)
   end
 end
 
--- Move a throttled subqueue forward on its task limit's wait list by the `stride` of a job, if it is listed.
-function wait_lists.refund(queue, priority, subqueue, stride)
-  local _, limit_id = ids.parse_subqueue(subqueue)
-  if call('ZSCORE', keys.wait_list(queue, limit_id), ids.waiter(priority, subqueue)) then
-    local position = wait_lists.get_position(queue, priority, subqueue) - to_step(stride)
+-- Move a throttled subqueue back by the virtual time of some jobs, or forward if that is negative. Does nothing if the
+-- subqueue does not exist.
+function wait_lists.shift(queue, priority, subqueue, jobs)
+  local tenant, limit_id = ids.parse_subqueue(subqueue)
+  local position = call('HGET', keys.state(queue), position_field(priority, subqueue))
+  if position then
+    position = position + math.ceil(jobs * get_step(queue, priority, tenant, limit_id))
     call('HSET', keys.state(queue), position_field(priority, subqueue), position)
-    wait_lists.add(limit_id, queue, priority, subqueue, position)
+    local key = keys.wait_list(queue, limit_id)
+    call('ZADD', key, 'XX', priority * PRIORITY_SCALE + position, ids.waiter(priority, subqueue))
   end
+end
+
+-- Return as how many jobs a cost counts on a wait list. `state` is that of its limit.
+function wait_lists.count_jobs(state, cost)
+  return state.interval_ms > 0 and math.min(MAX_STEPS, cost * state.interval_ms / STEP_MS) or 1
+end
+
+-- Return whether waiters behind a throttled subqueue have had its task limit, while its tenant holds none of that.
+function wait_lists.is_lagging(queue, priority, subqueue)
+  local tenant, limit_id = ids.parse_subqueue(subqueue)
+  return wait_lists.get_position(queue, priority, subqueue) < get_time(limit_id, priority)
+    and running.count_tenant(limit_id, tenant) == 0
 end
 
 -- Make a throttled subqueue the first of its priority on its task limit's wait list, if it is listed.
@@ -133,7 +144,6 @@ local function prune(limit_id, queue)
   if is_empty then
     call('SREM', keys.blocked_queues(limit_id), queue)
     call('ZREM', keys.timers(queue), limit_id)
-    call('HDEL', keys.state(queue), unblocked_field(limit_id))
   end
   return is_empty
 end
@@ -147,8 +157,8 @@ end
 
 -- Delete the stored position of a throttled subqueue. The caller must check that the subqueue is empty.
 function wait_lists.forget_position(queue, priority, subqueue)
-  call('HDEL', keys.state(queue), position_field(priority, subqueue), overtaken_field(priority, subqueue))
-  fair_share.clear_overdue(queue, priority, subqueue)
+  call('HDEL', keys.state(queue), position_field(priority, subqueue))
+  fair_share.clear_lagging(queue, priority, subqueue)
 end
 
 -- Return the first member of a limit's wait list whose tenant is not passed over, given its running jobs of the limit.
@@ -186,7 +196,6 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
   end
   if not prune(limit_id, queue) then
     queues.set_timer(queue, limit_id, clock.now_ms + UNBLOCK_DELAY_MS)
-    call('HSET', keys.state(queue), unblocked_field(limit_id), waiter)
   end
   if not waiter then
     return false
@@ -196,38 +205,45 @@ function wait_lists.unblock_next(limit_id, queue, by_load)
   if throttled_by then
     call('ZADD', keys.unblocked(queue, priority, tenant), 'NX', clock.now_us, subqueue)
     -- A tenant that fills its share with other jobs would be passed over whenever the limit has capacity.
-    local was_overtaken = call('HEXISTS', keys.state(queue), overtaken_field(priority, subqueue)) == 1
-    if was_overtaken and running.count_tenant(throttled_by, tenant) == 0 then
-      fair_share.mark_overdue(queue, priority, subqueue)
+    if wait_lists.is_lagging(queue, priority, subqueue) then
+      fair_share.mark_lagging(queue, priority, subqueue)
     end
   end
   wait_lists.unblock_tenant(queue, priority, tenant)
   return true
 end
 
--- Set a limit's due timer again if the waiter that it has unblocked last will get one of the next free slots.
--- Returns whether it has done so. Unblocking more waiters would let the order of the turns decide who gets the limit,
--- and a tenant that also has other jobs would always lose.
-function wait_lists.postpone_timer(limit_id, queue)
-  local waiter = call('HGET', keys.state(queue), unblocked_field(limit_id))
-  if not waiter then
-    return false
+-- Return the queue whose first waiter has had the least of a limit, or nil if none of those waiters has a tenant.
+local function select_queue(limit_id, blocked_queues)
+  local best, lowest, has_tenants = nil, math.huge, false
+  for _, queue in ipairs(blocked_queues) do
+    local waiter, score = unpack(call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0', 'WITHSCORES'))
+    has_tenants = has_tenants or waiter and ids.parse_subqueue(select(2, ids.parse_waiter(waiter))) ~= ids.NO_TENANT
+    if waiter and tonumber(score) < lowest then
+      best, lowest = queue, tonumber(score)
+    end
   end
-  local priority, subqueue = ids.parse_waiter(waiter)
-  local next_waiter = call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0')[1]
-  if next_waiter and ids.parse_waiter(next_waiter) < priority then
-    return false -- A more urgent job has begun to wait since.
+  return has_tenants and best or nil
+end
+
+-- Let one waiter have a task limit's capacity before the others are unblocked, once after each start. Otherwise the
+-- strategy would decide between the waiters of several queues, and the turns between a small cost and a large one.
+-- A rate loses nothing by that, because its units accrue meanwhile. A concurrency waits only for a slot that is free.
+-- Returns until when the other waiters stay blocked, or nil, and the queue of that waiter if its head start begins now.
+function wait_lists.give_head_start(limit_id, state, blocked_queues)
+  local now, until_ms, queue = clock.now_ms, state.head_start, nil
+  local is_contested = #blocked_queues > 1 or state.has_costs
+  if not until_ms and is_contested and state.has_rule and ids.parse_limit(limit_id) == 'task' then
+    queue = select_queue(limit_id, blocked_queues)
   end
-  local tenant = ids.parse_subqueue(subqueue)
-  -- At most one timer is thus postponed for a tenant, however many limits it waits for.
-  local is_first = call('ZRANGE', keys.unblocked(queue, priority, tenant), '0', '0')[1] == subqueue
-  -- Due jobs go first, and may take all of the tenant's turns for hours.
-  local has_due = call('EXISTS', keys.due(queue, priority, tenant)) == 1
-  if has_due or not (is_first and fair_share.is_turn_near(queue, priority, tenant)) then
-    return false
+  if queue then
+    local is_waited_for = state.saturated == false and require('workers').has_free_slot(queue)
+    local spare_ms = math.min(MAX_HEAD_START_MS, UNBLOCK_DELAY_MS + state.interval_ms * (state.burst - 1))
+    until_ms = math.max(math.floor(state.available_at + spare_ms), is_waited_for and now + UNBLOCK_DELAY_MS or 0)
+    call('HSET', keys.limit(limit_id), 'head_start', until_ms)
   end
-  queues.set_timer(queue, limit_id, clock.now_ms + RECHECK_MS)
-  return true
+  -- The time is further ahead only if the clock was set back.
+  return until_ms and until_ms > now and until_ms <= now + MAX_HEAD_START_MS and until_ms or nil, queue
 end
 
 -- Make a tenant eligible, unless it already is. If its own limit has no capacity, the next fetch blocks it again. A

@@ -1,19 +1,20 @@
 -- Acquire all task limits of a reserved job, or none. If one has no capacity, end the reservation and throttle the job.
 -- The given rules replace the stored ones, unless an operator has overridden those.
+-- A job needs one unit of a rate to start. Its whole cost is then charged, which may leave a debt.
 -- A job that resumes has paid for its start. It is charged to no rate, and goes before the jobs that wait.
 -- ARGV: prefix, delivery tag, limits (JSON array of {id, rule, per_worker, duration_ms, cost}; see TaskLimit in
---   `models`), task id, 1 if the job resumes after a yield
+--   `models`), 1 if the job resumes after a yield
 -- Returns: 1 if the job may start; 0 if it is throttled, or the reservation had ended
 -- Safe to repeat: a job that was admitted is admitted again.
 local call = require('commands').call
 local clock = require('clock')
-local costs = require('costs')
 local ids = require('ids')
 local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local reservations = require('reservations')
 local settlement = require('settlement')
+local wait_lists = require_lazily('wait_lists')
 
 -- The minimum time after a queue's last job for which its workers count toward a rate.
 local QUEUE_TTL_MS = 60000
@@ -22,13 +23,13 @@ local PAUSE_POLL_MS = 1000
 
 this_call.caller_promotes = true
 
-local reservation, requests, job_id = reservations.find(ARGV[2]), cjson.decode(ARGV[3]), ARGV[4]
+local reservation, requests = reservations.find(ARGV[2]), cjson.decode(ARGV[3])
 if not reservation then
   return 0
 elseif reservation.admitted then
   return 1 -- A repeated call. The job may be running, and its limits may have closed or expired since.
 end
-local resumes = ARGV[5] == '1' or reservation.has_state
+local resumes = ARGV[4] == '1' or reservation.has_state
 local queue, priority = reservation.queue, reservation.priority
 local tenant, throttled_by = ids.parse_subqueue(reservation.subqueue)
 
@@ -57,11 +58,11 @@ local function scale_by_workers(limit_id, rule)
   rule.workers = workers > 1 and workers or nil
 end
 
--- End the reservation, after `throttle`, a function of _settlement.lua, has made the job wait for a limit.
-local function give_up(throttle, limit_id)
+-- End the reservation, after `throttle` has made the job wait for a limit, as the functions of _settlement.lua do.
+local function give_up(throttle, limit)
   local message = reservations.get_message(reservation)
   if message then
-    throttle(reservation, message, limit_id)
+    throttle(reservation, message, limit)
   end
   settlement.release(reservation, false)
   limits.finish()
@@ -91,6 +92,23 @@ local function wait_for_pause(_, message, limit_id)
   end
 end
 
+-- Move the tenant back on a limit's wait list by a job's cost. Joining the list `has_counted` it as an ordinary job.
+local function count_cost(request, has_counted)
+  local jobs = wait_lists.count_jobs(request.state, request.cost) - (has_counted and 1 or 0)
+  wait_lists.shift(queue, priority, ids.throttled_subqueue(tenant, request.id), jobs)
+end
+
+-- Make a job wait for a limit. A tenant that begins to wait does so for as long as its first job's cost says, or it
+-- could take most units by publishing one large job at a time.
+local function wait_in_line(_, message, request)
+  local subqueue = ids.throttled_subqueue(tenant, request.id)
+  local is_first = request.cost and not call('ZSCORE', keys.subqueues(queue, priority), subqueue)
+  settlement.throttle(reservation, message, request.id)
+  if is_first and throttled_by ~= request.id then
+    count_cost(request, true)
+  end
+end
+
 for _, request in ipairs(reservation.has_state and requests or {}) do
   if limits.get_state(request.id).is_paused then
     return give_up(wait_for_pause, request.id)
@@ -108,33 +126,14 @@ for _, request in ipairs(requests) do
   requested[request.id] = true
   if not keep_if_held(request) then
     request.state = limits.get_state(request.id)
-    if request.cost and not request.state.has_capacity then
-      costs.preempt(request.id, request.state, job_id, request.cost)
-    end
     if resumes and request.state.is_blocked then
       return give_up(settlement.throttle_first, request.id)
     elseif not resumes and (not request.state.has_capacity or has_earlier_waiters(request.id)) then
-      return give_up(settlement.throttle, request.id)
+      return give_up(wait_in_line, request)
     end
     table.insert(to_acquire, request)
   end
   expiry[request.id] = request.duration_ms > 0 and clock.now_ms + request.duration_ms or nil
-end
-local unaffordable, has_paid
-for _, request in ipairs(to_acquire) do
-  if request.cost then
-    unaffordable = unaffordable or not costs.can_afford(request.id, request.state, job_id, request.cost) and request
-    has_paid = has_paid or costs.has_advance(request.id, job_id)
-  end
-end
-if unaffordable then
-  -- A job that must wait again pays toward all of its limits, or small jobs could use up each of them in turn.
-  for _, request in ipairs(to_acquire) do
-    if request == unaffordable or request.cost and has_paid then
-      costs.pay_in_advance(request.id, request.state, job_id, request.cost)
-    end
-  end
-  return give_up(settlement.throttle_first, unaffordable.id)
 end
 
 if throttled_by and not requested[throttled_by] then
@@ -149,7 +148,11 @@ end
 if #to_acquire > 0 or next(expiry) then
   reservation.limits = reservation.limits or {}
   for _, limit in ipairs(to_acquire) do
-    charged[limit.id] = resumes and 0 or limit.cost and costs.settle(limit.id, limit.state, job_id, limit.cost)
+    charged[limit.id] = resumes and 0 or limit.cost
+    if limit.cost then
+      call('HINCRBYFLOAT', keys.limit(limit.id), 'total_cost', limit.cost)
+      count_cost(limit, throttled_by == limit.id)
+    end
     limits.acquire(limit.id, reservation, limit.state, charged[limit.id])
     table.insert(reservation.limits, limit.id)
   end

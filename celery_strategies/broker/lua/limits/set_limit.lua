@@ -18,7 +18,7 @@ else
   limit_rules.set(limit_id, rule, source)
   limit_rules.update_index(limit_id)
   if source ~= 'default' then
-    limit_rules.end_backoff(limit_id)
+    limit_rules.end_delays(limit_id)
   end
 end
 limits.finish()
