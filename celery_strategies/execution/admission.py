@@ -205,8 +205,6 @@ def _acquire(delivery: TaskDelivery, limits: list[TaskLimit]) -> Throttled | Non
             limit._replace(name=f"{limit.name}[{worker_id}]") if limit.per_worker else limit
             for limit in limits
         ]
-    envelope = delivery.envelope
-    task_id = envelope["headers"].get("id") or envelope["properties"].get("correlation_id")
     is_acquired = delivery.slot.call_with_retry(
         lambda store: store.acquire_limits(
             delivery.reservation.tag, limits, resumes=delivery.resumes

@@ -140,6 +140,7 @@ class FairQueue(Generic[Job]):
             tenant.weight = tenant.weight if tenant.jobs else start.weight
             stride = self._get_stride(tenant, run_time)
             tenant.finish_time += stride - start.stride
+            tenant.last_turn += stride - start.stride
             self._mean_stride = _smooth(self._mean_stride, stride)
             for name in (tenant.name, None):
                 self._mean_run_times[name] = _smooth(self._mean_run_times.get(name), run_time)

@@ -497,9 +497,10 @@ local function record_run_time(state, reservation)
   local usage, run_time_ms = get_usage(state), get_run_time_ms(reservation)
   local stride = compute_stride(state, run_time_ms)
   local tenant_mean, queue_mean = smooth(usage.tenant_mean, run_time_ms), smooth(usage.queue_mean, run_time_ms)
-  local mean_stride = smooth(usage.mean_stride, stride)
-  save_usage(state.queue, state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride)
-  return stride - reservation.stride
+  local delta, mean_stride = stride - reservation.stride, smooth(usage.mean_stride, stride)
+  local means = { state.tenant, tenant_mean, ids.ALL_TENANTS, queue_mean, MEAN_STRIDE, mean_stride }
+  save_usage(state.queue, usage.field, (usage.last_turn or 0) + delta, unpack(means))
+  return delta
 end
 
 -- Stop counting a reserved job as running. If it has `started` in a queue that shares by time, charge its run time.
