@@ -84,12 +84,14 @@ def show_progress(description: str) -> AbstractContextManager[object]:
 @contextmanager
 def show_progress_bar(total: int | None) -> Iterator[Callable[[int], object]]:
     """Show a bar on stderr, if that is a terminal, and yield a function that receives the number of jobs done."""
+    if not sys.stderr.isatty():  # In Rich 13, even a disabled bar prints an empty line.
+        yield lambda done: None
+        return
     from rich.console import Console
     from rich.progress import MofNCompleteColumn, Progress
 
     columns = (*Progress.get_default_columns(), MofNCompleteColumn())
-    console, is_hidden = Console(stderr=True), not sys.stderr.isatty()
-    with Progress(*columns, console=console, transient=True, disable=is_hidden) as progress:
+    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
         task = progress.add_task("Changing jobs", total=total)
         yield lambda done: progress.update(task, completed=done)
 

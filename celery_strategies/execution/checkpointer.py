@@ -151,10 +151,11 @@ class Checkpointer:
         self.loop = description
         return position
 
-    def end_loop(self) -> None:
+    def end_loop(self) -> Awaitable[None]:
         """Forget the loop's position. A task that retries now wants another pass, as for the items that have failed."""
         if self.loop:
             self._state = NO_STATE
+        return DONE
 
     @shielded
     def _read(self) -> list[Any]:
@@ -277,20 +278,30 @@ class JobCheckpointer(Checkpointer):
                     self._catch_up_time = self._get_elapsed()
                 self.progress = self.progress if progress is None else progress
             is_due = not self._must_stop(can_resume) and self._take_call(can_resume)
-        if is_due and coroutines.event_loop.is_current():
-            # The context keeps the delivery alive, in case the job ends without awaiting the call.
-            loop = asyncio.get_running_loop()
-            call = loop.run_in_executor(None, copy_context().run, self._call_redis, can_resume)
+        if is_due and (call := self._start_call(can_resume)):
             return Reply(call, partial(self._interrupt_if_told, can_resume))
-        if is_due:
-            self._call_redis(can_resume)
         self._interrupt_if_told(can_resume)
         return DONE
 
-    def end_loop(self) -> None:
-        """Forget the loop's position, unless the job must resume from it."""
-        if not self._is_closed:
+    @shielded
+    def end_loop(self) -> Awaitable[None]:
+        """Forget the loop's position in Redis too, unless the job must resume from it.
+
+        A thread pool, for example, reads all items before it has finished any.
+        """
+        if self.loop and not self._is_closed:
             super().end_loop()
+            return Reply(self._start_call(can_resume=False))
+        return DONE
+
+    def _start_call(self, can_resume: bool) -> asyncio.Future[None] | None:
+        """Call Redis. In a coroutine, return the future of a call in another thread."""
+        if not coroutines.event_loop.is_current():
+            self._call_redis(can_resume)
+            return None
+        # The context keeps the delivery alive, in case the job ends without awaiting the call.
+        loop = asyncio.get_running_loop()
+        return loop.run_in_executor(None, copy_context().run, self._call_redis, can_resume)
 
     def _get_elapsed(self) -> float:
         """Return the seconds since the job has started or resumed."""

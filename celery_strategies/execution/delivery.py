@@ -16,7 +16,9 @@ from typing import Any, NamedTuple, TypeAlias
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
 from celery import VERSION as CELERY_VERSION
-from celery.exceptions import Ignore, Reject, Retry
+from celery.app.task import Context
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
+from celery.states import REVOKED
 from celery.utils.log import get_logger
 from celery.worker.request import Request
 from celery.worker.state import task_ready
@@ -114,6 +116,8 @@ class TaskDelivery(Delivery):
     has_called_function = is_interruptible = False
     #: Whether the job has published a retry.
     has_retried = False
+    #: Whether the retry was not published, because the job is revoked.
+    is_retry_cancelled = False
     #: The exception that the task has raised. Celery reports another if this one cannot be pickled.
     raised: BaseException | None = None
     #: The exception that Celery has reported, which may also be a ``Retry``, ``Reject`` or ``Ignore``.
@@ -203,7 +207,10 @@ class TaskDelivery(Delivery):
         except BaseException as error:
             self._report_escaped(error)
         else:
-            if result is INTERRUPTED:
+            if result and self.is_retry_cancelled:
+                task_ready(self.request)
+                self._report_cancellation()
+            elif result is INTERRUPTED:
                 self._report_interruption()
             else:
                 self._report_result(result)
@@ -346,7 +353,7 @@ class TaskDelivery(Delivery):
             self.settle(Lost())
         elif checkpointer.interrupted_by is Verdict.CANCEL:
             logger.info("Task %s[%s] is cancelled at a checkpoint", request.type, request.id)
-            upstream.discard(request, "cancelled")
+            self._report_cancellation()
         else:
             # If this process dies from now on, the job must resume. It may be back in its queue already.
             self.slot.set_phase(Phase.FETCHED)
@@ -355,6 +362,15 @@ class TaskDelivery(Delivery):
             self.slot.state.stats_entry = encode_yield_entry(request.type)
             self.settle(Yielded(checkpointer.build_message(self.run_time, **due_at)))
             self.slot.waiting_queue = checkpointer.waiting_queue
+
+    def _report_cancellation(self) -> None:
+        """Record the job as revoked, and also the later steps of its chain, which Celery would leave pending."""
+        request = self.request
+        backend: Any = request.task.backend
+        if chain := upstream.get_chain(request):
+            error, rest = TaskRevokedError("cancelled"), Context(chain=chain)
+            backend.mark_as_failure(request.id, error, request=rest, state=REVOKED)
+        upstream.discard(request, "cancelled")
 
     def _report_escaped(self, error: BaseException) -> None:
         """Tell the request about an exception that has escaped the tracer. Call this while handling the exception."""

@@ -93,7 +93,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 await self._save()
             else:
                 await self._checkpointer.save(self._finished, None)
-        self._checkpointer.end_loop()
+        await self._checkpointer.end_loop()
 
     def _begin(self, *, is_async: bool) -> Any:
         """Read where the job's last run has stopped, and return the items to read in this one."""

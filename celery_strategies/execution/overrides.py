@@ -94,6 +94,12 @@ def _is_revoked(delivery: TaskDelivery) -> bool:
     return False
 
 
+def _send_unless_revoked(delivery: TaskDelivery, send: Callable[[], object]) -> object:
+    """Publish a retry, unless its job is revoked. The retry might wait for longer than the revoke is kept."""
+    delivery.is_retry_cancelled = _is_revoked(delivery)
+    return None if delivery.is_retry_cancelled else send()
+
+
 def _annotate_lost_job(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options of a call, with the job's checkpoint if the call retries the job of a dead child."""
     if not options.get("retries") or (checkpoint := lost_job_checkpoint.get()) is None:
@@ -121,10 +127,9 @@ def _wrap_send_task(app: Celery) -> Callable[..., object]:
             and _has_same_arguments(delivery, *args, **options)
         ):
             options[CHECKPOINT_PROPERTY] = delivery.checkpointer.get_latest()._asdict()
-        send = partial(send_task, name, *args, **options)
-        # The retry of a revoked job expires at once, because it may wait for longer than the revoke is kept.
         publish = partial(
-            delivery.publish_retry, lambda: send(expires=0) if _is_revoked(delivery) else send()
+            delivery.publish_retry,
+            partial(_send_unless_revoked, delivery, partial(send_task, name, *args, **options)),
         )
         if defer_retry(publish):
             return None  # Task.retry() ignores the result.

@@ -90,6 +90,11 @@ def discard(request: Request, reason: str) -> None:
     announce(reason, terminated=False, signum=None, expired=False)
 
 
+def get_chain(request: Request) -> object:
+    """Return the later steps of a job's chain, if any."""
+    return getattr(request, "_context").chain  # noqa: B009  # The stubs lack it.
+
+
 def get_backend_factory(app: Celery) -> Callable[[], Any]:
     """Return the method with which an app creates the result backend of a thread. Its name is ``_get_backend``."""
     return getattr(app, "_get_backend")  # noqa: B009  # The stubs lack it.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import time
 from contextlib import suppress
@@ -391,3 +392,29 @@ def test_the_only_copy_of_a_job_runs_on_after_redis_has_lost_it(locked, make_wor
     for _ in range(3):
         tick(worker)
     assert result.state == "SUCCESS"
+
+
+def test_redis_forgets_the_position_as_soon_as_the_loop_ends(task, make_worker, redis):
+    """A thread pool reads all items before it works on them. After a crash, none may count as done."""
+
+    def read_ahead():
+        list(checkpointed(range(3)))
+        [record] = redis.client.hvals("unacked")
+        return json.loads(record)[0]["properties"]["strategies_checkpoint"]["state"]
+
+    result = task(read_ahead, acks_late=True).delay()
+    make_worker().step()
+    assert result.result == ""
+
+
+@pytest.mark.parametrize("retries", [False, True], ids=["checkpoint", "retry"])
+def test_a_cancelled_job_that_runs_ends_its_chain_at_once(task, make_worker, retries):
+    def work():
+        worker.context.store.add_revoked([long.request.id], 60, 100, ())
+        long.retry(countdown=600) if retries else checkpoint(1)
+
+    long, worker = task(work), make_worker()
+    result = (long.si() | long.si()).delay()
+    worker.step()
+    assert (result.parent.state, result.state) == ("REVOKED", "REVOKED")
+    assert not worker.step()
