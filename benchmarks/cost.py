@@ -5,7 +5,8 @@
 near-empty       3 idle workers of 4 slots get 100 jobs a second, at random times
 near-empty-50    the same with 50 workers of 2 slots, one system after the other
 saturated        a worker of 4 slots empties a backlog, and is the bottleneck
-production       the same with stored results, task events, late acks and INFO logging
+five-queues      the same from five queues
+production       one queue, with stored results, task events, late acks and INFO logging
 redis-bound      32 slots empty a backlog, and Redis runs only when all of them wait for it
 
 Each system has its own Redis, workers and producer. After a warm-up they take turns, and figures and ratios are
@@ -42,16 +43,18 @@ SYSTEMS = {
     "celery": "stock Celery",
     "plain": "celery-strategies",
     "fair": "with fair share",
+    "recommended": "with setup()",
     "stock-producer": "producer without the package",
     "huey": "Huey",
     "dramatiq": "Dramatiq",
     "bullmq": "BullMQ",
 }
-OURS, PEERS = ("plain", "fair", "stock-producer"), ("huey", "dramatiq", "bullmq")
+OURS, PEERS = ("plain", "fair", "recommended", "stock-producer"), ("huey", "dramatiq", "bullmq")
 SCENARIOS = {
     "near-empty": Scenario(3, 4, tuple(SYSTEMS), jobs=200, rate=100),
     "near-empty-50": Scenario(50, 2, ("celery", *OURS), jobs=200, rate=100),
     "saturated": Scenario(1, 4, ("celery", "plain", "fair", *PEERS), jobs=300, rounds=31),
+    "five-queues": Scenario(1, 4, ("celery", "fair", "recommended"), jobs=300, rounds=15, queues=5),
     "production": Scenario(1, 4, ("celery", "plain", "fair"), jobs=200, rounds=31, production=True),
     "redis-bound": Scenario(1, 32, ("plain", "fair"), jobs=640, redis_bound=True),
 }

@@ -57,8 +57,15 @@ else:
         import celery_strategies
 
         assert celery_strategies.__file__.startswith(os.environ["PYTHONPATH"]), "wrong commit"
-    if LIBRARY == "fair":
+    if LIBRARY in ("fair", "recommended"):
         app.conf.strategies_fair_share = lambda publication: publication.argument("tenant")
+    if LIBRARY == "recommended":
+        # An earlier commit may lack the strategy.
+        strategies = import_module("celery_strategies.strategies").STRATEGIES
+        app.conf.strategies_strategy = "least_busy" if "least_busy" in strategies else "round_robin"
+        app.conf.strategies_fair_share_by = "time"
+    if queues := list(app.conf.task_queues or ()):
+        app.conf.task_routes = [lambda name, args, *_, **__: queues[args[0] // 3 % len(queues)]]
     send = app.task(name="job")(job).delay
 
 

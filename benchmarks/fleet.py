@@ -50,6 +50,7 @@ class Scenario(NamedTuple):
     #: Let requests pile up before Redis runs, as they do on a server that is the bottleneck.
     redis_bound: bool = False
     pool: str = "prefork"
+    queues: int = 1
 
     @property
     def is_large(self) -> bool:
@@ -96,6 +97,9 @@ def build_settings(system: str, scenario: Scenario, url: str) -> dict[str, Any]:
     settings: dict[str, Any] = {"task_ignore_result": not scenario.production}
     if scenario.production:
         settings.update(result_backend=url, task_acks_late=True, worker_send_task_events=True)
+    if scenario.queues > 1:
+        names = [f"queue{number}" for number in range(scenario.queues)]
+        settings["task_queues"] = {name: {"exchange": name, "routing_key": name} for name in names}
     if system != "celery" and scenario.pool != "prefork":
         settings["strategies_pool"] = scenario.pool
     return settings
