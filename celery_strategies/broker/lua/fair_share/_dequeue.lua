@@ -67,6 +67,7 @@ local function block(queue, priority, subqueue, limit_id)
   end
   if throttled_by then
     call('ZREM', keys.unblocked(queue, priority, tenant), subqueue)
+    wait_lists.end_head_start(throttled_by)
     limits.mark_changed(throttled_by)
   else
     fair_share.block(queue, priority, tenant)
@@ -83,6 +84,7 @@ local function pop_and_charge(turn, subqueue, tag)
   local stride = fair_share.charge(turn, message and tag)
   if throttled_by then
     wait_lists.advance_time(queue, priority, subqueue)
+    wait_lists.end_head_start(throttled_by)
     if subqueues.get_length(queue, priority, subqueue) == 0 then
       subqueues.remove_throttled(queue, priority, subqueue)
     else

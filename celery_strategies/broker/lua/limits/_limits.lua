@@ -143,9 +143,6 @@ function limits.charge(limit_id, state, cost)
       call('HSET', key, 'debt', math.ceil((next_start - now) / state.interval_ms) + 1)
     end
   end
-  if state.head_start then
-    call('HDEL', key, 'head_start')
-  end
   if not state.override then
     call('PEXPIRE', key, clock.DAY_MS + math.floor(math.min(next_start - now, MAX_DEBT_MS)))
   end

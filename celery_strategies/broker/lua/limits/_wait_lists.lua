@@ -226,24 +226,30 @@ local function select_queue(limit_id, blocked_queues)
   return has_tenants and best or nil
 end
 
--- Let one waiter have a task limit's capacity before the others are unblocked, once after each start. Otherwise the
+-- Let one waiter have a task limit's capacity before the others are unblocked, once for each fetch. Otherwise the
 -- strategy would decide between the waiters of several queues, and the turns between a small cost and a large one.
 -- A rate loses nothing by that, because its units accrue meanwhile. A concurrency waits only for a slot that is free.
 -- Returns until when the other waiters stay blocked, or nil, and the queue of that waiter if its head start begins now.
 function wait_lists.give_head_start(limit_id, state, blocked_queues)
-  local now, until_ms, queue = clock.now_ms, state.head_start, nil
+  local now, queue = clock.now_ms, nil
   local is_contested = #blocked_queues > 1 or state.has_costs
-  if not until_ms and is_contested and state.has_rule and ids.parse_limit(limit_id) == 'task' then
+  if not state.head_start and is_contested and state.has_rule and ids.parse_limit(limit_id) == 'task' then
     queue = select_queue(limit_id, blocked_queues)
   end
-  if queue then
-    local is_waited_for = state.saturated == false and require('workers').has_free_slot(queue)
-    local spare_ms = math.min(MAX_HEAD_START_MS, UNBLOCK_DELAY_MS + state.interval_ms * (state.burst - 1))
-    until_ms = math.max(math.floor(state.available_at + spare_ms), is_waited_for and now + UNBLOCK_DELAY_MS or 0)
-    call('HSET', keys.limit(limit_id), 'head_start', until_ms)
+  if not (queue or state.head_start) then
+    return nil
   end
-  -- The time is further ahead only if the clock was set back.
-  return until_ms and until_ms > now and until_ms <= now + MAX_HEAD_START_MS and until_ms or nil, queue
+  local has_slot = queue and state.saturated == false and require('workers').has_free_slot(queue)
+  local spare_ms = math.min(MAX_HEAD_START_MS, UNBLOCK_DELAY_MS + state.interval_ms * (state.burst - 1))
+  local until_ms = math.max(state.available_at + spare_ms, has_slot and now + UNBLOCK_DELAY_MS or state.head_start or 0)
+  until_ms = math.floor(math.min(until_ms, now + MAX_HEAD_START_MS)) -- The clock may have been set back.
+  call('HSET', keys.limit(limit_id), 'head_start', until_ms)
+  return until_ms > now and until_ms or nil, queue
+end
+
+-- End a task limit's head start, because a fetch has reached one of its waiters.
+function wait_lists.end_head_start(limit_id)
+  call('HDEL', keys.limit(limit_id), 'head_start')
 end
 
 -- Make a tenant eligible, unless it already is. If its own limit has no capacity, the next fetch blocks it again. A

@@ -1,0 +1,96 @@
+"""Tenants share a task's limit in the unit that it counts, whatever their queues."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.broker.models import TaskLimit, WorkerInfo
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR
+
+QUEUES = ("first", "second")
+BY_TIME = replace(FAIR, share_by_time=True)
+
+
+@pytest.fixture
+def run(fleet, clock):
+    """Serve both queues by rank in steps of 0.1 s, and count the starts. Limits and steps to run are by tenant."""
+    slots, remaining = [fleet.slot(" ".join(QUEUES)) for _ in range(4)], Counter()
+
+    def run(steps: int, limits: dict[str, TaskLimit], lengths=(), on_start=lambda tenant: None):
+        starts = Counter()
+        for _ in range(steps):
+            fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=4), BY_TIME, BY_TIME)
+            fleet.store.promote_scheduled(QUEUES)
+            for slot in slots:
+                remaining[slot] -= 1
+                while remaining[slot] <= 0 and (name := slot.fetch()):
+                    if fleet.store.acquire_limits(slot.held.tag, [limits[name[0]]]):
+                        starts[name[0]] += 1
+                        remaining[slot] = dict(lengths).get(name[0], 1)
+                        on_start(name[0])
+            clock.advance(0.1)
+        return starts
+
+    return run
+
+
+@pytest.mark.parametrize("queue", QUEUES)
+@pytest.mark.parametrize(("burst", "backlog", "weight"), [(1, 20, 1), (1000, 20, 2), (1000, 1, 1)])
+def test_tenants_share_a_rate_by_their_costs(fleet, run, queue, burst, backlog, weight):
+    rule = LimitRule(None, 1, burst)
+    limits = {"w": TaskLimit("api", rule, cost=1000), "m": TaskLimit("api", rule, cost=100)}
+    fleet.publish(f"whale*{backlog}", "first")
+    fleet.publish(f"minnow*80:{weight}", queue)
+
+    def refill(tenant: str) -> None:
+        fleet.publish("whale*1" * (tenant == "w"), "first")
+
+    run(30, limits, on_start=refill)
+    starts = run(60, limits, on_start=refill)
+    assert starts["m"] == pytest.approx(60 * weight / (weight + 1), abs=4)
+    assert starts["w"] == 6 / (weight + 1)
+
+
+@pytest.mark.parametrize("queue", QUEUES)
+def test_tenants_share_a_rate_by_calls_however_long_those_take(fleet, run, queue):
+    fleet.publish("a*30", "first")
+    fleet.publish("b*30", queue)
+    limits = dict.fromkeys("ab", TaskLimit("api", LimitRule(None, 200)))
+    assert run(60, limits, {"b": 5}) == pytest.approx({"a": 15, "b": 15}, abs=1)
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+@pytest.mark.parametrize("queue", QUEUES)
+def test_tenants_share_a_concurrency_by_slots(fleet, run, queue, concurrency):
+    fleet.publish("a*40", "first")
+    fleet.publish("b*90", queue)
+    limits = dict.fromkeys("ab", TaskLimit("api", LimitRule(concurrency)))
+    run(30, limits, {"a": 4})
+    starts = run(40, limits, {"a": 4})
+    assert starts["b"] == pytest.approx(20 * concurrency, abs=4)
+
+
+def test_without_tenants_the_strategy_decides_which_queue_gets_a_limit(fleet):
+    limit, slot = TaskLimit("api", LimitRule(1)), fleet.slot("first second")
+    fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=2))
+    fleet.publish("a*3", "first")
+    fleet.publish("b*1", "second")
+    assert [slot.start(limit), fleet.slot("first second").start(limit)] == ["a1", None]
+    assert [slot.start(limit) for _ in range(3)] == ["a2", "a3", "b1"]
+
+
+def test_a_large_job_does_not_take_the_units_that_small_ones_are_about_to_use(fleet, run, clock):
+    """The slots are late, so that units for several small jobs have accrued."""
+    rule = LimitRule(None, 1, 1000)
+    limits = {"w": TaskLimit("api", rule, cost=2000), "m": TaskLimit("api", rule, cost=50)}
+    fleet.publish("whale*9 minnow*60", "first")
+    run(8, limits)
+    starts = Counter()
+    for _ in range(5):
+        clock.advance(0.2)
+        starts += run(1, limits)
+    assert starts.keys() == {"m"}
