@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -59,6 +60,7 @@ from celery_strategies.cluster.partitions import DEFAULT_PARTITION
 from celery_strategies.cluster.stores import PartitionStore, get_cluster
 from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
+from celery_strategies.settings import LimitRule
 
 
 def collect_snapshot(
@@ -126,7 +128,7 @@ def _collect_partition(
 ) -> Snapshot:
     """Read a single server, or one partition. A queue that is mapped elsewhere is included only if it is in use."""
     collector = _Collector(app, store)
-    options = queries.get_queue_options(store)
+    options = collector.options
     consumed = {name for worker in collector.workers for name in worker.queues}
     names = {*declared, *options, *consumed}
     names.update(limit_id.queue for limit_id in collector.overrides if limit_id.queue)
@@ -151,7 +153,7 @@ def _collect_partition(
         tasks=_build_tasks(collector.worker_records, queues.values(), task_limits),
         retention=retention,
         failed_budget=queries.get_failed_budget(store, retention),
-        tenant_pauses=collector.collect_tenant_pauses(queues.values()),
+        tenant_limits=collector.collect_tenant_limits(),
     )
 
 
@@ -259,7 +261,9 @@ class _Collector:
         self.worker_records = queries.get_workers(store, self.now_ms)
         workers = map(build_worker, self.worker_records)
         self.workers = sorted(workers, key=lambda worker: worker.name)
-        self.slots = count_slots(self.worker_records)
+        self.options = queries.get_queue_options(store)
+        self.slots = count_slots(self.worker_records, self.options)
+        self.overall: dict[str | None, Limit] = {}
         self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
         self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
         self.backlog_by_limit = Counter[LimitId]()
@@ -269,6 +273,8 @@ class _Collector:
                 self.jobs_by_queue[job.queue].append(job)
                 for limit_id in job.limits:
                     self.jobs_by_limit[limit_id].append(job)
+                    if limit_id.scope == "tenant" and job.tenant:
+                        self.jobs_by_limit[LimitId.for_tenant(None, job.tenant)].append(job)
 
     def collect_queue(
         self, name: str, stored_options: QueueOptions | None, usage_period: float
@@ -352,19 +358,15 @@ class _Collector:
         )
         return {limit.id: limit for limit in self._collect_limits(limit_ids)}
 
-    def collect_tenant_pauses(self, queues: Collection[Queue]) -> dict[str, Limit]:
-        """Return the pauses of tenants in all queues, each with the tenant's jobs in these queues."""
-        pauses = {}
-        for name in sorted(str(each.name) for each in self.paused if each.scope == "everywhere"):
-            limit_id = LimitId.for_tenant_pause(name)
-            pauses[name] = replace(
-                self._build_limit(limit_id, self.overrides[limit_id]),
-                backlog=sum(each.tenants[name].backlog for each in queues if name in each.tenants),
-                running_jobs=[
-                    job for each in queues for job in each.running_jobs if job.tenant == name
-                ],
-            )
-        return pauses
+    def collect_tenant_limits(self) -> dict[str, Limit]:
+        """Return the active overall limits, each with the tenant's backlog in the queues collected so far."""
+        idle = [each for each in self.overrides if each.scope == "overall"]
+        limits = {limit.id.name: limit for limit in self._collect_limits(idle)} | self.overall
+        return {
+            name: replace(limits[name], backlog=self.backlog_by_limit[limits[name].id])
+            for name in sorted(filter(None, limits))
+            if limits[name].is_active
+        }
 
     def _add_limit_backlogs(self, queue: str, job_lists: list[JobList]) -> None:
         """Count throttled jobs toward their task limit, and other jobs toward their queue and tenant limits."""
@@ -375,6 +377,7 @@ class _Collector:
             self.backlog_by_limit[LimitId.for_queue(queue)] += job_list.length
             if job_list.tenant is not None:
                 self.backlog_by_limit[LimitId.for_tenant(queue, job_list.tenant)] += job_list.length
+                self.backlog_by_limit[LimitId.for_tenant(None, job_list.tenant)] += job_list.length
 
     def _collect_tenants(
         self,
@@ -390,10 +393,7 @@ class _Collector:
         names.update(each.name for each in self.overrides if each[:2] == ("tenant", queue))
         if options.tenant_header:
             names |= usage.tenants.keys() - set(map(shorten_name, names))
-        limit_ids = [LimitId.for_tenant(queue, name) for name in names if name is not None]
-        limits = {limit.id.name: limit for limit in self._collect_limits(limit_ids, options)}
-        # Tenant limits do not apply to jobs without a tenant.
-        limits[None] = self._build_limit(LimitId("tenant", queue), LimitRecord())
+        limits = dict(self._collect_tenant_limits(queue, options, list(filter(None, names))))
         counts = Counter[tuple[str | None, JobState]]()
         for subqueue in subqueues:
             state = get_queued_state(queue, subqueue, self.paused)
@@ -408,7 +408,7 @@ class _Collector:
                 paused=counts[name, JobState.PAUSED],
                 running=running[name],
                 weight=weights.get(name, 1.0),
-                limit=limits[name],
+                limits=limits[name],
                 usage=usage.tenants.get(shorten_name(name)),
             )
             for name in names
@@ -432,11 +432,34 @@ class _Collector:
             each.get_tenant(options.tenant_header): each.get_weight(header) for each in summaries
         }
 
+    def _collect_tenant_limits(
+        self, queue: str, options: QueueOptions, names: list[str]
+    ) -> Iterator[tuple[str | None, tuple[Limit, Limit]]]:
+        """Yield each tenant's limit in a queue, and its overall limit. Jobs without a tenant have neither."""
+        unlimited = self._build_limit(LimitId("tenant", queue), LimitRecord())
+        yield None, (unlimited, unlimited)
+        new = [LimitId.for_tenant(None, name) for name in names if name not in self.overall]
+        self.overall |= {limit.id.name: limit for limit in self._collect_limits(new, options)}
+        for own in self._collect_limits(
+            [LimitId.for_tenant(queue, name) for name in names], options
+        ):
+            limit, overall = own, self.overall[own.id.name]
+            # An overall percentage also holds for the slots of each queue.
+            share = LimitRule(percent=overall.percent).get_concurrency(self.slots[queue])
+            if share and share < min(each.concurrency or math.inf for each in (own, overall)):
+                limit = replace(own, concurrency=share, percent=overall.percent)
+            yield own.id.name, (limit, overall)
+
     def _collect_limits(
         self, limit_ids: list[LimitId], options: QueueOptions | None = None
     ) -> list[Limit]:
         """Read limits. Redis is not queried if *options* show that their queue has never had a limit."""
-        if options and not (options.has_limits or options.has_header_limits):
+        if options and not (
+            options.has_limits
+            or options.has_tenant_rules
+            or options.tenant_limits
+            or options.tenant_default_limit
+        ):
             records = dict.fromkeys(limit_ids, LimitRecord())
         else:
             records = get_limits(self.store, limit_ids, options)
@@ -449,11 +472,7 @@ class _Collector:
             is_stopped = limit_id in self.stopped_limit_ids
             until_ms = INDEFINITELY if is_stopped else record.paused_until_ms
             record = LimitRecord(available_at_ms=until_ms)
-        everywhere_ms = None
-        if limit_id.scope == "tenant" and limit_id.name is not None:
-            pause = self.overrides.get(LimitId.for_tenant_pause(limit_id.name))
-            everywhere_ms = pause.paused_until_ms if pause else None
-        paused_until_ms = max(record.paused_until_ms, everywhere_ms or 0)
+        paused_until_ms = record.paused_until_ms
         return Limit(
             id=limit_id,
             name=format_limit_name(limit_id),
@@ -464,7 +483,6 @@ class _Collector:
             burst=record.rule.burst,
             available_at_ms=record.available_at_ms,
             paused_until_ms=paused_until_ms if paused_until_ms > self.now_ms else None,
-            paused_everywhere_until_ms=everywhere_ms,
             is_overridden=record.is_overridden,
             backoff_until_ms=record.backoff_until_ms
             if record.backoff_until_ms > self.now_ms

@@ -108,7 +108,7 @@ class Control:
         ]
 
     def pause(self, queue: str, tenant: str | None = None, until_ms: int = INDEFINITELY) -> None:
-        """Stop starting jobs. Running jobs continue.
+        """Stop starting jobs. Running jobs continue, except the resumable ones of a paused tenant.
 
         Args:
             queue: The queue name.
@@ -152,7 +152,7 @@ class Control:
     def pause_tenant(self, tenant: str, until_ms: int = INDEFINITELY) -> None:
         """Stop starting the jobs of a tenant or group in all queues, also in those that appear later.
 
-        Running jobs continue. The pause is independent of the tenant's pauses in single queues.
+        Resumable jobs yield, and others continue. The pause is independent of the tenant's pauses in single queues.
 
         Args:
             tenant: The tenant name. The tenant need not have any jobs.
@@ -162,16 +162,19 @@ class Control:
             StrategiesError: The name is that of a task, and of no known tenant.
             ValueError: The tenant name is invalid.
         """
-        tenant = validate_name(tenant)
-        is_known = any(tenant in queue.tenants for queue in self.snapshot.queues.values())
-        if not is_known and tenant in self._task_names:
-            raise StrategiesError(
-                f"{tenant} is a task, not a tenant. {TASK_HINT.format(task=tenant)}"
-            )
+        tenant = self._validate_tenant(tenant)
         self.store.partitions.record()  # For resume_tenant(), in case the mapping changes.
         for store in self._get_stores():
             store.pause_tenant(tenant, until_ms)
         self._audit("pause", tenant=tenant, until_ms=until_ms)
+
+    def _validate_tenant(self, tenant: str | None) -> str:
+        """Return a tenant's name. Raise if it is invalid, or is that of a task and of no known tenant."""
+        name = validate_name(tenant)
+        is_known = any(name in queue.tenants for queue in self.snapshot.queues.values())
+        if not is_known and name in self._task_names:
+            raise StrategiesError(f"{name} is a task, not a tenant. {TASK_HINT.format(task=name)}")
+        return name
 
     def resume_tenant(self, tenant: str) -> bool:
         """End the pause of a tenant in all queues. Its pauses in single queues stay.
@@ -267,11 +270,11 @@ class Control:
             "set weight", queue=queue, tenant=tenant, weight=weight, reset=weight is None or None
         )
 
-    def set_limit(self, queue: str, tenant: str | None, rule: LimitRule | None) -> None:
+    def set_limit(self, queue: str | None, tenant: str | None, rule: LimitRule | None) -> None:
         """Override the limit of a queue or tenant.
 
         Args:
-            queue: The queue name.
+            queue: The queue name, or None to count a tenant's jobs in all queues.
             tenant: A tenant name, ``"*"`` for each tenant without its own limit, or None for the whole queue.
             rule: The new rule, such as ``LimitRule(concurrency=5)`` or ``LimitRule(percent=75)``. None restores the
                 configured one.
@@ -280,7 +283,10 @@ class Control:
             ImproperlyConfigured: The queue is spread over several partitions, and the rule is not just a percentage.
             ValueError: The rule's concurrency or percentage is invalid.
         """
-        self.get_queue(queue, None if tenant == ALL_TENANTS else tenant)
+        if queue is None:
+            tenant = self._validate_tenant(tenant)
+        else:
+            self.get_queue(queue, None if tenant == ALL_TENANTS else tenant)
         self._override_limit(LimitId.for_selection(queue, tenant), rule)
         self._audit("set limit", queue=queue, tenant=tenant, **_describe_rule(rule))
 

@@ -221,7 +221,7 @@ class _Explainer:
         if everywhere := self.snapshot.tenant_pauses.get(self._get_tenant() or ""):
             limits[everywhere.id] = everywhere
         for limit in limits.values():
-            if limit.paused_until_ms and limit.has_own_pause:
+            if limit.paused_until_ms:
                 yield f"{limit.name} is {format_pause(limit.paused_until_ms)}"
 
     def check_lock(self) -> Iterator[str]:

@@ -151,7 +151,7 @@ def format_limit_name(limit_id: LimitId) -> str:
     """Return the name of a task limit or a queue, or ``acme in reports`` for a tenant."""
     if task := limit_id.paused_task:
         return f"task {task}"
-    if limit_id.scope == "everywhere":
+    if limit_id.scope == "overall":
         return f"{limit_id.name} in all queues"
     if limit_id.scope == "resume":
         return f"the delay of a job that resumes in {limit_id.queue}"

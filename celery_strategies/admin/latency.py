@@ -24,7 +24,7 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_
     for job_list, raw, recorded_age in _iter_ages(reader, queue, now_ms):
         age = recorded_age
         # A tenant that exceeds its own limit delays only itself, which is the purpose of that limit.
-        if not job_list.is_subqueue or queue.tenants[job_list.tenant].limit.get_capacity(now_ms):
+        if not job_list.is_subqueue or queue.tenants[job_list.tenant].get_capacity(now_ms):
             is_next = fingerprint and get_fingerprint(raw) == fingerprint
             if is_next and queue.limit.get_capacity(now_ms):
                 stalled_seconds = max(0, now_ms - next_since_ms) / 1000
@@ -37,7 +37,7 @@ def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_
     tenants = {}
     for name, tenant in queue.tenants.items():
         latency = get_oldest(by_tenant.get(name, ()))
-        needs_slot = queue.limit.available_at_ms <= now_ms and tenant.limit.get_capacity(now_ms)
+        needs_slot = queue.limit.available_at_ms <= now_ms and tenant.get_capacity(now_ms)
         slot_wait = latency if needs_slot else Latency(0)
         tenants[name] = replace(tenant, latency=latency, slot_wait=slot_wait)
     return replace(

@@ -42,7 +42,7 @@ def merge_partitions(partitions: Sequence[Partition]) -> Snapshot:
         queues=dict(sorted(_merge_by_key(queues, _merge_queues).items())),
         task_limits=_merge_by_key((each.task_limits for each in snapshots), _merge_limits),
         tasks=dict(sorted(_merge_by_key((each.tasks for each in snapshots), _merge_tasks).items())),
-        tenant_pauses=_merge_by_key((each.tenant_pauses for each in snapshots), _merge_limits),
+        tenant_limits=_merge_by_key((each.tenant_limits for each in snapshots), _merge_limits),
         partitions={partition.name: partition for partition in partitions},
     )
 
@@ -98,11 +98,12 @@ def _merge_queues(parts: list[Queue]) -> Queue:
 
 def _merge_tenants(parts: list[TenantState]) -> TenantState:
     """Add up one tenant of a queue."""
+    own, overall = (_merge_limits([part.limits[i] for part in parts]) for i in (0, 1))
     usages = [part.usage for part in parts if part.usage]
     return replace(
         parts[0],
         **_add_up(parts, "waiting", "throttled", "paused", "running"),
-        limit=_merge_limits([part.limit for part in parts]),
+        limits=(own, overall),
         latency=get_oldest(part.latency for part in parts),
         usage=Usage.add_up(usages) if usages else None,
         slot_wait=get_oldest(part.slot_wait for part in parts),
@@ -115,14 +116,14 @@ def _merge_limits(parts: list[Limit]) -> Limit:
     first = next((part for part in parts if part.concurrency or part.interval_ms), parts[0])
     # These rules apply in each partition separately.
     concurrencies = [
-        part.concurrency or 0 for part in parts if part.percent is not None or part.is_from_header
+        part.concurrency or 0
+        for part in parts
+        if part.percent is not None or part.id.scope == "overall"
     ]
     return replace(
         first,
-        concurrency=sum(concurrencies) if concurrencies else first.concurrency,
+        concurrency=sum(concurrencies) or first.concurrency,
         paused_until_ms=max(part.paused_until_ms or 0 for part in parts) or None,
-        paused_everywhere_until_ms=max(part.paused_everywhere_until_ms or 0 for part in parts)
-        or None,
         backoff_until_ms=max(part.backoff_until_ms or 0 for part in parts) or None,
         total_cost=sum(costs) if costs else None,
         backlog=sum(part.backlog for part in parts),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 
 from celery_strategies.admin.snapshot import RunningJob, Worker
 from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import QueueOptions
 from celery_strategies.broker.operations import diagnostics, queries
 from celery_strategies.broker.operations.queries import WorkerRecord
 from celery_strategies.cluster.stores import PartitionStore
@@ -71,10 +72,16 @@ def build_worker(record: WorkerRecord) -> Worker:
     )
 
 
-def count_slots(workers: Iterable[WorkerRecord]) -> Counter[str | None]:
-    """Return the number of slots that serve each queue, as ``lua/limits/_slots.lua`` counts them."""
-    by_priority = defaultdict[str, Counter[int]](Counter)
-    for info in (worker.info for worker in workers if not worker.info.stopping):
-        for queue in info.queues:
-            by_priority[queue][info.consumer_priority] += info.slots
-    return Counter({queue: slots[max(slots)] for queue, slots in by_priority.items()})
+def count_slots(
+    workers: Iterable[WorkerRecord], options: Mapping[str, QueueOptions]
+) -> Counter[str | None]:
+    """Return the slots of each queue, and under None of all with tenants, as ``lua/limits/_slots.lua`` counts them."""
+    slots, highest = Counter[str | None](), dict[str, float]()
+    infos = [worker.info for worker in workers if not worker.info.stopping]
+    for info in sorted(infos, key=lambda each: -each.consumer_priority):
+        priority = info.consumer_priority
+        served = [each for each in info.queues if highest.setdefault(each, priority) == priority]
+        slots.update(dict.fromkeys(served, info.slots))
+        if any(options[each].tenant_header for each in served if each in options):
+            slots[None] += info.slots
+    return slots

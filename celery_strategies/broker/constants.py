@@ -133,3 +133,7 @@ MAX_LREM_DEPTH = 1000
 
 #: The URL schemes of a cluster, and whether each uses TLS.
 CLUSTER_SCHEMES = {"redis-cluster": False, "valkey-cluster": False, "rediss-cluster": True}
+#: The concurrency header that lifts a tenant's plan.
+DEFAULT_PLAN = "default"
+#: For how long the last place in a tenant's overall limit waits for the queue whose turn it is.
+KEEP_PLACE_MS = 1000

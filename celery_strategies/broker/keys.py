@@ -18,7 +18,9 @@ TEMPLATES = {
     "running": "running",
     "revoked": "revoked",
     "paused_tasks": "paused_tasks",
-    "paused_tenants": "paused_tenants",
+    "tenant_overrides": "tenant_overrides",
+    "plans": "plans",
+    "slots": "slots",
     "problems": "problems",
     "clock": "clock",
     "revision": "revision",
@@ -58,7 +60,6 @@ TEMPLATES = {
     "classifier": "{<queue>}:classifier",
     "editor": "{<queue>}:editor",
     "run_times": "{<queue>}:run_times",
-    "header_limits": "{<queue>}:header_limits",
     "timers": "{<queue>}:timers",
     "promoter": "{<queue>}:promoter",
     "declarations": "{<queue>}:declarations",
@@ -118,7 +119,7 @@ class Keys:
         self.revoked = self._build("revoked")
         self.subscriptions = self._build("subscriptions")
         self.overrides = self._build("overrides")
-        self.paused_tenants = self._build("paused_tenants")
+        self.plans = self._build("plans")
         self.retention = self._build("retention")
         self.usage_queues = self._build("usage_queues")
         self.nothing = self._build("nothing")
@@ -211,10 +212,6 @@ class Keys:
     def scheduled(self, queue: str) -> str:
         """Return the key of the sorted set of messages that wait for their ETA."""
         return self._build("scheduled", queue)
-
-    def header_limits(self, queue: str) -> str:
-        """Return the key of the hash with the concurrency limits from the tenants' messages."""
-        return self._build("header_limits", queue)
 
     def timers(self, queue: str) -> str:
         """Return the key of the sorted set of the limits whose rate or pause holds back a queue's jobs."""

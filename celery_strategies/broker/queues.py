@@ -7,7 +7,7 @@ from dataclasses import replace
 from kombu import Queue
 
 from celery_strategies.broker.models import QueueOptions
-from celery_strategies.settings import LimitRule, Settings
+from celery_strategies.settings import Settings
 
 
 def is_broadcast(queue: Queue) -> bool:
@@ -31,7 +31,6 @@ def build_queue_options(queue: Queue, settings: Settings) -> QueueOptions:
             tenant_header=settings.group_key_header,
             share_by_time=share_by_time,
             ordered=True,
-            tenant_default_limit=LimitRule(concurrency=1),
         )
     if settings.fair_share or limits.tenants or limits.tenant_default:
         return replace(

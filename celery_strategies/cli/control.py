@@ -113,7 +113,7 @@ def pause(
     everywhere: str | None,
     seconds: float | None,
 ) -> None:
-    """Pause QUEUE, one TENANT in it, a tenant in all queues, or a task. Running jobs continue."""
+    """Pause QUEUE, one TENANT in it, a tenant in all queues, or a task. A tenant's resumable jobs yield."""
     target = _describe_target(queue, tenant, task, everywhere)
     with _open_control(context.app, queue, tenant or everywhere) as control:
         now_ms = control.snapshot.now_ms
@@ -176,9 +176,10 @@ def weight(context: CLIContext, queue: str, tenant: str, weight: float | None, r
     print_line(f"{tenant} has {description} in {queue}")
 
 
-@click.command(epilog=format_example("limit reports acme --to 5"))
+@click.command(epilog=format_example("limit --tenant acme --to 5"))
 @click.argument("queue", required=False)
 @optional_tenant_argument
+@everywhere_option
 @click.option("--name", metavar="NAME", help="Override a task limit. `limits` lists the names.")
 @click.option(
     "--to",
@@ -195,25 +196,29 @@ def limit(
     /,
     queue: str | None,
     tenant: str | None,
+    everywhere: str | None,
     name: str | None,
     reset: bool,
     **options: int | str | None,
 ) -> None:
-    """Override the limit of QUEUE, of one TENANT in it, or of a task.
+    """Override the limit of QUEUE, of one TENANT in it, of a tenant in all queues, or of a task.
 
     The TENANT '*' applies to every tenant that has no limit of its own.
     """
-    if (queue is None) == (name is None):
-        raise click.UsageError("specify either a queue or a task limit with --name")
+    if [queue, everywhere, name].count(None) != 2:
+        raise click.UsageError(
+            "specify either a queue, a tenant with --tenant, or a task limit with --name"
+        )
     if reset == any(value is not None for value in options.values()):
         raise click.UsageError("specify either a limit (--to, --rate) or --reset")
-    rule = None if reset else parse_limit_rule("limit", options, is_for_task=queue is None)
+    rule = None if reset else parse_limit_rule("limit", options, is_for_task=name is not None)
+    tenant = tenant or everywhere
     with _open_control(context.app, queue, None if tenant == ALL_TENANTS else tenant) as control:
-        if queue is not None:
+        if name is None:
             control.set_limit(queue, tenant, rule)
-        elif name is not None:
+        else:
             control.set_task_limit(name, rule)
-    target = name or (f"{tenant} in {queue}" if tenant else queue)
+    target = name or (f"{tenant} in {queue or 'all queues'}" if tenant else queue)
     labels = {"to": "concurrency", "rate": "rate", "burst": "burst"}
     values = ", ".join(f"{label} {options[key]}" for key, label in labels.items() if options[key])
     print_line(f"{target}: {'reset to its default' if reset else f'limited to {values}'}")

@@ -57,5 +57,5 @@ def _read(store: PartitionStore) -> dict[LimitId, int]:
     return {
         limit: record.paused_until_ms
         for limit, record in get_overrides(store).items()
-        if record.paused_until_ms and (limit.paused_task or limit.scope == "everywhere")
+        if record.paused_until_ms and (limit.paused_task or limit.scope == "overall")
     }

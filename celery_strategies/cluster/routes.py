@@ -91,6 +91,8 @@ def validate_override(
     """Raise ImproperlyConfigured if an operator's rule for a limit would apply separately in several partitions."""
     if partition_map is None or can_span_partitions(rule):
         return
+    if limit.queue is None and limit.scope != "task":
+        return  # An overall limit is defined for each partition.
     if limit.queue is not None:
         partitions = partition_map.get_partitions(limit.queue)
     else:

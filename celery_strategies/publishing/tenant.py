@@ -19,6 +19,7 @@ from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.broker.constants import (
+    DEFAULT_PLAN,
     INHERITED_HEADER,
     MAX_WEIGHT,
     MIN_WEIGHT,
@@ -63,10 +64,10 @@ class Tenant(NamedTuple):
 
     Attributes:
         name: A string, an integer or a UUID.
-        weight: The size of the tenant's share, relative to those of other tenants.
-        concurrency: How many of the tenant's jobs may run at once in the job's queue: an integer of at least 1, or a
-            percentage of the queue's slots such as `"25%"`. With None, the default for all tenants applies. The value
-            of the tenant's newest job also applies to its jobs that are already queued.
+        weight: The size of the tenant's share, relative to those of other tenants. None changes nothing.
+        concurrency: How many of the tenant's jobs may run at once in all queues: an integer of at least 1, or a
+            percentage of the slots such as `"25%"`. It also applies to jobs that are already queued. None changes
+            nothing, and `"default"` restores the default for all tenants.
 
     Example:
         ```python
@@ -77,7 +78,7 @@ class Tenant(NamedTuple):
     """
 
     name: str | int | UUID
-    weight: float | Decimal = 1
+    weight: float | Decimal | None = None
     concurrency: int | str | None = None
 
 
@@ -292,7 +293,7 @@ def _get_own_headers(
     except ValueError as error:
         raise describe(error) from None
     # The job keeps its tenant in any case. Otherwise it would escape the tenant's pause.
-    if spec.weight_header and weight is not None and weight != 1:
+    if spec.weight_header and weight is not None:
         try:
             headers[spec.weight_header] = _validate_weight(weight)
         except ValueError as error:
@@ -341,7 +342,9 @@ def _validate_weight(weight: object) -> float:
 
 
 def _validate_concurrency(concurrency: object) -> int | str:
-    """Return a concurrency as an integer or a percentage, or raise ValueError."""
+    """Return a concurrency as an integer, a percentage or ``"default"``, or raise ValueError."""
+    if concurrency == DEFAULT_PLAN:
+        return DEFAULT_PLAN
     try:
         return parse_concurrency(concurrency).concurrency or str.__str__(concurrency)
     except ValueError as error:

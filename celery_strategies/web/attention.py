@@ -75,7 +75,7 @@ def _check_crowding(snapshot: Snapshot) -> Iterator[Problem]:
         url = build_url("tenant", queue=each.queue, name=each.tenant)
         problem = Problem("crowding", "danger", each.message, url)
         if each.command and each.limit:
-            target = {"queue": each.queue, "tenant": each.tenant, **each.limit}
+            target = {"queue": each.limit_queue, "tenant": each.tenant, **each.limit}
             yield replace(
                 problem,
                 command=each.command,
@@ -167,8 +167,8 @@ def _check_backoffs(snapshot: Snapshot) -> Iterator[Problem]:
 
 def _check_pauses(snapshot: Snapshot) -> Iterator[Problem]:
     """Report the pauses: those of queues and tasks first, since there may be thousands of paused tenants."""
-    limits = [limit for limit in snapshot.get_active_limits() if limit.has_own_pause]
-    limits.sort(key=lambda limit: limit.id.scope in ("tenant", "everywhere"))
+    limits = [limit for limit in snapshot.get_active_limits() if limit.paused_until_ms]
+    limits.sort(key=lambda limit: limit.id.scope in ("tenant", "overall"))
     yield from map(_describe_pause, limits[:MAX_PAUSES])
     if len(limits) > MAX_PAUSES:
         message = format_count(len(limits) - MAX_PAUSES, "more pause")
@@ -180,7 +180,7 @@ def _describe_pause(limit: Limit) -> Problem:
     scope, queue, tenant = limit.id
     if task := limit.id.paused_task:
         name, url, target = limit.name, build_url("task", name=task), {"task": task}
-    elif scope == "everywhere":
+    elif scope == "overall":
         name, url, target = f"tenant {limit.name}", build_url("limits"), {"tenant": str(tenant)}
     else:
         name, url = (

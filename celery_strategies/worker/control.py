@@ -63,15 +63,19 @@ def limit(
 ) -> Mapping[str, object]:
     """Override the limit of a task, a queue or a tenant for all workers. Without a rule, clear the override."""
     try:
-        override = parse_limit_rule("limit", rule, is_for_task=not queue) if rule else None
+        override = (
+            parse_limit_rule("limit", rule, is_for_task=bool(name and not queue)) if rule else None
+        )
     except ImproperlyConfigured as error:
         return nok(str(error))
     if queue:
         limit_id = LimitId.for_selection(queue, name or tenant or None)
     elif name:
         limit_id = LimitId.for_task(name)
+    elif tenant:
+        limit_id = LimitId.for_selection(None, str(tenant))
     else:
-        return nok("limit: name or queue is required")
+        return nok("limit: name, queue or tenant is required")
     store = _get_control_store(panel["consumer"].pool.context)
     return store.override_limit(panel["app"], limit_id, override)
 

@@ -229,7 +229,7 @@ def test_a_job_that_is_run_now_goes_before_the_backlog(jobs, store, publish, fak
 def test_a_delayed_retry_that_is_run_now_stays_first_in_its_group(
     jobs, store, publish, fake_worker
 ):
-    options = replace(FAIR, ordered=True, tenant_default_limit=LimitRule(1))
+    options = replace(FAIR, ordered=True)
     store.set_queue_options("jobs", options)
     publish("retry", tenant="acme", countdown=600)
     publish("second", tenant="acme")
@@ -264,7 +264,7 @@ def test_a_retry_that_no_worker_has_fetched_stays_first_when_it_is_run_now(
 def test_a_job_that_celery_had_retried_joins_the_end_of_its_group(
     app, jobs, store, publish, fake_worker
 ):
-    store.set_queue_options("jobs", replace(FAIR, ordered=True, tenant_default_limit=LimitRule(1)))
+    store.set_queue_options("jobs", replace(FAIR, ordered=True))
     publish("first second", tenant="acme")
     web1 = fake_worker()
     publish_retry(app, web1, "first")
@@ -288,7 +288,7 @@ def test_the_jobs_of_a_resumed_task_are_waiting(app, store, publish, find, fake_
 @pytest.mark.parametrize(
     "options",
     [
-        replace(FAIR, ordered=True, tenant_default_limit=LimitRule(1)),
+        replace(FAIR, ordered=True),
         QueueOptions(single_active=True),
     ],
     ids=["group", "single active consumer"],

@@ -72,18 +72,23 @@ class LongJobSimulation(Simulation):
                 TIME_SLICE, self.queues, worker.strategy, worker.priority_across_queues
             )
         self.store.loses_next_reply = self.chance(0.2)
-        limits = self.model.header_limits
+        limits = self.model.plans
+        is_restricted = self.model.is_restricted(delivery.job)
         verdict, queue = save(competition)
         if verdict is Verdict.CANCEL:
             self.ack(worker, slot)
             return
-        if competition:
+        gives_way = verdict is Verdict.YIELD and not queue
+        assert gives_way == (is_restricted and delivery.job.has_state), f"{delivery.job}: {verdict}"
+        if competition and not gives_way:
             # A message that the call classifies may lift a limit behind which it has just left an urgent job.
-            self.header_limits.read()
+            self.plans.read()
+            self.read_deferred()
+            self.model.deferred = {each for each in self.model.deferred if each.queue != queue}
             self.read_head_starts()
             held_back, self.model.held_back = self.model.held_back, set()
             self.preemption.check(
-                worker, slot, queue, may_miss=bool(held_back) or limits != self.model.header_limits
+                worker, slot, queue, may_miss=bool(held_back) or limits != self.model.plans
             )
         # Without a verdict, a job yields because its worker shuts down.
         if self.chance(0.7 if queue else 0.2):

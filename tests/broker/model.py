@@ -120,6 +120,15 @@ class Limit:
     debt: float = 0
 
 
+class Limits(dict[LimitId, Limit]):
+    """The states of limits. Here, the id of an overall limit may name the queue whose options give its rule."""
+
+    def __missing__(self, limit: LimitId) -> Limit:
+        return self.setdefault(
+            limit._replace(queue=None) if limit.scope == "overall" else limit, Limit()
+        )
+
+
 @dataclass
 class Lock:
     """The lock of a queue with a single active consumer."""
@@ -143,13 +152,15 @@ class Model:
         self.options = options
         self.now = now
         self.jobs: dict[str, Job] = {}
-        self.limits = defaultdict[LimitId, Limit](Limit)
+        self.limits = Limits()
         self.locks = defaultdict[str, Lock](Lock)
         #: The number of slots that serve each queue.
         self.slots = 0
-        #: The header limit of each tenant. The model does not know when jobs are classified, so the simulation reads
+        #: The plan of each tenant. The model does not know when jobs are classified, so the simulation reads
         #: these from Redis and checks them.
-        self.header_limits: dict[LimitId, LimitRule] = {}
+        self.plans: dict[str, LimitRule] = {}
+        #: The overall limits, each with a queue that will be offered its last place within a second.
+        self.deferred: set[LimitId] = set()
         self._numbers = itertools.count(1)
         self._holders: dict[str, Job] = {}
         #: The names of the jobs that are revoked.
@@ -281,12 +292,14 @@ class Model:
         options = self.options[limit.queue]
         if limit.name is None:
             return state.override or options.queue_limit
-        rule = self.limits[LimitId("tenants", limit.queue)].override or options.tenant_default_limit
-        if header := self.header_limits.get(limit):
-            rule = (rule or header)._replace(concurrency=header.concurrency, percent=header.percent)
-        rule = state.override or options.tenant_limits.get(limit.name) or rule
-        if rule and options.ordered and rule.concurrency != 0:
-            return rule._replace(concurrency=1, percent=None)
+        if limit.scope == "overall":
+            rule = self.limits[LimitId("tenants")].override or options.tenant_default_limit
+            if (plan := self.plans.get(limit.name, LimitRule())) != LimitRule():
+                rule = (rule or plan)._replace(concurrency=plan.concurrency, percent=plan.percent)
+            return state.override or options.tenant_limits.get(limit.name) or rule
+        rule = state.override or self.limits[LimitId("tenants", limit.queue)].override
+        if options.ordered and not (rule and rule.concurrency == 0):
+            return (rule or LimitRule())._replace(concurrency=1, percent=None)
         return rule
 
     def _get_next_start(self, limit: LimitId, rule: LimitRule) -> float:
@@ -307,18 +320,47 @@ class Model:
     def has_capacity(self, limit: LimitId, *, ignores_rate: bool = False) -> bool:
         if max(self.limits[limit].paused_until, self.limits[limit].backoff_until) > self.now:
             return False
-        everywhere = self.limits[LimitId.for_tenant_pause(limit.name or "")]
-        if limit.scope == "tenant" and everywhere.paused_until > self.now:
-            return False
         if not (rule := self.get_rule(limit)):
             return True
         available_at = self._get_next_start(limit, rule) - rule.interval_ms * (rule.burst - 1)
         if available_at > self.now and not ignores_rate:
             return False
+        return self.get_room(limit) > 0
+
+    def get_room(self, limit: LimitId) -> float:
+        """Return how many more jobs a limit's concurrency allows."""
+        rule, slots = self.get_rule(limit) or LimitRule(), self.slots
         running = sum(limit in job.acquired for job in self.jobs.values())
+        if limit.scope == "overall":
+            running = sum(self.count_running(queue, limit.name) for queue in self.options)
+            slots *= any(each.tenant_header for each in self.options.values())
         if rule.percent:
-            return running == 0 or 100 * (running + 1) <= rule.percent * self.slots
-        return rule.concurrency is None or running < rule.concurrency
+            return max(1, rule.percent * slots // 100) - running
+        return math.inf if rule.concurrency is None else rule.concurrency - running
+
+    def is_deferred(self, job: Job) -> bool:
+        """Return whether the last place of a job's tenant may be on offer to another queue."""
+        limit = LimitId("overall", job.queue, job.tenant)
+        rule = limit in self.deferred and self.get_rule(limit)
+        return bool(rule and (rule.interval_ms or self.get_room(limit) == 1))
+
+    def is_restricted(self, job: Job) -> bool:
+        """Return whether an operator has paused a running job's tenant, or allows it fewer jobs than it runs."""
+        for limit in self.get_tenant_limits(job):
+            state, is_overall = self.limits[limit], limit.scope == "overall"
+            default = self.limits[LimitId("tenants", None if is_overall else job.queue)].override
+            has_own = is_overall and (
+                job.tenant in self.options[job.queue].tenant_limits
+                or self.plans.get(str(job.tenant), LimitRule()) != LimitRule()
+            )
+            is_imposed = state.override or (default and not has_own)
+            if state.paused_until > self.now or (is_imposed and self.get_room(limit) < 0):
+                return True
+        return False
+
+    def get_tenant_limits(self, job: Job) -> list[LimitId]:
+        own = LimitId("tenant", job.queue, job.tenant)
+        return [own, own._replace(scope="overall")] if job.tenant else []
 
     def acquire(self, job: Job, limit: LimitId, cost: float | None = None) -> None:
         if self.get_rule(limit):
@@ -357,8 +399,11 @@ class Model:
 
     def get_fetch_limits(self, job: Job) -> list[LimitId]:
         """Return the limits that must have capacity for a job to be fetched."""
-        tenant_limit = LimitId.for_tenant(job.queue, job.tenant) if job.tenant else None
-        return list(filter(None, [LimitId.for_queue(job.queue), tenant_limit, job.throttled_by]))
+        return list(
+            filter(
+                None, [LimitId.for_queue(job.queue), *self.get_tenant_limits(job), job.throttled_by]
+            )
+        )
 
     # Fetching
 
@@ -376,6 +421,7 @@ class Model:
             if not any(self.is_behind(job, other) for other in jobs)
             and not self.is_stopped(job)
             and job.name not in self.held_back
+            and not self.is_deferred(job)
             and all(map(self.has_capacity, self.get_fetch_limits(job)))
         ]
         highest = min((job.priority for job in runnable), default=0)
@@ -431,6 +477,7 @@ class Model:
         job.charged = dict.fromkeys(job.acquired, 0)
         for limit in self.get_fetch_limits(job):
             self.acquire(job, limit)
+        job.acquired.update(self.get_tenant_limits(job))
         if self.options[job.queue].tenant_header:  # Even without a rule, for fair share.
             job.acquired.add(LimitId.for_tenant(job.queue, job.tenant or ""))
         assert bool(fencing_token) == self.options[job.queue].single_active

@@ -45,9 +45,9 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     end
   elseif key:sub(-7) == ':marker' then
     markers[key] = redis.call('ZRANGE', key, 0, -1)
-  elseif key:sub(-14) == ':header_limits' then
+  elseif key:sub(-6):find('%Aplans') then
     for _, tenant in ipairs(redis.call('HKEYS', key)) do
-      headers[key:match('{(.*)}') .. ' ' .. tenant] = redis.call('HGET', key, tenant)
+      headers[tenant] = redis.call('HGET', key, tenant)
     end
   elseif key:find(':unique:', 1, true) then
     holders[key:match('%x+$')] = redis.call('HGET', key, 'id')
@@ -75,8 +75,8 @@ class Snapshot(NamedTuple):
     holders: dict[str, str]
     #: Queue, priority, tenant and running jobs, as fetches see them. The index has "busy" in place of a count above 0.
     loads: list[tuple[str, int, str, int | str]]
-    #: ``<time> <concurrency>`` by ``<queue> <tenant>``.
-    header_limits: dict[str, str]
+    #: JSON by tenant.
+    plans: dict[str, str]
 
 
 @cache

@@ -6,7 +6,7 @@ import itertools
 import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
@@ -31,8 +31,8 @@ from celery_strategies.broker.operations.lookup import count_backlog
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.strategies import Strategy
 from tests.broker.fleet import build_message, get_name
-from tests.broker.header_limits import HeaderLimits
 from tests.broker.model import Job, Model, State, scale_rule
+from tests.broker.plans import Plans
 from tests.broker.simulated_store import SimulatedStore, Snapshot
 from tests.broker.usage_model import UsageModel
 
@@ -100,7 +100,7 @@ class Simulation:
         store.keys, store.now_us = Keys(random.choice(KEY_NAMES)), START_MS * 1000
         self.store, self.random, self.workers = store, random, workers
         self.model = Model(options, START_MS)
-        self.header_limits = HeaderLimits(self.model, store)
+        self.plans = Plans(self.model, store)
         self.queues = [QueueSpec(name, PRIORITIES) for name in options]
         self.max_deliveries = random.choice([0, 1, 2, 3])
         self.numbers = itertools.count(1)
@@ -138,7 +138,7 @@ class Simulation:
         if job.eta:
             eta = datetime.fromtimestamp(job.eta / 1000, timezone.utc)
             message["headers"]["eta"] = eta.isoformat()
-        self.header_limits.add_headers(job, message["headers"])
+        self.plans.add_headers(job, message["headers"])
         self.log(
             "publish", job, job.concurrency, job.trailer, *(limit.name for limit in job.limits)
         )
@@ -211,8 +211,11 @@ class Simulation:
             reported_ms = model.now + round(1000 * min(delays, default=1e12))
             assert reported_ms <= due_ms, f"the fetch has not reported a timer at {due_ms}"
 
-        self.header_limits.read()
         self.read_head_starts(job)
+        self.plans.read()
+        self.read_deferred(timers)
+        if job:
+            model.deferred.discard(LimitId("overall", job.queue, job.tenant))
         queues = model.order_queues(
             worker.strategy, worker.served, priority_across_queues=worker.priority_across_queues
         )
@@ -268,6 +271,14 @@ class Simulation:
                     for job in jobs
                     if not fetched or _get_subqueue(job) != _get_subqueue(fetched)
                 }
+
+    def read_deferred(self, earlier: Iterable[tuple[str, bytes, float]] = ()) -> None:
+        """Tell the model which queues have a timer for an overall limit. It does not know whose turn it is."""
+        self.model.deferred = {
+            LimitId.parse(limit.decode())._replace(queue=queue)
+            for queue, limit, due_ms in self._read_timers().union(earlier)
+            if limit.startswith(b"overall:") and due_ms <= self.model.now + 1000
+        }
 
     def _read_timers(self) -> set[tuple[str, bytes, float]]:
         """Return the queue, the limit and the due time of each timer."""
@@ -555,7 +566,7 @@ class Simulation:
     def reconcile(self) -> None:
         """Count running jobs toward new rules, and stop counting those that have exceeded a limit's duration."""
         self.store.reconcile_running()
-        self.header_limits.read()
+        self.plans.read()
         for delivery in (each for worker in self.workers for each in worker.deliveries.values()):
             job, run_time = delivery.job, self.model.now - (delivery.started_at or self.model.now)
             for limit in self.model.get_fetch_limits(job):
@@ -644,15 +655,20 @@ class Simulation:
         assert found == expected, f"lost {list(expected - found)}, surplus {list(found - expected)}"
         for name, key in snapshot.messages:
             self._check_location(jobs[name], key)
-        running = Counter(limit.encode() for job in jobs.values() for limit in job.acquired)
+        running = Counter(
+            (limit._replace(queue=None) if limit.scope == "overall" else limit).encode()
+            for job in jobs.values()
+            for limit in job.acquired
+        )
         assert snapshot.running == dict(running), f"running {snapshot.running}, not {running}"
         holders = {key: job.name.rstrip("r") for key, job in self.model.get_holders().items()}
         assert snapshot.holders == holders, (
             f"the keys are held by {snapshot.holders}, not {holders}"
         )
         self._read_default_rules(snapshot)
-        self.header_limits.check(snapshot)
         self.read_head_starts()
+        self.plans.check(snapshot)
+        self.read_deferred()
         self._check_wakeups(snapshot)
         self._check_loads(snapshot)
         self._check_backlog(snapshot)

@@ -53,9 +53,10 @@ def test_pauses_overrides_and_revokes_stay(fleet: Fleet, evict):
     store.pause_tenant("b", until_ms)
     store.pause_task("mail", until_ms)
     store.override_limit(LimitId.for_tenant("jobs", "c"), LimitRule(0))
+    store.override_limit(LimitId.for_tenant(None, "f"), LimitRule(0))
     store.add_revoked(["revoked"], 60, 100)
     evict()
-    fleet.publish("a*1 b*1 c*1")
+    fleet.publish("a*1 b*1 c*1 f*1")
     fleet.publish("d*1", "other")
     assert fleet.drain("jobs other") == ""
     fleet.publish("e*1")

@@ -8,10 +8,9 @@ import pytest
 
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import QueueOptions, RequeueReason
-from celery_strategies.settings import LimitRule
 from tests.broker.fleet import Fleet, build_message
 
-GROUPS = QueueOptions(tenant_header="fair_key", tenant_default_limit=LimitRule(1), ordered=True)
+GROUPS = QueueOptions(tenant_header="fair_key", ordered=True)
 
 
 def retry(fleet: Fleet, name: str, tenant: str, sequence_id: str | None = None) -> None:

@@ -150,7 +150,9 @@ class RandomRun(LongJobSimulation):
         self.trailers = [None, *draw_subset(random, [None, None, *TRAILERS], 4)]
         self.weights = {each: draw_subset(random, [None, None, 0.5, 3], 2) for each in TENANTS}
         self.plans = (
-            draw_subset(random, [None, None, 1, 2, "50%"], 3) if self.chance(0.5) else [None]
+            draw_subset(random, [None, None, 1, 2, "50%", "default"], 3)
+            if self.chance(0.5)
+            else [None]
         )
         #: Whether jobs have left in bulk, which leaves the generations of debounced retries to their expiry.
         self.has_purged = False
@@ -324,10 +326,12 @@ class RandomRun(LongJobSimulation):
     def override_limit(self) -> None:
         choice = self.random.choice
         limit = LimitId.for_selection(self.draw_queue(), choice([None, ALL_TENANTS, *self.tenants]))
+        if self.chance(0.4):
+            limit = LimitId.for_selection(None, choice(self.tenants) or ALL_TENANTS)
         if (task := choice(self.tasks)) and self.chance(0.4):
             limit = LimitId.for_task(choice(task).name)
         is_cleared = self.model.limits[limit].override and self.chance(0.7)
-        rules = QUEUE_RULES if limit.queue else RULES
+        rules = RULES if limit.scope == "task" else QUEUE_RULES
         self.set_override(limit, None if is_cleared else choice([LimitRule(0), *rules]))
 
     def set_override(self, limit: LimitId, rule: LimitRule | None) -> None:
@@ -350,7 +354,7 @@ class RandomRun(LongJobSimulation):
 
     def pause_or_resume_everywhere(self) -> None:
         tenant = self.random.choice(self.tenants) or "unknown"
-        limit = self.model.limits[LimitId.for_tenant_pause(tenant)]
+        limit = self.model.limits[LimitId.for_tenant(None, tenant)]
         resumes = limit.paused_until > self.model.now and self.chance(0.7)
         limit.paused_until = 0 if resumes else self.model.now + self.random.choice(DELAYS_MS)
         self.store.loses_next_reply = self.chance(0.2)

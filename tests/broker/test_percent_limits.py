@@ -98,7 +98,7 @@ def test_a_lost_total_is_counted_again(fleet):
     join(fleet, "worker", 4, LIMITED["queue"])
     fleet.publish("a*9")
     assert fleet.fetch() == "a1"
-    fleet.client.delete(KEYS.state("jobs"))
+    fleet.client.delete(KEYS.root + "slots")
     assert count_starts(fleet) == 1
 
 
@@ -106,7 +106,7 @@ def test_a_queue_without_a_percentage_does_not_count_its_slots(fleet):
     join(fleet, "worker", 4, QueueOptions(queue_limit=LimitRule(2)))
     fleet.publish("a*3")
     assert count_starts(fleet) == 2
-    assert not fleet.client.hexists(KEYS.state("jobs"), "slots")
+    assert not fleet.client.exists(KEYS.root + "slots")
 
 
 @pytest.mark.parametrize("rule", [HALF, LimitRule(2)], ids=repr)

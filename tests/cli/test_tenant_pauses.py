@@ -46,7 +46,7 @@ def test_an_ended_pause_leaves_nothing_for_fetches_to_check(
         clock.advance(0.2)
     worker.drain()
     assert log.read() == ["a"]
-    assert not redis.client.exists(KEYS.paused_tenants)
+    assert not redis.client.exists(KEYS.root + "tenant_overrides")
     after = redis.client.hgetall(KEYS.queues)
     assert all(json.loads(after[queue]) == json.loads(before[queue]) for queue in before)
 

@@ -238,7 +238,7 @@ def test_a_pause_that_ends_while_it_is_copied_does_not_remain(
 def test_a_failure_to_copy_the_pauses_is_logged(app, map_queues, store, caplog):
     map_queues(jobs="a")
     default = store("default")
-    default.connection.execute("SET", default.keys.paused_tenants, "wrong type")
+    default.connection.execute("SET", default.keys.overrides, "wrong type")
     copy_pauses(confine(app, "a"))
     assert "Cannot copy the pauses of tenants and tasks to partition a" in caplog.text
 

@@ -81,12 +81,22 @@ MUTATIONS = {
     "new-slots-unblock-no-queue": Mutation(
         "broker/lua/limits/_slots.lua", "limits.mark_changed(ids.queue_limit(queue))"
     ),
-    "header-limit-outlasts-its-tenant": Mutation(
-        "broker/lua/core/_settlement.lua", "if reservation.has_header_limits then", "if false then"
+    "silence-lifts-a-plan": Mutation(
+        "broker/lua/limits/_plans.lua", "value == constants.DEFAULT_PLAN and {} or nil", "{}"
+    ),
+    "plan-reaches-no-other-queue": Mutation(
+        "broker/lua/limits/_plans.lua", "require('queues').announce_tenant_rules()"
+    ),
+    "last-place-is-offered-once": Mutation(
+        "broker/lua/limits/_overall_limits.lua",
+        "queues.set_timer(rivals[i].queue, limit_id, until_ms)",
+    ),
+    "paused-tenant-keeps-its-slots": Mutation(
+        "broker/lua/fair_share/checkpoint.lua", "state.is_suspended or "
     ),
     "resume-everywhere-unblocks-nobody": Mutation(
-        "broker/lua/fair_share/pause_tenant.lua",
-        "limits.mark_changed(ids.tenant_limit(queue, tenant))",
+        "broker/lua/limits/_overall_limits.lua",
+        "wait_lists.unblock_next(limit_id, queue)",
     ),
     "unstarted-job-uses-rate": Mutation(
         "broker/lua/core/_settlement.lua",

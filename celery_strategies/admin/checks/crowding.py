@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration, format_rate
-from celery_strategies.admin.snapshot import Queue, RunningJob, Snapshot, TenantState
+from celery_strategies.admin.snapshot import Limit, Queue, RunningJob, Snapshot, TenantState
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import ALL_TENANTS
 
@@ -64,6 +64,8 @@ class Crowding:
     limit: dict[str, str] | None
     #: Whether it already has a limit that is lower than what it holds.
     is_limited: bool = False
+    #: The queue that ``limit`` is for. None for all queues, if it holds the slots through several.
+    limit_queue: str | None = None
 
     @property
     def message(self) -> str:
@@ -88,9 +90,9 @@ class Crowding:
         # A terminal would show another name than the real one, or obey its control characters.
         if self.limit is None or not (self.queue + self.tenant).isprintable():
             return None
-        names = [self.queue, self.tenant]
+        names = [self.limit_queue or "--tenant", self.tenant]
         options = [word for name, value in self.limit.items() for word in (f"--{name}", value)]
-        is_like_option = any(name.startswith("-") for name in names)
+        is_like_option = self.limit_queue and any(name.startswith("-") for name in names)
         arguments = [*options, "--", *names] if is_like_option else [*names, *options]
         return shlex.join(["celery", "strategies", "limit", *arguments])
 
@@ -197,9 +199,13 @@ def _find_in_queue(snapshot: Snapshot, queue: Queue) -> Crowding | None:
         return None
     home = snapshot.queues[Counter(job.queue for job in own).most_common(1)[0][0]]
     tenant = home.tenants[name]
-    is_limited = tenant.running > (tenant.limit.concurrency or math.inf)
-    limit = None if is_limited else _suggest_limit(home, tenant)
-    return Crowding(name, home.name, count, len(jobs), harmed, limit, is_limited)
+    is_limited = tenant.limit.room < 0
+    current, queues = tenant.limits[0], [home]
+    if any(job.queue != home.name for job in own):
+        current = tenant.limits[1]
+        queues = [each for each in snapshot.queues.values() if each.has_tenants]
+    limit = None if is_limited else _suggest_limit(queues, current)
+    return Crowding(name, home.name, count, len(jobs), harmed, limit, is_limited, current.id.queue)
 
 
 def _get_contended_jobs(snapshot: Snapshot, queue: Queue) -> list[RunningJob]:
@@ -227,7 +233,7 @@ def _find_waiters(queue: Queue, now_ms: int, ages: list[float]) -> Iterator[Wait
         if tenant.slot_wait and (seconds := tenant.slot_wait.seconds):
             if _may_have_filled_its_limit(tenant, min(seconds, queue.usage.seconds)):
                 seconds = min(seconds, _get_time_below_limit(tenant, ages))
-            since_own_rate = (now_ms - tenant.limit.available_at_ms) / 1000
+            since_own_rate = (now_ms - max(each.available_at_ms for each in tenant.limits)) / 1000
             yield Waiter(name, queue.name, min(seconds, since_rate, since_own_rate))
 
 
@@ -243,8 +249,8 @@ def _get_time_below_limit(tenant: TenantState, ages: list[float]) -> float:
     Redis does not record that. But if the tenant is two jobs below its limit, two of its jobs have ended since it was
     last at the limit, and their slots have started other jobs. So that was before the second youngest job started.
     """
-    room = (tenant.limit.concurrency or 0) - tenant.running
-    return ages[room - 1] if 0 < room <= len(ages) else math.inf
+    room = tenant.limit.room
+    return ages[int(room) - 1] if 0 < room <= len(ages) else math.inf
 
 
 def _get_weight(snapshot: Snapshot, name: str | None, queue: str) -> float:
@@ -264,12 +270,12 @@ def _is_lasting(snapshot: Snapshot, contended: Queue, jobs: list[RunningJob], sl
     return longest >= MIN_WAIT_SECONDS or is_blocking
 
 
-def _suggest_limit(queue: Queue, tenant: TenantState) -> dict[str, str] | None:
-    """Return a limit that frees some of the slots that a tenant holds in a queue, as a percentage of its slots."""
-    target = tenant.running - math.ceil(CUT_FRACTION * tenant.running)
-    slots = sum(worker.slots for worker in queue.consumers)
+def _suggest_limit(queues: list[Queue], current: Limit) -> dict[str, str] | None:
+    """Return a rule for a tenant's limit that frees some of its slots, as a percentage of those of some queues."""
+    target = math.floor((1 - CUT_FRACTION) * len(current.running_jobs))
+    slots = sum({each.id: each.slots for queue in queues for each in queue.consumers}.values())
     # The command would take the name "*" for all tenants.
-    if not target or tenant.name == ALL_TENANTS:
+    if not target or current.id.name == ALL_TENANTS:
         return None
     # The roundest percentage that gives the target. A percent limit is rounded down.
     percents = (each for step in (25, 10, 5, 1) for each in range(step, 100, step))
@@ -278,7 +284,6 @@ def _suggest_limit(queue: Queue, tenant: TenantState) -> dict[str, str] | None:
     )
     options = {"to": f"{percent}%" if percent else str(target)}
     # The command replaces the tenant's whole rule, so it must repeat the rate.
-    current = tenant.limit
     if rate := format_rate(current.interval_ms):
         options.update(rate=rate, burst=str(current.burst))
     return options

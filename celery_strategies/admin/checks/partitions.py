@@ -112,7 +112,7 @@ def _check_header_limits(snapshot: Snapshot) -> Iterator[Finding]:
             for part in parts
             if name in part.queues
             for tenant in part.queues[name].tenants.values()
-            if tenant.limit.is_from_header and tenant.limit.percent is None
+            if tenant.limits[1].is_from_header and tenant.limits[1].percent is None
         )
         if count := sum(number > 1 for number in places.values()):
             message = (
@@ -163,4 +163,4 @@ def _check_pauses(snapshot: Snapshot, partition: Partition) -> Iterator[Finding]
 
 def _get_pauses(snapshot: Snapshot) -> dict[LimitId, str]:
     """Return the names of the paused queues, tenants and tasks."""
-    return {each.id: each.name for each in snapshot.get_active_limits() if each.has_own_pause}
+    return {each.id: each.name for each in snapshot.get_active_limits() if each.paused_until_ms}

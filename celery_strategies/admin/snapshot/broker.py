@@ -81,8 +81,13 @@ class Snapshot:
     failed_budget: int
     #: Empty on a single server. The default partition is first.
     partitions: dict[str, Partition] = field(default_factory=dict)
-    #: The pauses of tenants in all queues, by tenant.
-    tenant_pauses: dict[str, Limit] = field(default_factory=dict)
+    #: The active overall limits, which count a tenant's jobs in all queues, by tenant.
+    tenant_limits: dict[str, Limit] = field(default_factory=dict)
+
+    @cached_property
+    def tenant_pauses(self) -> dict[str, Limit]:
+        """Those of ``tenant_limits`` that are paused."""
+        return {name: limit for name, limit in self.tenant_limits.items() if limit.paused_until_ms}
 
     @cached_property
     def activity(self) -> Activity:
@@ -201,7 +206,7 @@ class Snapshot:
         """
         limits = [queue.limit]
         if job_list.is_subqueue:
-            limits.append(queue.tenants[job_list.tenant].limit)
+            limits += queue.tenants[job_list.tenant].limits
         if limit_id := job_list.throttled_by or job_list.blocked_by:
             limits.append(self.task_limits[limit_id])
         return limits
@@ -217,9 +222,9 @@ class Snapshot:
 
     def get_active_limits(self) -> list[Limit]:
         """Return the task limits in use and the active queue and tenant limits: pauses first, then by backlog."""
-        limits = [*self.task_limits.values(), *self.tenant_pauses.values()]
+        limits = [*self.task_limits.values(), *self.tenant_limits.values()]
         for queue in self.queues.values():
-            candidates = [queue.limit, *(tenant.limit for tenant in queue.tenants.values())]
+            candidates = [queue.limit, *(tenant.limits[0] for tenant in queue.tenants.values())]
             limits += [limit for limit in candidates if limit.is_active]
         return sorted(
             limits,

@@ -179,7 +179,7 @@ def get_queued_state(queue: str, job_list: JobList, paused: Collection[LimitId])
     if paused and (
         LimitId.for_queue(queue) in paused
         or (job_list.tenant is not None and LimitId.for_tenant(queue, job_list.tenant) in paused)
-        or (job_list.tenant is not None and LimitId.for_tenant_pause(job_list.tenant) in paused)
+        or (job_list.tenant is not None and LimitId.for_tenant(None, job_list.tenant) in paused)
         or (job_list.throttled_by or job_list.blocked_by) in paused
     ):
         return JobState.PAUSED

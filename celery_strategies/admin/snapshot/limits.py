@@ -41,34 +41,31 @@ class Limit:
     #: The queued jobs that the limit applies to. Throttled jobs count only for their task limit.
     backlog: int
     running_jobs: list[RunningJob]
-    #: The percentage of the queue's slots from which the concurrency follows, if it is not a fixed number.
+    #: The percentage of the slots from which the concurrency follows, if it is not a fixed number.
     percent: float | None = None
-    #: Whether the concurrency is the one that the tenant's newest message carries.
+    #: Whether the concurrency is that of the tenant's plan.
     is_from_header: bool = False
-    #: The end of the tenant's pause in all queues. ``paused_until_ms`` is then at least as late.
-    paused_everywhere_until_ms: int | None = None
 
     @property
     def is_active(self) -> bool:
-        """Whether the limit has a concurrency, a rate or a pause of its own."""
-        return bool(self.concurrency or self.interval_ms or self.has_own_pause)
+        """Whether the limit has a concurrency, a rate or a pause."""
+        return bool(self.concurrency or self.interval_ms or self.paused_until_ms)
 
     @property
-    def has_own_pause(self) -> bool:
-        """Whether the limit is paused for longer than its tenant is in all queues."""
-        return self.paused_until_ms != self.paused_everywhere_until_ms
+    def room(self) -> float:
+        """How many more jobs the concurrency allows. Negative if it is exceeded."""
+        return math.inf if self.concurrency is None else self.concurrency - len(self.running_jobs)
 
     @property
     def is_full(self) -> bool:
         """Whether as many jobs are running as the concurrency allows."""
-        return self.concurrency is not None and len(self.running_jobs) >= self.concurrency
+        return self.room <= 0
 
     def get_capacity(self, now_ms: int) -> float:
         """Return how many more jobs may start now. The result is infinite if nothing restricts them."""
         if max(self.available_at_ms, self.paused_until_ms or 0) > now_ms:
             return 0
-        concurrency = math.inf if self.concurrency is None else self.concurrency
-        capacity = max(0, concurrency - len(self.running_jobs))
+        capacity = max(0, self.room)
         return min(capacity, self.burst) if self.interval_ms else capacity
 
     def get_scaling_capacity(self, now_ms: int) -> float:

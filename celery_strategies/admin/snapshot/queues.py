@@ -29,13 +29,25 @@ class TenantState:
     paused: int
     running: int
     weight: float
-    limit: Limit
+    #: Its limit in this queue, and its overall limit.
+    limits: tuple[Limit, Limit]
     #: None if unknown.
     latency: Latency | None = None
     #: The tenant's part of ``Queue.usage``. None if it has none, or is not among the heaviest tenants.
     usage: Usage | None = None
     #: Like ``latency``, but 0 while a free slot would not help: the tenant is at its limit, or the queue at its rate.
     slot_wait: Latency | None = None
+
+    @property
+    def limit(self) -> Limit:
+        """The stricter of the two limits."""
+        return max(
+            self.limits, key=lambda each: (each.paused_until_ms or 0, -each.room, each.interval_ms)
+        )
+
+    def get_capacity(self, now_ms: int) -> float:
+        """Return how many more jobs both limits let start now."""
+        return min(limit.get_capacity(now_ms) for limit in self.limits)
 
     @property
     def backlog(self) -> int:
@@ -130,9 +142,7 @@ class Queue:
         """How many of the running jobs each tenant would have under weighted max-min fairness."""
         demands = []
         for tenant in self.tenants.values():
-            demand = tenant.running + tenant.waiting
-            if tenant.limit.concurrency is not None:
-                demand = min(demand, tenant.limit.concurrency)
+            demand = max(0, tenant.running + min(tenant.waiting, tenant.limit.room))
             if demand:
                 demands.append((demand, tenant))
         slots_left = float(self.counts.running)

@@ -17,12 +17,10 @@ from celery_strategies.settings import (
 #: Every priority that Kombu supports, highest first.
 ALL_PRIORITIES = tuple(range(LAST_PRIORITY + 1))
 _PAUSE_PREFIX = "pause of "
-#: What a limit applies to. ``tenants`` is the rule for each tenant of a queue that has no rule of its own.
+#: What a limit applies to. ``tenants`` is the rule for each tenant that has none of its own, in a queue or overall.
 #: ``retry`` delays the first job of an ordered sequence. ``resume`` holds a job that has stopped halfway, and keeps
-#: its task limits. ``everywhere`` is the pause of a tenant in all queues.
-LimitScope: TypeAlias = Literal[
-    "task", "queue", "tenant", "tenants", "retry", "resume", "everywhere"
-]
+#: its task limits. ``overall`` counts a tenant's jobs in all queues.
+LimitScope: TypeAlias = Literal["task", "queue", "tenant", "tenants", "retry", "resume", "overall"]
 
 
 class QueueSpec(NamedTuple):
@@ -97,20 +95,15 @@ class LimitId(NamedTuple):
         return cls("queue", queue)
 
     @classmethod
-    def for_tenant(cls, queue: str, tenant: str) -> LimitId:
-        """Identify the limit of one tenant or group in a queue."""
-        return cls("tenant", queue, tenant)
+    def for_tenant(cls, queue: str | None, tenant: str) -> LimitId:
+        """Identify the limit of one tenant or group in a queue, or with None its overall limit."""
+        return cls("overall" if queue is None else "tenant", queue, tenant)
 
     @classmethod
-    def for_tenant_pause(cls, tenant: str) -> LimitId:
-        """Identify the pause of a tenant in all queues. Redis keeps it in ``paused_tenants``, not under this id."""
-        return cls("everywhere", name=tenant)
-
-    @classmethod
-    def for_selection(cls, queue: str, tenant: str | None) -> LimitId:
+    def for_selection(cls, queue: str | None, tenant: str | None) -> LimitId:
         """Identify the limit that a user selected: of the queue (None), of every tenant (``*``), or of one."""
         if tenant is None:
-            return cls.for_queue(queue)
+            return cls("queue", queue)
         return cls("tenants", queue) if tenant == ALL_TENANTS else cls.for_tenant(queue, tenant)
 
     def encode(self) -> str:
@@ -122,8 +115,8 @@ class LimitId(NamedTuple):
     def parse(cls, text: str) -> LimitId:
         """Parse the result of :meth:`encode`."""
         scope, _, target = text.partition(":")
-        if scope == "task":
-            return cls.for_task(target)
+        if scope in ("task", "overall"):
+            return cls(cast("LimitScope", scope), name=target)
         parts = (
             target.rsplit(ID_SEPARATOR, 1) if scope in ("tenant", "retry", "resume") else [target]
         )

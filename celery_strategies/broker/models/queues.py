@@ -42,6 +42,11 @@ def serialize_rule(rule: LimitRule) -> dict[str, float]:
     return {name: value for name, value in rule._asdict().items() if value != defaults[name]}
 
 
+def parse_rule(stored: Mapping[str, Any]) -> LimitRule:
+    """Return the rule in a JSON object, to which a script may have added fields."""
+    return LimitRule(**{name: stored[name] for name in LimitRule._fields if name in stored})
+
+
 @dataclass(frozen=True)
 class QueueOptions:
     """How jobs are fetched from a queue. Stored in Redis, so that all workers apply the same options."""
@@ -58,19 +63,18 @@ class QueueOptions:
     #: Whether an ordered sequence waits for an operator when one of its jobs has failed.
     stop_at_failure: bool = False
     queue_limit: LimitRule | None = None
+    #: The rules of overall limits, which count a tenant's jobs in all queues.
     tenant_limits: Mapping[str, LimitRule] = field(default_factory=dict)
     #: The rule for each tenant that is not in ``tenant_limits``.
     tenant_default_limit: LimitRule | None = None
-    #: An operator's replacement for ``tenant_default_limit``. Only scripts set this field.
+    #: An operator's rule for each tenant's jobs in this queue. Only scripts set this field.
     tenant_default_override: LimitRule | None = None
-    #: Whether the queue or a tenant has ever had a limit or a pause. Only scripts set this field.
+    #: Whether the queue or a tenant in it has ever had a limit or a pause. Only scripts set this field.
     has_limits: bool = False
     #: The header with a tenant's concurrency limit.
     concurrency_header: str | None = None
-    #: Whether a message of the queue has ever had that header. Only scripts set this field.
-    has_header_limits: bool = False
-    #: Whether a message of the queue has ever had a weight other than 1. Only scripts set this field.
-    has_weights: bool = False
+    #: Whether any overall limit has a plan, an override or a pause. Only scripts set this field.
+    has_tenant_rules: bool = False
 
     def encode(self) -> str:
         """Return the options that are set, as JSON."""
@@ -89,7 +93,7 @@ class QueueOptions:
         options = parse_known_fields(cls, text)
         for name in ("queue_limit", "tenant_default_limit", "tenant_default_override"):
             if name in options:
-                options[name] = LimitRule(**options[name])
+                options[name] = parse_rule(options[name])
         options["tenant_limits"] = {
             tenant: LimitRule(**rule) for tenant, rule in options.get("tenant_limits", {}).items()
         }

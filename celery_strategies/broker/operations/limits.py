@@ -5,12 +5,14 @@ Times are Unix timestamps in milliseconds, by the Redis clock. The queries are n
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.models import LimitId, QueueOptions
+from celery_strategies.broker.models.queues import parse_rule
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule
 
@@ -41,11 +43,7 @@ class LimitRecord(NamedTuple):
 def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
     """Return the limits that an operator has overridden or paused. Configured rules are not applied."""
     members = store.scan_items("ZSCAN", store.keys.overrides)
-    records = get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
-    for tenant, until_ms in store.scan_items("ZSCAN", store.keys.paused_tenants):
-        limit_id = LimitId.for_tenant_pause(tenant.decode())
-        records[limit_id] = LimitRecord(paused_until_ms=int(float(until_ms)))
-    return records
+    return get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
 
 
 def get_paused_limits(records: Mapping[LimitId, LimitRecord], now_ms: int) -> set[LimitId]:
@@ -62,32 +60,23 @@ def get_limits(
 
     Args:
         store: The broker connection.
-        limit_ids: Task limits, or the queue and tenant limits of one queue.
+        limit_ids: Task limits, or the limits of one queue and its tenants.
         options: That queue's options, which supply the rules that are not overridden.
     """
     hashes = execute_batched(
         store, [("HMGET", store.keys.limit(each), *LIMIT_FIELDS) for each in limit_ids]
     )
-    headers = _get_header_limits(store, limit_ids) if options and options.has_header_limits else {}
-    return {
-        limit_id: _parse_limit(limit_id, values, options, headers.get(limit_id))
-        for limit_id, values in zip(limit_ids, hashes, strict=True)
+    names = ["", *(str(each.name) for each in limit_ids if each.scope == "overall")]
+    names = names if options and options.has_tenant_rules else []
+    entries = execute_batched(store, [("HGET", store.keys.plans, name) for name in names])
+    plans = {
+        name: parse_rule(json.loads(entry))
+        for name, entry in zip(names, entries, strict=True)
+        if entry
     }
-
-
-def _get_header_limits(store: Store, limit_ids: Sequence[LimitId]) -> dict[LimitId, LimitRule]:
-    """Return the rules of those tenants whose newest message has a concurrency. See ``_header_limits.lua``."""
-    tenants = [each for each in limit_ids if each.scope == "tenant"]
-    entries = execute_batched(
-        store,
-        [("HGET", store.keys.header_limits(str(each.queue)), str(each.name)) for each in tenants],
-    )
     return {
-        limit_id: LimitRule(percent=float(value[:-1]))
-        if value.endswith(b"%")
-        else LimitRule(int(value))
-        for limit_id, entry in zip(tenants, entries, strict=True)
-        if entry and (value := entry.partition(b" ")[2])
+        limit_id: _parse_limit(limit_id, values, options, plans)
+        for limit_id, values in zip(limit_ids, hashes, strict=True)
     }
 
 
@@ -95,18 +84,20 @@ def _parse_limit(
     limit_id: LimitId,
     values: Sequence[bytes | None],
     options: QueueOptions | None,
-    header: LimitRule | None,
+    plans: Mapping[str, LimitRule],
 ) -> LimitRecord:
-    """Return the state of a limit from the values of its ``LIMIT_FIELDS``, and the rule in its tenant's header."""
+    """Return the state of a limit from the values of its ``LIMIT_FIELDS``, and the entries of ``_plans.lua``."""
     state = {name: float(value) for name, value in zip(LIMIT_FIELDS, values, strict=True) if value}
     concurrency, interval_ms, burst, percent = map(state.get, LimitRule._fields)
     is_from_header = False
     if options and concurrency is None and interval_ms is None and percent is None:
-        concurrency, interval_ms, burst, percent = (
-            _get_configured_rule(limit_id, options) or LimitRule()
-        )
-        if header and limit_id.name not in options.tenant_limits:
-            concurrency, percent, is_from_header = header.concurrency, header.percent, True
+        configured = options.tenant_default_override if limit_id.name else options.queue_limit
+        name, plan = str(limit_id.name), None
+        if limit_id.scope == "overall" and not (configured := options.tenant_limits.get(name)):
+            configured, plan = plans.get("", options.tenant_default_limit), plans.get(name)
+        concurrency, interval_ms, burst, percent = configured or LimitRule()
+        if plan and (plan.concurrency or plan.percent):
+            concurrency, percent, is_from_header = plan.concurrency, plan.percent, True
     if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
         concurrency, percent = 1 if concurrency is None else min(concurrency, 1), None
     rule = LimitRule(
@@ -126,11 +117,3 @@ def _parse_limit(
         state.get("total_cost"),
         is_from_header,
     )
-
-
-def _get_configured_rule(limit_id: LimitId, options: QueueOptions) -> LimitRule | None:
-    """Return the rule that a queue's options give the queue or one of its tenants."""
-    if limit_id.name is None:
-        return options.queue_limit
-    default = options.tenant_default_override or options.tenant_default_limit
-    return options.tenant_limits.get(limit_id.name, default)

@@ -42,22 +42,24 @@ class QueueOperations(BaseStore):
     ) -> None:
         """Set a rule that takes precedence over code and settings. None clears the override.
 
-        Clearing restores no stored rule: a task limit has none until a slot next acquires it. For a queue or its
-        tenants, the jobs that are already running are counted at once: those of all workers, or of *worker_id*.
+        Clearing restores no stored rule: a task limit has none until a slot next acquires it. For a queue,
+        the jobs that are already running are counted at once: those of all workers, or of *worker_id*.
         """
         encoded = json.dumps(serialize_rule(rule or LimitRule()))
         self.run_script("set_limit", limit.encode(), encoded, "override" if rule else "cleared")
-        if limit.queue is not None:
+        if limit.scope == "queue":
             if worker_id is None:
                 self.reconcile_running()
             else:
                 sum(self.refresh_reservations_in_batches(worker_id))
-            if limit.scope == "tenants":
-                self.unblock_tenants(limit.queue)
+        elif limit.scope == "tenants":
+            for queue in map(bytes.decode, self.connection.execute("HKEYS", self.keys.queues)):
+                if limit.queue in (None, queue):
+                    self.unblock_tenants(queue)
 
     def pause_tenant(self, tenant: str, until_ms: float) -> None:
         """Stop starting a tenant's jobs, in all queues, until a Unix time in milliseconds. 0 ends that pause."""
-        self.run_script("pause_tenant", tenant, until_ms)
+        self.run_script("pause", LimitId.for_tenant(None, tenant).encode(), until_ms, None)
 
     def unblock_tenants(self, queue: str) -> None:
         """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""

@@ -36,9 +36,9 @@ class Target(NamedTuple):
         """Return the target's name for a message."""
         if self.task is not None:
             return f"task limit {self.task}" if action == "limit" else f"task {self.task}"
-        if self.tenant == ALL_TENANTS and action == "limit":
-            return f"each tenant in {self.queue}"
         queue = self.queue or "all queues"
+        if self.tenant == ALL_TENANTS and action == "limit":
+            return f"each tenant in {queue}"
         return f"tenant {self.tenant} in {queue}" if self.tenant else f"queue {queue}"
 
 
@@ -78,7 +78,11 @@ def _parse_request() -> tuple[str, Target]:
         raise ValueError(f"action must be one of {', '.join(ACTIONS)}")
     if "" in target:  # An empty tenant must not select the whole queue.
         raise ValueError("a name must not be empty")
-    if action in ("pause", "resume") and target.tenant and not (target.queue or target.task):
+    if (
+        action in ("pause", "resume", "limit")
+        and target.tenant
+        and not (target.queue or target.task)
+    ):
         return action, target
     if action != "retention" and bool(target.queue) == bool(target.task):
         raise ValueError("either a queue or a task is required")
@@ -138,8 +142,8 @@ def _set_limit(control: Control, target: Target) -> str:
         if (text := _get_field(name))
     }
     rule = parse_limit_rule("limit", options) if options else None
-    if target.queue is None:
-        control.set_task_limit(str(target.task), rule)
+    if target.task is not None:
+        control.set_task_limit(target.task, rule)
     else:
         control.set_limit(target.queue, target.tenant, rule)
     values = ", ".join(f"{labels[name]} {value}" for name, value in options.items())

@@ -53,7 +53,7 @@ def get_limit_key(history: History, job: Job) -> Hashable:
         "task": "task",
         "key": (job.tenant,),
         "worker": job.acks,  # Each ack mode is a task of its own.
-        "tenant": job.tenant and (job.queue, job.tenant),
+        "tenant": job.tenant,
         "queue": JOBS if job.queue == JOBS else None,
     }[limit.scope]
 

@@ -13,7 +13,7 @@ local STRICTNESS_SCALE = 1e13
 -- Replace the configured options of a queue with `encoded` (JSON) and wake its workers, unless they are already stored.
 -- Pauses and overrides stay. Returns `needs_unblock`, which is truthy (true or 'in progress') if unblock_tenants.lua
 -- must run. That is stored too, because the reply may be lost. The queue's consumers other than `worker_id`, which may
--- be nil, then register again.
+-- be nil, then register again. The caller must call limits.finish().
 function declarations.apply(queue, encoded, worker_id)
   local stored = call('HGET', keys.queues, queue)
   local previous, digest = commands.decode(stored, keys.queues), encoded ~= '{}' and redis.sha1hex(encoded) or nil
@@ -22,17 +22,9 @@ function declarations.apply(queue, encoded, worker_id)
   end
   previous = previous or { has_limits = stored and true or nil } -- Unreadable options may have had pauses.
   local options = cjson.decode(encoded)
-  local any_limit = options.queue_limit or options.tenant_limits or options.tenant_default_limit
-  options.has_limits = previous.has_limits or any_limit and true
+  options.has_limits = previous.has_limits or (options.queue_limit or options.ordered) and true
   options.tenant_default_override, options.digest = previous.tenant_default_override, digest
-  options.has_weights = options.weight_header and previous.has_weights
-  if options.concurrency_header then
-    options.has_header_limits = previous.has_header_limits or call('EXISTS', keys.header_limits(queue)) == 1 or nil
-  else
-    options.has_header_limits = nil
-    call('UNLINK', keys.header_limits(queue))
-  end
-  queues.note_paused_tenants(options)
+  queues.note_tenant_rules(options)
   options.needs_unblock = queues.has_subqueues(queue) or nil
   -- Even empty options are saved, because jobs may remain in the queue's subqueues.
   queues.save_options(queue, options)
@@ -41,6 +33,7 @@ function declarations.apply(queue, encoded, worker_id)
   else
     call('HDEL', keys.state(queue), 'share_by_time')
   end
+  require('slots').recount(queue)
   queues.wake_worker(queue)
   if call('ZCARD', keys.consumers(queue)) > (worker_id and 1 or 0) then
     commands.increment_revision()

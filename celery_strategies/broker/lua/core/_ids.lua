@@ -16,6 +16,11 @@ function ids.tenant_limit(queue, tenant)
   return 'tenant:' .. queue .. constants.ID_SEPARATOR .. tenant
 end
 
+-- Return the id of the limit on a tenant's jobs in all queues.
+function ids.overall_limit(tenant)
+  return 'overall:' .. tenant
+end
+
 -- Return the id of an ordered sequence. Workers copy it to a header of the retries of the sequence's jobs.
 function ids.sequence(queue, priority, tenant)
   return queue .. constants.ID_SEPARATOR .. priority .. ':' .. tenant
@@ -43,19 +48,21 @@ function ids.is_job_limit(limit_id)
 end
 
 -- Return a limit id's scope (LimitScope in `models`), then its queue for the scopes 'queue', 'tenants' and 'tenant',
--- then its tenant for 'tenant'. Other scopes, including 'retry', give no queue.
+-- then its tenant for 'tenant' and 'overall'. Other scopes, including 'retry', give no queue.
 function ids.parse_limit(limit_id)
   local scope, target = limit_id:match('^(%a+):(.*)$')
   if scope == 'tenant' then
     return scope, target:match('^(.*)' .. constants.ID_SEPARATOR .. '(.*)$')
   end
-  return scope, (scope == 'queue' or scope == 'tenants') and target or nil
+  local has_queue = scope == 'queue' or scope == 'tenants' and target ~= ''
+  return scope, has_queue and target or nil, scope == 'overall' and target or nil
 end
 
 -- Return whether a limit is one of arbitrarily many: that of a tenant, of a single job, or of a task's key.
 function ids.is_keyed_limit(limit_id)
   local scope = limit_id:match('^%a+')
-  return scope == 'tenant' or ids.is_job_limit(limit_id) or scope == 'task' and limit_id:sub(-1) == ']'
+  local is_tenant = scope == 'tenant' or scope == 'overall'
+  return is_tenant or ids.is_job_limit(limit_id) or scope == 'task' and limit_id:sub(-1) == ']'
 end
 
 -- Return the id of the subqueue for a tenant's jobs that a task limit throttles. The id of the subqueue for the

@@ -54,6 +54,7 @@ end
 -- Return whether the headers of a decoded message were determined for an earlier attempt or job. A newer message of the
 -- tenant may have changed its weight or limit since.
 function messages.has_old_headers(envelope)
+  this_call.needs_properties = true -- Probably for the next messages too, which are then decoded only once.
   envelope = envelope[1] and decode(envelope[1]) or envelope
   local headers = envelope.headers
   local properties = type(envelope.properties) == 'table' and envelope.properties or {}
@@ -67,8 +68,7 @@ end
 -- is a number, clamped to MIN_WEIGHT and MAX_WEIGHT, or nil if it is not positive. The fourth result is the decoded
 -- message, which may lack its properties.
 function messages.read_headers(message, options)
-  local needs_properties = options.has_weights or options.has_header_limits -- For has_old_headers().
-  local envelope = needs_properties and decode(message) or decode_headers(message)
+  local envelope = this_call.needs_properties and decode(message) or decode_headers(message)
   local headers = envelope.headers
   local tenant, weight = headers[options.tenant_header], tonumber(headers[options.weight_header])
   if type(tenant) == 'number' then

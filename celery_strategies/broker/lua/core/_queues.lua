@@ -19,25 +19,50 @@ function queues.save_options(queue, options)
   call('HSET', keys.queues, queue, cjson.encode(options))
 end
 
--- Set `has_paused_tenants` in some options to whether any tenant is paused in all queues. Returns whether that has
--- changed them, so that the caller must save them.
-function queues.note_paused_tenants(options)
-  local previous = options.has_paused_tenants
-  options.has_paused_tenants = call('EXISTS', keys.paused_tenants) == 1 or nil
-  return options.has_paused_tenants ~= previous
+-- Set `has_tenant_rules` in some options to whether any overall limit has a plan, an override or a pause. Returns
+-- whether that has changed them, so that the caller must save them.
+function queues.note_tenant_rules(options)
+  local previous = options.has_tenant_rules
+  options.has_tenant_rules = call('EXISTS', keys.plans, keys.tenant_overrides) > 0 or nil
+  return options.has_tenant_rules ~= previous
+end
+
+-- Update `has_tenant_rules` in the options of all queues.
+function queues.announce_tenant_rules()
+  for _, queue in ipairs(call('HKEYS', keys.queues)) do
+    local options = queues.get_options(queue)
+    if options and queues.note_tenant_rules(options) then
+      queues.save_options(queue, options)
+    end
+  end
 end
 
 -- Give a plain queue empty options, because a fetch checks subqueues only in queues that have options.
 function queues.enable_subqueues(queue)
   local options = {}
-  if call('HSETNX', keys.queues, queue, '{}') == 1 and queues.note_paused_tenants(options) then
+  if call('HSETNX', keys.queues, queue, '{}') == 1 and queues.note_tenant_rules(options) then
     queues.save_options(queue, options)
   end
 end
 
--- Return whether a fetch must check the limits and pauses of tenants under these queue options.
-function queues.has_tenant_limits(options)
-  return options.has_limits or options.has_header_limits or options.has_paused_tenants
+-- Return `has_tenant_rules` of some options, which this call may have read before it stored the first plan.
+function queues.has_tenant_rules(options)
+  return options.has_tenant_rules or this_call.has_first_plan
+end
+
+-- Return whether a fetch must check the overall limits of tenants under these queue options.
+function queues.has_overall_limits(options)
+  return options.tenant_limits or options.tenant_default_limit or queues.has_tenant_rules(options)
+end
+
+-- Return the ids of the limits that may hold back a tenant's jobs in a queue.
+function queues.get_tenant_limits(queue, tenant, options)
+  local limit_ids = {}
+  if tenant ~= ids.NO_TENANT then
+    limit_ids[1] = options.has_limits and ids.tenant_limit(queue, tenant) or nil
+    limit_ids[#limit_ids + 1] = queues.has_overall_limits(options) and ids.overall_limit(tenant) or nil
+  end
+  return limit_ids
 end
 
 -- Return whether a queue has subqueues in any of the `priorities`, a string of digits. The default is all of them.

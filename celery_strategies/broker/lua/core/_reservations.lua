@@ -8,7 +8,6 @@
 --   costs          for limits with a cost: the units that the start has used up
 --   unique         the trailer of a message that holds a unique key
 --   share_by_time  true if the tenant is charged for the job's run time
---   has_header_limits   true if the end of the job may make its tenant's entry in `header_limits` needless
 --   fencing_token  set if the queue has a single active consumer
 --   due            true if the message came from its subqueue's list of due jobs
 --   out_of_turn    true if the job started out of turn; see fair_share.take_turn()

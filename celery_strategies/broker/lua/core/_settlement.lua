@@ -41,9 +41,6 @@ local function release_holds(reservation, started)
   for _, limit_id in ipairs(reservation.limits or {}) do
     limits.release(limit_id, reservation, not started and ((reservation.costs or {})[limit_id] or 1))
   end
-  if reservation.has_header_limits then
-    require('header_limits').forget_if_idle(reservation.queue, (ids.parse_subqueue(reservation.subqueue)))
-  end
 end
 
 -- Delete a reservation and its message, and release its limits and its hold on a single-active queue. A job that has

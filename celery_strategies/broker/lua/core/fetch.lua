@@ -63,17 +63,16 @@ end
 
 -- Return whether ending a job takes more than deleting its message and lowering its tenant's load.
 local function needs_settlement(reservation)
-  if reservation.fencing_token or reservation.has_header_limits then
-    return true
-  elseif reservation.detached then
+  if reservation.fencing_token or reservation.detached then
     return true
   elseif not reservation.limits then
     return false
   end
   local ids, limit_id = require('ids'), reservation.limits[1]
+  local tenant = ids.parse_subqueue(reservation.subqueue)
   return #reservation.limits > 1
-    or limit_id ~= ids.tenant_limit(reservation.queue, (ids.parse_subqueue(reservation.subqueue)))
-    or call('EXISTS', keys.blocked_queues(limit_id)) == 1
+    or limit_id ~= ids.tenant_limit(reservation.queue, tenant)
+    or call('EXISTS', keys.blocked_queues(limit_id), keys.blocked_queues(ids.overall_limit(tenant))) > 0
 end
 
 local previous = commands.decode(held, worker_key)

@@ -82,9 +82,9 @@ for _, limit_id in ipairs(call('ZRANGEBYSCORE', keys.overrides, '-inf', clock.no
 end
 limits.finish()
 call('ZREMRANGEBYSCORE', keys.paused_tasks, '-inf', clock.now_ms)
-call('ZREMRANGEBYSCORE', keys.paused_tenants, '-inf', clock.now_ms)
+call('ZREMRANGEBYSCORE', keys.tenant_overrides, '-inf', clock.now_ms)
 call('ZREMRANGEBYSCORE', keys.revoked, '-inf', clock.now_seconds)
-local stalled_ms = {}
+local stalled_ms, has_swept = {}, false
 for i = 2, #ARGV, 2 do
   local queue = ARGV[i]
   retention.record(queue, 0, 0)
@@ -94,11 +94,12 @@ for i = 2, #ARGV, 2 do
   stats.baseline(queue)
   call('PEXPIRE', keys.run_times(queue), clock.DAY_MS)
   local options = queues.get_options(queue)
-  if options and options.has_paused_tenants and queues.note_paused_tenants(options) then
-    queues.save_options(queue, options) -- The last pause has expired, so fetches need not check any more.
-  end
-  if options and options.has_header_limits then
-    require('header_limits').sweep(queue)
+  if options and options.has_tenant_rules and not has_swept then
+    has_swept = true
+    require('plans').sweep()
+    if queues.note_tenant_rules(options) then
+      queues.announce_tenant_rules() -- The last rule has expired, so fetches need not check any more.
+    end
   end
   if options and not next(options) then
     queues.drop_options_if_unused(queue) -- A fetch does so too, but may skip an empty queue.

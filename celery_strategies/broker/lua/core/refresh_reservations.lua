@@ -1,5 +1,5 @@
 -- Refresh a batch of one worker's reservations: restart their visibility timeout, stop counting jobs that have exceeded
--- a limit's duration, and count jobs that started before their queue or tenant had a limit, or whose entry was lost.
+-- a limit's duration, and count jobs that started before their queue had a limit, or whose entry was lost.
 -- ARGV: prefix, worker id, cursor (0 at first)
 -- Returns: {the next cursor, which is 0 after the last batch; the number of corrections to the running jobs}
 -- Safe to repeat: the result depends only on the reservations and the time.
@@ -13,27 +13,16 @@ local reservations = require('reservations')
 local running = require('running')
 
 local worker_id, worker_key = ARGV[2], keys.worker(ARGV[2])
-local options_cache, has_rule_cache, corrections = {}, {}, 0
+local has_rule_cache, corrections = {}, 0
 
--- Return the ids of the queue and tenant limits that currently have a rule for a reserved job.
-local function get_applicable_limits(reservation)
+-- Return whether the queue of a reserved job has a rule for it.
+local function has_queue_rule(reservation)
   local queue = reservation.queue
-  options_cache[queue] = options_cache[queue] or queues.get_options(queue) or {}
-  local options, applicable = options_cache[queue], {}
-  if not options.has_limits or reservation.detached then
-    return applicable
+  if has_rule_cache[queue] == nil then
+    local options = queues.get_options(queue) or {}
+    has_rule_cache[queue] = options.has_limits and limits.get_state(ids.queue_limit(queue), options).has_rule or false
   end
-  local tenant = ids.parse_subqueue(reservation.subqueue)
-  local candidates = { ids.queue_limit(queue), tenant ~= ids.NO_TENANT and ids.tenant_limit(queue, tenant) or nil }
-  for _, limit_id in ipairs(candidates) do
-    if has_rule_cache[limit_id] == nil then
-      has_rule_cache[limit_id] = limits.get_state(limit_id, options).has_rule or false
-    end
-    if has_rule_cache[limit_id] then
-      applicable[#applicable + 1] = limit_id
-    end
-  end
-  return applicable
+  return has_rule_cache[queue] and not reservation.detached
 end
 
 -- Drop expired limits from a reservation, and add newly applicable ones. Saves the reservation if it has changed, and
@@ -49,10 +38,9 @@ local function refresh_limits(reservation)
       is_changed, corrections = true, corrections + 1
     end
   end
-  for _, limit_id in ipairs(get_applicable_limits(reservation)) do
-    if not held[limit_id] then
-      limit_ids[#limit_ids + 1], is_changed = limit_id, true
-    end
+  local queue_limit = ids.queue_limit(reservation.queue)
+  if not held[queue_limit] and has_queue_rule(reservation) then
+    limit_ids[#limit_ids + 1], is_changed = queue_limit, true
   end
   if is_changed then
     reservation.limits = #limit_ids > 0 and limit_ids or nil

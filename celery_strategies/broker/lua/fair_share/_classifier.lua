@@ -16,20 +16,10 @@ local classifier = {}
 -- many large ones beyond its byte budget.
 local MAX_READ, MAX_SMALL_BYTES = 32, 10000
 
--- Return what messages.read_headers() does, and then the result of header_limits.read() if there is one. The first
--- weight other than 1 sets `has_weights`, in Redis and in `options`. From then on, a message without a weight has the
--- weight 1, so that it replaces a recorded one. Other queues do not pay for recording weights.
-local function read_message(queue, options, message, is_due)
-  local tenant, weight, retried_in, envelope = messages.read_headers(message, options)
-  if not options.has_weights and (weight or 1) ~= 1 then
-    options.has_weights = true
-    queues.save_options(queue, options)
-  end
-  local has_limit = options.has_header_limits or envelope.headers[options.concurrency_header]
-  local limit = has_limit
-    and tenant ~= ids.NO_TENANT
-    and require('header_limits').read(queue, options, envelope, is_due)
-  return tenant, weight or options.has_weights and 1, retried_in, envelope, limit
+-- Return the result of plans.read(). Loads that module only for a tenant's message that has the header.
+local function read_plan(tenant, envelope, options, earlier, is_due)
+  local has_plan = tenant ~= ids.NO_TENANT and envelope.headers[options.concurrency_header]
+  return has_plan and require('plans').read(envelope, options, earlier, is_due) or earlier
 end
 
 -- The messages of one call that are bound for the back of their tenants' subqueues.
@@ -51,8 +41,8 @@ function Batch:flush()
     if call('LPUSH', keys.jobs(queue, priority, tenant), unpack(list)) == #list then
       subqueues.register(queue, priority, tenant)
     end
-    if list.limit then
-      require('header_limits').record(queue, tenant, list.limit)
+    if list.plan then
+      require('plans').record(tenant, list.plan, self.options)
     end
   end
   self.lists, self.by_tenant = {}, {}
@@ -61,7 +51,7 @@ end
 -- Add a message. A retry that returns to its ordered sequence is pushed to the front at once.
 function Batch:add(message)
   local queue, priority = self.queue, self.priority
-  local tenant, weight, retried_in, envelope, limit = read_message(queue, self.options, message)
+  local tenant, weight, retried_in, envelope = messages.read_headers(message, self.options)
   if
     retried_in
     and retried_in == ids.sequence(queue, priority, tenant)
@@ -81,12 +71,10 @@ function Batch:add(message)
   end
   list[#list + 1] = message
   local is_old = weight and messages.has_old_headers(envelope)
-  if not (is_old and list.weight) then
+  if weight and not (is_old and list.weight) then
     list.weight, list.is_weight_old = weight, is_old
   end
-  if limit and require('header_limits').supersedes(limit, list.limit) then
-    list.limit = limit
-  end
+  list.plan = read_plan(tenant, envelope, self.options, list.plan)
 end
 
 -- Return the index of a list's nth element from the right. Redis takes several times as long to format a number.
@@ -153,13 +141,14 @@ end
 -- back of Kombu's list instead.
 function classifier.enqueue_due(queue, priority, message, for_kombu)
   local options = queues.get_options(queue) or {}
-  local tenant, weight, _, _, limit = read_message(queue, options, message, true)
+  local tenant, weight, _, envelope = messages.read_headers(message, options)
   if for_kombu or queues.keeps_order(options, tenant) then
     subqueues.push_to_kombu(queue, priority, message)
   else
     subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })
-    if limit then
-      require('header_limits').record(queue, tenant, limit)
+    local plan = read_plan(tenant, envelope, options, nil, true)
+    if plan then
+      require('plans').record(tenant, plan, options)
     end
   end
 end

@@ -44,10 +44,10 @@ local function select_subqueue(queue, priority, tenant, options)
 end
 
 -- Return the states of limits by id if all have capacity. Otherwise return nil and the id of the first that has none.
-local function check_limits(limit_ids, options)
+local function check_limits(queue, limit_ids, options)
   local states = {}
   for _, limit_id in ipairs(limit_ids) do
-    states[limit_id] = limits.get_state(limit_id, options)
+    states[limit_id] = limits.get_state_in(queue, limit_id, options)
     if not states[limit_id].has_capacity then
       return nil, limit_id
     end
@@ -112,12 +112,16 @@ end
 -- must have checked the capacity.
 local function acquire_limits(reservation, states)
   for limit_id, state in pairs(states) do
-    if state.has_rule then
+    local _, _, tenant = ids.parse_limit(limit_id)
+    if state.has_rule and not tenant then -- serve_tenant() has counted the job for its tenant.
       limits.acquire(limit_id, reservation, state)
       reservation.limits = reservation.limits or {}
-      if ids.parse_limit(limit_id) ~= 'tenant' then -- serve_tenant() has added that, with or without a rule.
-        table.insert(reservation.limits, limit_id)
-      end
+      table.insert(reservation.limits, limit_id)
+    elseif state.interval_ms > 0 then
+      limits.charge(limit_id, state, 1)
+    end
+    if state.kept_for == reservation.queue then
+      call('HDEL', keys.limit(limit_id), 'kept_for', 'kept_until')
     end
   end
 end
@@ -135,11 +139,11 @@ local function check_turn(turn, options, only_looks)
     subqueue, unblocked = select_subqueue(queue, priority, tenant, options)
   end
   local _, throttled_by = ids.parse_subqueue(subqueue)
-  local limit_ids = { throttled_by }
-  if queues.has_tenant_limits(options) and tenant ~= ids.NO_TENANT then
-    limit_ids[#limit_ids + 1] = ids.tenant_limit(queue, tenant)
+  local limit_ids = queues.get_tenant_limits(queue, tenant, options)
+  if throttled_by then
+    table.insert(limit_ids, 1, throttled_by)
   end
-  local states, exhausted = check_limits(limit_ids, options)
+  local states, exhausted = check_limits(queue, limit_ids, options)
   if exhausted or not only_looks then
     for _, limit_id in ipairs(limit_ids) do
       limits.mark_changed(limit_id) -- Whether or not this job starts, the next waiter may have to be unblocked.
@@ -165,8 +169,8 @@ local function serve_tenant(turn, options, tag)
     return nil
   end
   local limit_id = ids.tenant_limit(queue, tenant)
-  -- After fair share was turned off, a tenant's remaining jobs still count if it has a rule, and so change its load.
-  local is_counted = options.tenant_header or (states[limit_id] or {}).has_rule
+  -- After fair share was turned off, a tenant's remaining jobs still count toward its limits.
+  local is_counted = options.tenant_header or tenant ~= ids.NO_TENANT
   local pop = turn.has_only_backlog and pop_backlog_and_charge or pop_and_charge
   local kept = subqueue ~= tenant and ids.has_permits(subqueue) and require('permits').free(queue, subqueue)
   local message, stride, due = pop(turn, subqueue, is_counted and tag)
@@ -178,7 +182,6 @@ local function serve_tenant(turn, options, tag)
       weight = turn.header,
       limits = is_counted and { limit_id } or nil,
       share_by_time = options.share_by_time,
-      has_header_limits = options.has_header_limits,
       out_of_turn = turn.subqueue and true,
     }
     if kept then
@@ -227,7 +230,7 @@ local function classify_new(queue, priorities, lists, options, count)
 end
 
 -- Pop a queue's next job and acquire its limits. `priorities` is a string of digits, and `lists` has Kombu's list for
--- each. Returns the message and a reservation without its queue, or nil if no job may run. The caller stores the
+-- each. Returns the message and a reservation, or nil if no job may run. The caller stores the
 -- reservation, acquires the lock if there is a fencing token, and calls limits.finish(). On the way, this may classify
 -- new messages, block the queue or its subqueues, and drop unused empty options. It sets
 -- `this_call.has_given_up` if it leaves a priority before it has tried all of its tenants.
@@ -236,7 +239,7 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   if options.single_active and not fencing_token then
     return nil
   end
-  local queue_states, exhausted = check_limits({ options.has_limits and ids.queue_limit(queue) }, options)
+  local queue_states, exhausted = check_limits(queue, { options.has_limits and ids.queue_limit(queue) }, options)
   if exhausted then
     limits.block_queue(exhausted, queue)
     return nil
@@ -262,7 +265,7 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
     if message then
       reservation.priority, reservation.fencing_token = priority, fencing_token
       reservation.ordered = queues.keeps_order(options, (ids.parse_subqueue(reservation.subqueue))) or nil
-      reservation.tag = tag
+      reservation.tag, reservation.queue = tag, queue
       acquire_limits(reservation, states or {})
       acquire_limits(reservation, queue_states)
       return message, reservation

@@ -242,7 +242,7 @@ function subqueues.delete(queue, priority, subqueue)
   local deleted = subqueues.get_length(queue, priority, subqueue)
   call('UNLINK', subqueues.get_lists(queue, priority, subqueue))
   subqueues.adjust_size(queue, -deleted, priority, subqueue)
-  for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), throttled_by }) do
+  for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), ids.overall_limit(tenant), throttled_by }) do
     wait_lists.remove(limit_id, queue, priority, subqueue)
     limits.mark_changed(limit_id)
   end
@@ -251,9 +251,6 @@ function subqueues.delete(queue, priority, subqueue)
     queues.wake_worker(queue) -- Jobs in Kombu's lists may have waited behind it to keep their order.
   end
   subqueues.remove_tenant_if_idle(queue, priority, tenant)
-  if call('HEXISTS', keys.header_limits(queue), tenant) == 1 then
-    require('header_limits').forget_if_idle(queue, tenant)
-  end
   return deleted
 end
 

@@ -2,14 +2,27 @@
 -- ARGV: prefix, delivery tag, number of this call for the job, task id, message with the new checkpoint (optional),
 --   1 if that has a state, then if the job is ready to yield: time slice (ms), the worker's strategy, 1 if
 --   priorities count across queues, and for each of the worker's queues in rank order: name, priorities (as '0369')
--- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits
+-- Returns: {Verdict in `models`}, and after YIELD the queue of the job that waits, if it is for one
 -- Safe to repeat: a call that arrives after a later one saves nothing, and a job that was told to yield is told again.
 local call = require('commands').call
 local keys = require('keys')
+local queues = require('queues')
 local reservations = require('reservations')
 
 local tag, number, task_id, message, time_slice_ms = ARGV[2], tonumber(ARGV[3]), ARGV[4], ARGV[5], tonumber(ARGV[7])
 local FIRST_QUEUE_ARGUMENT = 10
+
+-- Return whether an operator has paused the tenant of a reserved job, or has limited it to fewer jobs than it runs.
+local function is_tenant_restricted(reservation)
+  local queue, tenant = reservation.queue, require('ids').parse_subqueue(reservation.subqueue)
+  local options = tenant ~= '' and queues.get_options(queue) or {}
+  for _, limit_id in ipairs(queues.get_tenant_limits(queue, tenant, options)) do
+    local state = require('limits').get_state_in(queue, limit_id, options)
+    if state.is_suspended or state.is_exceeded and state.is_imposed then
+      return true
+    end
+  end
+end
 
 local reservation = reservations.find(tag)
 local is_held = reservation and redis.call('HEXISTS', keys.unacked, tag) == 1
@@ -25,6 +38,8 @@ elseif call('ZSCORE', keys.revoked, task_id) then
   return { models.Verdict.CANCEL }
 elseif not is_held then
   return { models.Verdict.LOST }
+elseif reservation.has_state and not reservation.detached and is_tenant_restricted(reservation) then
+  return { models.Verdict.YIELD }
 elseif not time_slice_ms or reservation.detached then
   return { models.Verdict.CONTINUE }
 end

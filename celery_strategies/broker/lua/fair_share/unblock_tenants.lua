@@ -20,10 +20,12 @@ local options = queues.get_options(queue) or {}
 -- Unblock a tenant's main subqueue, unless it must wait for the tenant's limit or behind a throttled job. In the first
 -- case, put it at the back of that limit's wait list.
 local function review_main(tenant)
-  local limit_id = ids.tenant_limit(queue, tenant)
-  if tenant ~= ids.NO_TENANT and not limits.get_state(limit_id, options).has_capacity then
-    wait_lists.add(limit_id, queue, priority, tenant, clock.precise_ms)
-  elseif not subqueues.is_sequence_blocked(queue, priority, tenant, options) then
+  for _, limit_id in ipairs(queues.get_tenant_limits(queue, tenant, options)) do
+    if not limits.get_state_in(queue, limit_id, options).has_capacity then
+      return wait_lists.add(limit_id, queue, priority, tenant, clock.precise_ms)
+    end
+  end
+  if not subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     wait_lists.unblock_tenant(queue, priority, tenant)
   end
 end
@@ -45,8 +47,10 @@ for i = 1, #entries, 2 do
   if entries[i + 1] == fair_share.BLOCKED then
     local subqueue = entries[i]
     local tenant, throttled_by = ids.parse_subqueue(subqueue)
-    wait_lists.remove(ids.tenant_limit(queue, tenant), queue, priority, subqueue)
-    limits.mark_changed(ids.tenant_limit(queue, tenant))
+    for _, limit_id in ipairs({ ids.tenant_limit(queue, tenant), ids.overall_limit(tenant) }) do
+      wait_lists.remove(limit_id, queue, priority, subqueue)
+      limits.mark_changed(limit_id)
+    end
     if throttled_by then
       review_throttled(subqueue, tenant, throttled_by)
     else

@@ -105,10 +105,16 @@ end
 -- Commands read the index, so that they also show a limit that has no jobs.
 function limit_rules.update_index(limit_id)
   local override, paused_until = unpack(call('HMGET', keys.limit(limit_id), 'override', 'paused_until'))
-  if override or (tonumber(paused_until) or 0) > clock.now_ms then
-    call('ZADD', keys.overrides, override and 'inf' or paused_until, limit_id)
-  else
-    call('ZREM', keys.overrides, limit_id)
+  local is_overall = limit_id:find('^overall:')
+  for _, index in ipairs({ keys.overrides, is_overall and keys.tenant_overrides }) do
+    if override or (tonumber(paused_until) or 0) > clock.now_ms then
+      call('ZADD', index, override and 'inf' or paused_until, limit_id)
+    else
+      call('ZREM', index, limit_id)
+    end
+  end
+  if is_overall then
+    require('queues').announce_tenant_rules()
   end
 end
 

@@ -34,6 +34,8 @@ local STATE_FIELDS = {
   'head_start',
   'percent',
   'total_cost',
+  'kept_for',
+  'kept_until',
 }
 local EXPIRY_FIELDS = {
   'override',
@@ -45,6 +47,7 @@ local EXPIRY_FIELDS = {
   'backoff_until',
   'interval_ms',
   'burst',
+  'kept_until',
 }
 
 -- Note that a limit's capacity may have changed, so that unblock_changed() re-evaluates its waiters.
@@ -53,21 +56,14 @@ function limits.mark_changed(limit_id)
   this_call.changed_limits[limit_id] = true
 end
 
--- Return the rule of a queue or tenant limit that no operator has overridden, or nil. A rule that names the tenant goes
--- first. Otherwise the tenant has the default rule, whose concurrency a header replaces.
+-- Return the rule of a queue, tenant or overall limit that has none of its own, or nil.
 local function get_configured_rule(options, queue, tenant)
   if not tenant then
-    return options.queue_limit
+    return queue and options.queue_limit
+  elseif queue then
+    return options.tenant_default_override
   end
-  local named = (options.tenant_limits or {})[tenant]
-  local rule = named or options.tenant_default_override or options.tenant_default_limit or {}
-  if options.has_header_limits and not named then
-    local concurrency, percent = require('header_limits').get(queue, tenant)
-    if concurrency or percent then
-      return { concurrency = concurrency, percent = percent, interval_ms = rule.interval_ms, burst = rule.burst }
-    end
-  end
-  return rule
+  return (options.tenant_limits or {})[tenant] or require('plans').get_rule(tenant, options)
 end
 
 -- Return the current state of a limit. `options` are those of the limit's queue, if the caller has them.
@@ -80,22 +76,26 @@ end
 --   has_rule      whether there is a concurrency or a rate
 --   has_costs, head_start   see wait_lists.give_head_start()
 --   interval_ms, burst, next_start (the theoretical arrival time of GCRA), is_backing_off, override ('1' or false)
--- A queue or tenant limit without a stored rule takes the rule from the options.
+--   is_suspended  whether a pause is in the way
+--   is_imposed    whether the rule is an operator's
+--   concurrency, percent, is_last_place, kept_for, kept_until  see _overall_limits.lua
+-- A limit without a stored rule takes the rule from the options. An overall limit needs those of the job's queue.
 function limits.get_state(limit_id, options)
   local _, queue, tenant = ids.parse_limit(limit_id)
-  options = queue and (options or queues.get_options(queue)) or {}
+  options = options or queue and queues.get_options(queue) or {}
   local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
   local concurrency, interval_ms, burst, override, workers, next_start = unpack(stored)
   local paused_until, held_until, backoff_until, debt, head_start, percent, total_cost = unpack(stored, 7)
+  local rule, kept_for, kept_until = {}, unpack(stored, 14)
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not percent and not interval_ms then
-    local rule = get_configured_rule(options, queue, tenant) or {}
+    rule = get_configured_rule(options, queue, tenant) or {}
     concurrency, percent, interval_ms, burst = rule.concurrency, rule.percent, rule.interval_ms, rule.burst
   end
-  if queue and tonumber(percent) then
+  if (queue or tenant) and tonumber(percent) then
     concurrency = require('slots').get_concurrency(queue, tonumber(percent))
   end
-  if tenant and queues.is_group(options, tenant) then
+  if queue and tenant and queues.is_group(options, tenant) then
     concurrency = math.min(concurrency or 1, 1) -- An override can slow a group down, but cannot break its order.
   end
   interval_ms, burst, next_start = (interval_ms or 0) / (tonumber(workers) or 1), burst or 1, tonumber(next_start) or 0
@@ -107,9 +107,7 @@ function limits.get_state(limit_id, options)
   backoff_until = tonumber(backoff_until) or 0
   next_start = math.max(next_start, backoff_until > 0 and backoff_until + interval_ms * (burst - 1) or 0)
   local resumes_at = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, backoff_until)
-  if tenant and options.has_paused_tenants then
-    resumes_at = math.max(resumes_at, tonumber(call('ZSCORE', keys.paused_tenants, tenant)) or 0)
-  end
+  local kept_ms = (tonumber(kept_until) or 0) - now
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
@@ -128,7 +126,20 @@ function limits.get_state(limit_id, options)
     head_start = tonumber(head_start),
     is_backing_off = backoff_until > now,
     override = override,
+    is_suspended = (tonumber(paused_until) or 0) > now,
+    is_imposed = override or rule.override,
+    concurrency = concurrency,
+    percent = tonumber(percent),
+    is_last_place = excess == -1 or interval_ms > 0,
+    kept_for = kept_ms > 0 and kept_ms <= constants.KEEP_PLACE_MS and kept_for,
+    kept_until = now + kept_ms,
   }
+end
+
+-- Return the state of a limit for a job of a queue with these options.
+function limits.get_state_in(queue, limit_id, options)
+  local state, scope, _, tenant = limits.get_state(limit_id, options), ids.parse_limit(limit_id)
+  return scope == 'overall' and require('overall_limits').narrow(state, queue, tenant) or state
 end
 
 -- Use up `cost` units of a limit's rate, and mark the limit as changed. Unless it is overridden, renew its expiry.
@@ -159,15 +170,20 @@ end
 -- Note that the number of a limit's running jobs has changed. For a tenant's limit, so has the tenant's load.
 function limits.mark_count_changed(limit_id)
   local _, queue, tenant = ids.parse_limit(limit_id)
-  if tenant then
+  if queue and tenant then
     fair_share.update_load(queue, tenant)
   end
   limits.mark_changed(limit_id)
 end
 
--- Return some units to a limit's rate, and mark the limit as changed.
-function limits.refund(limit_id, units)
-  local state = limits.get_state(limit_id)
+-- Return some units to a limit's rate, and mark the limit as changed. A tenant's overall limit follows its queue's.
+function limits.refund(limit_id, units, options)
+  local _, queue, tenant = ids.parse_limit(limit_id)
+  options = options or queue and queues.get_options(queue) or {}
+  if queue and tenant and queues.has_overall_limits(options) then
+    limits.refund(ids.overall_limit(tenant), units, options)
+  end
+  local state = limits.get_state(limit_id, options)
   if state.interval_ms > 0 and state.next_start > 0 then -- A job may count without having been charged.
     call('HSET', keys.limit(limit_id), 'next_start', state.next_start - units * state.interval_ms)
   end
@@ -180,13 +196,18 @@ function limits.release(limit_id, reservation, refund)
   local tenant = ids.parse_subqueue(reservation.subqueue)
   if limit_id == ids.tenant_limit(reservation.queue, tenant) then
     fair_share.end_job(reservation, not refund)
+    for _, each in ipairs({ limit_id, ids.overall_limit(tenant) }) do
+      if call('EXISTS', keys.blocked_queues(each)) == 1 then
+        limits.mark_changed(each)
+      end
+    end
   else
     running.remove(limit_id, tenant, reservation.tag)
+    limits.mark_changed(limit_id)
   end
   if refund then
     limits.refund(limit_id, refund)
   end
-  limits.mark_changed(limit_id)
 end
 
 -- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
@@ -201,8 +222,11 @@ end
 -- waiters has its workers woken at once, when there is capacity.
 local function unblock_waiters(limit_id)
   local blocked_queues = call('SMEMBERS', keys.blocked_queues(limit_id))
+  local scope, _, tenant = ids.parse_limit(limit_id)
   if #blocked_queues == 0 then
     return
+  elseif scope == 'overall' then
+    return require('overall_limits').unblock_waiters(limit_id, tenant, blocked_queues)
   end
   local state = limits.get_state(limit_id)
   local head_start, first_queue
@@ -242,7 +266,7 @@ local function review_expiry(limit_id)
   if not ids.is_keyed_limit(limit_id) or call('EXISTS', key) == 0 then
     return
   end
-  local override, subqueues, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst =
+  local override, subqueues, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst, kept =
     unpack(call('HMGET', key, unpack(EXPIRY_FIELDS)))
   if override or limits.is_paused_by_operator(limit_id, (tonumber(paused_until) or 0) - clock.now_ms) then
     return
@@ -251,7 +275,7 @@ local function review_expiry(limit_id)
   local after_backoff = (tonumber(backoff_until) or 0) + (tonumber(interval_ms) or 0) * ((tonumber(burst) or 1) - 1)
   local now = clock.now_ms
   local rate_ms = math.min(math.max(tonumber(next_start) or 0, after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
-  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0) - now
+  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, tonumber(kept) or 0) - now
   local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms))
   if subqueues or ids.parse_limit(limit_id) == 'task' and running.count(limit_id) > 0 then
     call('PEXPIRE', key, needed_ms + clock.DAY_MS)

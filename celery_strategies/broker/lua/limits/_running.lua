@@ -30,14 +30,23 @@ function running.contains(limit_id, tenant, tag)
   return call('ZSCORE', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag) and true
 end
 
+-- Return the member for a job and a limit. What counts for a tenant in a queue has a second one, for its overall limit.
+-- That takes no further command, and a new limit knows the jobs that are already running.
+local function get_members(limit_id, tenant, tag)
+  local suffix = '\0' .. tenant .. '\0' .. tag
+  return limit_id .. suffix, tenant ~= '' and limit_id:find('^tenant:') and ids.overall_limit(tenant) .. suffix
+end
+
 -- Count a job toward a limit. Returns whether it was not counted before.
 function running.add(limit_id, tenant, tag)
-  return call('ZADD', keys.running, '0', limit_id .. '\0' .. tenant .. '\0' .. tag) == 1
+  local member, overall = get_members(limit_id, tenant, tag)
+  return call('ZADD', keys.running, '0', member, '0', overall or member) > 0
 end
 
 -- Stop counting a job toward a limit. Returns whether it was counted.
 function running.remove(limit_id, tenant, tag)
-  return call('ZREM', keys.running, limit_id .. '\0' .. tenant .. '\0' .. tag) == 1
+  local member, overall = get_members(limit_id, tenant, tag)
+  return call('ZREM', keys.running, member, overall or member) > 0
 end
 
 -- Return the limit id and the delivery tag in a member of the set, or nils if it is malformed.

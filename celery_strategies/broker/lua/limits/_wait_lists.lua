@@ -258,11 +258,17 @@ function wait_lists.unblock_tenant(queue, priority, tenant)
   local score = fair_share.get_score(queue, priority, tenant)
   if score == fair_share.BLOCKED then
     wait_lists.remove(ids.tenant_limit(queue, tenant), queue, priority, tenant)
+    wait_lists.remove(ids.overall_limit(tenant), queue, priority, tenant)
   end
   if not score or score == fair_share.BLOCKED then
     fair_share.activate(queue, priority, tenant, not score)
   end
   fair_share.mark_activated(queue)
+end
+
+-- Return the position of the first waiter of a tenant's limit in a queue, which is the time of its arrival.
+function wait_lists.get_first_position(limit_id, queue)
+  return (call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0', 'WITHSCORES')[2] or 0) % PRIORITY_SCALE
 end
 
 return wait_lists

@@ -14,7 +14,7 @@ local limit_id, until_ms, task = ARGV[2], ARGV[3], ARGV[4]
 local _, queue = ids.parse_limit(limit_id)
 if queue then
   queues.enable_limits(queue)
-else
+elseif task ~= '' then
   call('ZADD', keys.paused_tasks, until_ms, task)
 end
 limit_rules.pause(limit_id, until_ms)

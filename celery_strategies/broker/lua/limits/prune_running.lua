@@ -17,7 +17,7 @@ local running = require('running')
 -- Return whether a job holds a limit, in a slot or while it waits to resume.
 local function holds(tag, limit_id)
   for _, held in ipairs((reservations.find(tag) or {}).limits or {}) do
-    if held == limit_id then
+    if held == limit_id or held:find('^tenant:') and limit_id:find('^overall:') then
       return true
     end
   end

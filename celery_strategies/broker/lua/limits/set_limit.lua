@@ -2,7 +2,9 @@
 -- ARGV: prefix, limit id, rule (JSON: LimitRule), source ('default', 'override' or 'cleared')
 -- Returns: nil
 -- Safe to repeat: the call only overwrites state.
+local call = require('commands').call
 local ids = require('ids')
+local keys = require('keys')
 local limit_rules = require('limit_rules')
 local limits = require('limits')
 local queues = require('queues')
@@ -10,8 +12,15 @@ local queues = require('queues')
 local limit_id, rule, source = ARGV[2], cjson.decode(ARGV[3]), ARGV[4]
 local scope, queue = ids.parse_limit(limit_id)
 local options = queue and queues.enable_limits(queue)
-if scope == 'tenants' then
-  options.tenant_default_override = source == 'override' and rule or nil
+rule.override = source == 'override' or nil
+if scope == 'tenants' and not queue then
+  call('HDEL', keys.plans, ids.NO_TENANT)
+  if rule.override then
+    call('HSET', keys.plans, ids.NO_TENANT, cjson.encode(rule))
+  end
+  queues.announce_tenant_rules()
+elseif scope == 'tenants' then
+  options.tenant_default_override = rule.override and rule
   options.needs_unblock = true
   queues.save_options(queue, options)
 else

@@ -16,8 +16,8 @@ from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, build_message
 from tests.broker.test_percent_limits import count_starts
 
-ACME = LimitId.for_tenant("jobs", "a")
-LIMITS = KEYS.header_limits("jobs")
+ACME = LimitId.for_tenant(None, "a")
+LIMITS = KEYS.plans
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_the_limit_holds_for_a_tenant_without_a_backlog(fleet, publish):
     assert starts == [1, 1, 0, 0]
 
 
-@pytest.mark.parametrize(("value", "starts"), [(3, 2), ("50%", 3), (None, 6)])
+@pytest.mark.parametrize(("value", "starts"), [(3, 2), ("50%", 3), ("default", 6), (None, 0)])
 def test_an_upgrade_applies_to_the_backlog(fleet, publish, value, starts):
     publish(1, 6)
     assert count_starts(fleet) == 1
@@ -82,7 +82,7 @@ def test_a_downgrade_counts_the_jobs_that_are_running(fleet, publish, earlier):
     assert count_starts(fleet) == 1
 
 
-@pytest.mark.parametrize(("old", "new"), [(1, 3), (1, None), (None, 3)])
+@pytest.mark.parametrize(("old", "new"), [(1, 3), (1, "default"), ("default", 3)])
 @pytest.mark.parametrize("way", ["requeued", "rejected", "due", "retry", "child", "sent earlier"])
 def test_an_old_message_does_not_bring_back_its_limit(fleet, clock, publish, old, new, way):
     publish(old)
@@ -99,7 +99,7 @@ def test_an_old_message_does_not_bring_back_its_limit(fleet, clock, publish, old
         headers = {"retry": {"retries": 1}, "child": {"fair_inherited": True}}
         publish(old, **headers.get(way, {"fair_sent": time.time() - 1}))
     fleet.classify()
-    assert get_rule(fleet).concurrency == new
+    assert get_rule(fleet).concurrency == (None if new == "default" else new)
 
 
 def test_a_producer_whose_clock_is_ahead_does_not_block_changes(fleet, clock, publish):
@@ -123,7 +123,7 @@ def test_a_due_job_of_an_idle_tenant_brings_its_limit(fleet, clock, publish):
     for name in ("a1", "a2"):
         assert fleet.fetch() == name
         fleet.slots[name].schedule(1000)
-    assert not fleet.client.exists(LIMITS)
+    fleet.client.delete(LIMITS)
     clock.advance(2)
     fleet.store.promote_scheduled(["jobs"])
     assert count_starts(fleet) == 1
@@ -150,7 +150,7 @@ def test_precedence(fleet, publish, sources, expected):
     if "override" in sources:
         fleet.store.override_limit(ACME, LimitRule(2))
     if "default-override" in sources:
-        fleet.store.override_limit(LimitId.for_selection("jobs", "*"), LimitRule(5))
+        fleet.store.override_limit(LimitId.for_selection(None, "*"), LimitRule(5))
     publish(4 if "header" in sources else None, 9)
     assert count_starts(fleet) == get_rule(fleet).concurrency == expected
 
@@ -165,33 +165,39 @@ def test_the_default_rate_still_applies(fleet, publish):
     assert get_rule(fleet) == default._replace(concurrency=5)
 
 
-@pytest.mark.parametrize("end", ["run", "purge"])
-def test_nothing_remains_of_a_tenant_without_jobs(fleet, publish, end):
-    publish(1, 2)
-    publish(1, priority=9)
-    fleet.classify()
-    assert fleet.client.hkeys(LIMITS) == ["a"]
-    if end == "run":
-        assert fleet.drain() == "a1 a2 a3"
-    else:
-        fleet.store.purge("jobs")
-    assert [key for key in fleet.all_keys() if "limit" in key] == []
-
-
-def test_a_limit_that_outlasts_an_earlier_job_is_swept(fleet, publish):
-    publish(None)
-    assert fleet.fetch() == "a1"
-    publish(2)
-    assert fleet.drain() == "a2"
-    fleet.store.maintain_queues([QueueSpec("jobs")])
-    assert fleet.client.exists(LIMITS)
-    fleet.ack("a1")
-    fleet.store.maintain_queues([QueueSpec("jobs")])
-    assert not fleet.client.exists(LIMITS)
-
-
 def test_a_queue_without_the_header_stores_nothing(fleet, publish):
     publish(None, 2)
     fleet.classify()
     assert not fleet.client.exists(LIMITS)
-    assert not queries.get_queue_options(fleet.store)["jobs"].has_header_limits
+    assert not queries.get_queue_options(fleet.store)["jobs"].has_tenant_rules
+
+
+@pytest.mark.parametrize("end", ["run", "purge"])
+def test_nothing_remains_of_an_idle_tenant_after_a_week(fleet, clock, publish, end):
+    publish(1, 2)
+    fleet.classify()
+    if end == "run":
+        assert fleet.drain() == "a1 a2"
+    else:
+        fleet.store.purge("jobs")
+    assert [key for key in fleet.all_keys() if "limit" in key] == []
+    for days, is_kept in ((6, True), (2, False)):
+        clock.advance(days * 86_400)
+        fleet.store.maintain_queues([QueueSpec("jobs")])
+        assert fleet.client.exists(LIMITS) == is_kept
+        assert queries.get_queue_options(fleet.store)["jobs"].has_tenant_rules == is_kept
+
+
+def test_the_plan_of_a_busy_tenant_neither_expires_nor_can_be_evicted(fleet, clock, publish):
+    publish(1, 2)
+    assert fleet.fetch() == "a1"
+    clock.advance(8 * 86_400)
+    fleet.store.maintain_queues([QueueSpec("jobs")])
+    assert fleet.client.ttl(LIMITS) == -1
+
+
+def test_a_plan_applies_in_a_queue_whose_jobs_do_not_mention_it(fleet, publish):
+    fleet.store.set_queue_options("mail", FAIR)
+    publish(2)
+    fleet.publish("a*3", "mail")
+    assert fleet.fetch(3, "jobs mail") == "a1 a1 ."

@@ -1,0 +1,92 @@
+"""A tenant's overall limit counts its jobs in all queues."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from celery_strategies.broker.models import INDEFINITELY, LimitId, QueueOptions, Verdict, WorkerInfo
+from celery_strategies.settings import LimitRule
+from tests.broker.fleet import FAIR, Fleet
+
+QUEUES = ("jobs", "mail", "exports")
+
+
+def fill(fleet: Fleet, rule: LimitRule | None = None) -> None:
+    """Give a tenant the jobs a1 to a9, a10 to a18 and a19 to a27, in three queues of a worker with 4 slots."""
+    options = replace(FAIR, tenant_default_limit=rule)
+    fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=4), *[options] * 3)
+    for queue in QUEUES:
+        fleet.publish("a*9", queue)
+
+
+def fetch_each(fleet: Fleet) -> str:
+    return " ".join(fleet.fetch(1, queue) for queue in QUEUES)
+
+
+@pytest.mark.parametrize("source", ["settings", "a", "*"])
+@pytest.mark.parametrize(
+    "rule", [LimitRule(2), LimitRule(percent=50), LimitRule(interval_ms=60_000, burst=2)]
+)
+def test_a_limit_counts_all_queues(fleet, rule, source):
+    fill(fleet, rule if source == "settings" else None)
+    if source != "settings":
+        fleet.store.override_limit(LimitId.for_selection(None, source), rule)
+    assert fetch_each(fleet) == "a1 a10 ."
+
+
+def test_a_limit_in_one_queue_applies_as_well(fleet):
+    fill(fleet, LimitRule(3))
+    fleet.store.override_limit(LimitId.for_tenant("jobs", "a"), LimitRule(1))
+    assert fleet.fetch(4, "jobs mail") == "a1 a10 a11 ."
+
+
+def test_a_percentage_holds_for_the_workers_with_tenants_and_for_each_queue(fleet):
+    fill(fleet, half := LimitRule(percent=50))
+    fleet.declare(
+        WorkerInfo("mailer", queues=("mail",), slots=4), replace(FAIR, tenant_default_limit=half)
+    )
+    fleet.declare(WorkerInfo("other", queues=("plain",), slots=40), QueueOptions())
+    assert fleet.fetch(5, "jobs mail") == "a1 a2 a10 a11 ."
+
+
+@pytest.mark.parametrize("queues", [QUEUES, [" ".join(QUEUES)] * 2], ids=["dedicated", "ranked"])
+def test_the_queues_of_a_tenant_at_its_limit_take_turns(fleet, queues):
+    fill(fleet, LimitRule(1))
+    slots, starts = [fleet.slot(each) for each in queues], Counter[str]()
+    while starts.total() < 9:
+        for slot in slots:
+            if slot.fetch():
+                starts[slot.held.queue] += 1
+    assert min(starts[queue] for queue in QUEUES) >= 2
+
+
+def test_a_queue_without_a_free_slot_keeps_a_place_for_only_a_second(fleet, clock):
+    fill(fleet, LimitRule(1))
+    assert [fleet.fetch(), fleet.fetch(1, "mail")] == ["a1", "."]
+    assert fleet.slots["a1"].fetch() is None
+    clock.advance(1.1)
+    fleet.store.promote_scheduled(["jobs"])
+    assert fleet.fetch() == "a2"
+
+
+@pytest.mark.parametrize("queue", [None, "jobs"])
+@pytest.mark.parametrize(("change", "expected"), [("a", 2), ("*", 2), ("pause", 3), ("deploy", 0)])
+def test_resumable_jobs_yield_until_an_operators_rule_holds(fleet, queue, change, expected):
+    fill(fleet)
+    assert fleet.fetch(3) == "a1 a2 a3"
+    if change == "pause":
+        fleet.store.pause(queue, "a", INDEFINITELY)
+    elif change == "deploy":
+        fill(fleet, LimitRule(1))
+    else:
+        fleet.store.override_limit(LimitId.for_selection(queue, change), LimitRule(1))
+    yields = 0
+    for name, slot in fleet.slots.items():
+        tag, message = slot.held.tag, slot.held.message
+        assert fleet.store.checkpoint(tag, 1, name, message, None, False)[0] is Verdict.CONTINUE
+        if fleet.store.checkpoint(tag, 2, name, message, None, True)[0] is Verdict.YIELD:
+            yields += fleet.store.yield_job(tag, message)
+    assert yields == expected
