@@ -73,13 +73,11 @@ class LongJobSimulation(Simulation):
             )
         self.store.loses_next_reply = self.chance(0.2)
         limits = self.model.plans
-        is_restricted = self.model.is_restricted(delivery.job)
         verdict, queue = save(competition)
         if verdict is Verdict.CANCEL:
             self.ack(worker, slot)
             return
         gives_way = verdict is Verdict.YIELD and not queue
-        assert gives_way == (is_restricted and delivery.job.has_state), f"{delivery.job}: {verdict}"
         if competition and not gives_way:
             # A message that the call classifies may lift a limit behind which it has just left an urgent job.
             self.plans.read()
@@ -107,6 +105,7 @@ class LongJobSimulation(Simulation):
         """Let a call arrive. Only the newest call of a job that is still in its slot saves anything."""
         job, reservation = delivery.job, delivery.reservation
         message = with_checkpoint(reservation.message or b"", Checkpoint(str(number)))
+        is_restricted = self.model.is_restricted(job)
         verdict, queue = self.store.checkpoint(
             reservation.tag, number, job.name, message, competition
         )
@@ -130,6 +129,8 @@ class LongJobSimulation(Simulation):
             assert verdict is Verdict.REQUEUED, f"{job} was requeued, but got {verdict}"
         elif job.name in self.model.revoked:
             assert verdict is Verdict.CANCEL, f"{job} is revoked, but got {verdict}"
+        elif is_held and job.has_state and is_restricted:
+            assert (verdict, queue) == (Verdict.YIELD, None), f"{job} keeps its slot"
         elif not (is_held and competition):
             assert verdict is (Verdict.CONTINUE if is_held else Verdict.LOST), f"{job}: {verdict}"
         else:

@@ -149,7 +149,7 @@ class RandomRun(LongJobSimulation):
         self.tasks = draw_subset(random, TASKS, 4)
         self.trailers = [None, *draw_subset(random, [None, None, *TRAILERS], 4)]
         self.weights = {each: draw_subset(random, [None, None, 0.5, 3], 2) for each in TENANTS}
-        self.plans = (
+        self.concurrencies = (
             draw_subset(random, [None, None, 1, 2, "50%", "default"], 3)
             if self.chance(0.5)
             else [None]
@@ -219,7 +219,7 @@ class RandomRun(LongJobSimulation):
             job.weight = choice(self.weights[job.tenant_header])
             job.limits, job.acks_late = choice(self.tasks), choice(self.late_acks)
             job.eta = self.model.now + choice(DELAYS_MS) if self.chance(0.15) else 0
-            job.trailer, job.concurrency = choice(self.trailers), choice(self.plans)
+            job.trailer, job.concurrency = choice(self.trailers), choice(self.concurrencies)
             if job.trailer and job.trailer.mode == "debounce":
                 self.prepare_debounced(job, job.trailer)
             if not self.would_replace_reserved(job):
