@@ -333,3 +333,14 @@ def test_only_a_percentage_is_suggested_for_a_queue_that_is_spread(fleet, app, s
     assert [(each.held, each.slots, each.limit) for each in find_crowding(cluster)] == [
         (4, 4, None if has_rate else {"to": "75%"})
     ]
+
+
+@pytest.mark.parametrize("name", ["acme", "--reset"])
+def test_a_tenant_that_crowds_through_two_queues_is_limited_in_all(fleet, command, name):
+    fleet.run(name, 2)
+    fleet.run(name, 2, "reports")
+    fleet.enqueue("bolt")
+    [crowding] = fleet.find()
+    assert crowding.command == f"celery strategies limit --tenant {name} --to 75%"
+    command(crowding.command.removeprefix("celery strategies "))
+    assert fleet.find(0)[0].is_limited

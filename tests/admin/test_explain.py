@@ -178,7 +178,7 @@ def test_the_jobs_that_fill_a_limit_are_reported(reasons, publish, store, fake_w
     assert web1.acquire(web1.fetch(1), TaskLimit("crm", LimitRule(1)))
     assert not web1.acquire(web1.fetch(2), TaskLimit("crm", LimitRule(1)))
     assert reasons(jobs[1])["limits"].startswith(
-        f"acme in jobs is at its concurrency limit of 1: work {jobs[0]} on web1 for"
+        f"acme in all queues is at its concurrency limit of 1: work {jobs[0]} on web1 for"
     )
     assert reasons(sync[1])["limits"].startswith(
         f"crm is at its concurrency limit of 1: work {sync[0]} on web1 for"

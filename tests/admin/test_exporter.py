@@ -43,8 +43,8 @@ def test_metrics_are_current_and_tenant_series_are_capped(app, send, store, fake
         labels[2]: value for labels, value in metrics.items() if labels[0] == "tenant_backlog"
     }
     assert tenants == {"whale": 2, "(others)": 1}
-    assert metrics["limit_running_jobs", "whale in jobs"] == 1
-    assert metrics["limit_backlog", "whale in jobs"] == 2
+    assert metrics["limit_running_jobs", "whale in all queues"] == 1
+    assert metrics["limit_backlog", "whale in all queues"] == 2
 
 
 def test_slots_wanted_is_capped_by_the_capacity_of_a_limit(app, send, store, fake_worker):

@@ -128,7 +128,7 @@ def test_tenants_run_as_soon_as_the_default_tenant_limit_is_raised(fleet: Fleet)
     fleet.store.set_queue_options("jobs", replace(FAIR, tenant_default_limit=LimitRule(2)))
     assert fleet.fetch(3) == "a2 b2 ."
     # An override takes precedence over the settings.
-    fleet.store.override_limit(LimitId.for_selection("jobs", "*"), LimitRule(3))
+    fleet.store.override_limit(LimitId.for_selection(None, "*"), LimitRule(3))
     assert fleet.fetch(3) == "a3 b3 ."
 
 

@@ -62,7 +62,7 @@ def test_the_rate_of_a_tenant_does_too(fleet: Fleet):
     fleet.store.set_queue_options("jobs", options)
     fleet.publish("a*1")
     assert fleet.drain() == "a1"
-    assert 0 < fleet.client.ttl(KEYS.limit(LimitId.for_tenant("jobs", "a"))) <= 631
+    assert 0 < fleet.client.ttl(KEYS.limit(LimitId.for_tenant(None, "a"))) <= 631
 
 
 def test_a_reset_by_an_operator_leaves_nothing(fleet: Fleet):

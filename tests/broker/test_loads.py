@@ -148,18 +148,21 @@ def test_a_new_weight_applies_to_the_running_jobs(fleet: Fleet, source: str):
 
 
 @pytest.mark.parametrize("is_redeclared", [False, True])
-def test_a_message_without_a_weight_ends_the_weight_of_the_backlog(fleet: Fleet, is_redeclared):
+@pytest.mark.parametrize(("weight", "order"), [("", "aaabaaab"), (":1", "abababab")])
+def test_only_a_message_with_a_weight_changes_that_of_the_backlog(
+    fleet: Fleet, is_redeclared, weight, order
+):
     fleet.publish("a*20:3 b*20")
     fleet.classify()
     if is_redeclared:
         fleet.store.set_queue_options("jobs", replace(FAIR, queue_limit=LimitRule(9)))
-    fleet.publish("a*1")
-    assert fetch_tenants(fleet.slot(), 8) == "abababab"
+    fleet.publish(f"a*1{weight}")
+    assert fetch_tenants(fleet.slot(), 8) == order
 
 
 @pytest.mark.parametrize("is_classified", [False, True])
 @pytest.mark.parametrize("header", [{"retries": 1}, {INHERITED_HEADER: True}], ids=str)
-@pytest.mark.parametrize(("old", "new", "count"), [(3, "", 4), (None, ":3", 6)])
+@pytest.mark.parametrize(("old", "new", "count"), [(3, ":1", 4), (1, ":3", 6), (None, "", 6)])
 def test_an_old_message_does_not_bring_back_its_weight(
     fleet: Fleet, old, new, count, header, is_classified
 ):

@@ -87,7 +87,7 @@ PERMANENT_KEYS = (
 )
 PERMANENT_FIELDS = (
     r"size|time:\d|unstarted|share_by_time|fencing_token|lock_owner|lock_renewed_at|review_cursor"
-    r"|priorities|(evictable|protected)_bytes|slots"
+    r"|priorities|(evictable|protected)_bytes"
 )
 
 #: The simulation replaces the time itself.
@@ -598,7 +598,8 @@ class RandomRun(LongJobSimulation):
     def check_leftovers(self) -> None:
         """Check that nothing remains of jobs, tenants, limits and workers, except keys that expire."""
         execute, keys = self.store.connection.execute, self.store.keys
-        self.wait(HOUR_MS)
+        self.store.override_limit(LimitId("tenants"), None)
+        self.wait(8 * 24 * HOUR_MS if self.model.plans else HOUR_MS)
         self.store.maintain_queues(self.queues)
         self.stop(self.workers[0])
         for queue in self.model.options:
@@ -610,7 +611,7 @@ class RandomRun(LongJobSimulation):
         for key in execute("KEYS", "*"):
             is_permanent = re.fullmatch(PERMANENT_KEYS, key.decode().removeprefix(keys.root))
             assert is_permanent or execute("PTTL", key) != -1, f"leftover key {key}"
-            if re.search(rb"limit:(task:.*\]$|tenant:|retry:)", key):
+            if re.search(rb"limit:(task:.*\]$|tenant:|overall:|retry:)", key):
                 # The simulation extends the 30 s for which a limit outlasts its rate to an hour.
                 assert execute("PTTL", key) < 2 * HOUR_MS, f"leftover limit {key}"
 

@@ -197,7 +197,7 @@ def test_reconciling_repairs_the_running_counts(fleet: Fleet) -> None:
     slot.ack()
     fleet.client.zadd("strategies:running", dict.fromkeys([*members, "malformed"], 0))
     assert other.start(crm) is None
-    assert fleet.store.reconcile_running() == 3
+    assert fleet.store.reconcile_running() == 4
     assert other.start(crm) == "a2"
 
     fleet.client.delete("strategies:running")

@@ -49,10 +49,10 @@ def test_a_limit_can_change_while_jobs_wait(command, send, store, fake_worker):
     web1 = fake_worker()
     assert web1.fetch(0)
     assert not web1.fetch(1)
-    command("limit jobs acme --to 2")
+    command("limit --tenant acme --to 2")
     assert web1.fetch(1)
     assert not web1.fetch(2)
-    command("limit jobs acme --reset")
+    command("limit --tenant acme --reset")
     assert not web1.fetch(0, ack=web1.fetch(0).tag)
 
 
@@ -134,7 +134,10 @@ def test_an_unknown_name_is_rejected(app, command, line, output):
         ("weight jobs acme", "specify either a weight or --reset"),
         ("limit jobs acme --to many", "'many' is neither an integer nor a percentage such as 75%"),
         ("limit jobs acme", "specify either a limit (--to, --rate) or --reset"),
-        ("limit --to 5", "specify either a queue or a task limit with --name"),
+        (
+            "limit --to 5",
+            "specify either a queue, a tenant with --tenant, or a task limit with --name",
+        ),
     ],
 )
 def test_an_invalid_argument_is_rejected(command, line, output):

@@ -114,3 +114,17 @@ def test_remote_control_pauses_and_resumes(app, worker, clock, send, log):
 )
 def test_an_unclear_target_is_refused(command, line, exit_code, message):
     assert message in command(line, exit_code)
+
+
+@pytest.mark.parametrize("name", ["acme", "*"])
+def test_a_tenant_can_also_be_limited_in_all_queues(app, clock, make_worker, command, send, name):
+    worker = make_worker("jobs,alerts", slots=2, strategies_fair_share=True)
+    assert "in all queues: limited to concurrency 1" in command(f"limit --tenant {name} --to 1")
+    send("a1", "jobs", "work", 60, tenant="acme")
+    job = app.tasks["work"].apply_async(("a2", 60), queue="alerts", headers={"fair_key": "acme"})
+    worker.drain()
+    assert "acme in all queues is at its concurrency limit of 1" in command(f"explain {job.id}")
+    assert command("limits").split()[-3:] == ["1", "1", "1"]
+    command(f"limit --tenant {name} --reset")
+    worker.drain()
+    assert len(worker.busy_slots) == 2

@@ -44,7 +44,7 @@ def run_job(app: Celery, publish: Callable[[], object], **headers: Any) -> None:
         (UUID(int=42), ("00000000-0000-0000-0000-00000000002a", None)),
         (("t", 3), ("t", 3)),
         (["t", 0.5], ("t", 0.5)),
-        (("t", 1), ("t", None)),
+        (("t", 1), ("t", 1)),
         (("t", None), ("t", None)),
         (None, (None, None)),
         ((None, 3), (None, None)),

@@ -188,3 +188,12 @@ def test_a_retry_can_start_over(client, store, send, fail_next):
         assert 'name="start_over"' in client.get("change-jobs?verb=retry&scope=all").text
         assert client.post("change-jobs?verb=retry&scope=all", **fields) == "1 job retried"
         assert ("start_over" in next(iter_audit_log(store)).details) == bool(fields)
+
+
+def test_a_tenant_is_limited_in_all_queues(client, send_for_tenants):
+    send_for_tenants({"acme": 2})
+    action = find_action(client, "tenant?queue=jobs&name=acme", "Limit in all queues")
+    assert client.post(action, to="3") == "tenant acme in all queues: limited to concurrency 3"
+    assert client.post(find_action(client, "limits", "Limit")).endswith(
+        "in all queues: reset to its default"
+    )

@@ -327,6 +327,18 @@ def test_no_job_yields_to_one_that_may_not_run(make_worker, define, send, comman
     assert tick(worker) == [0]
 
 
+def test_jobs_yield_within_their_slice_to_a_limit_or_pause_of_their_tenant(make_worker, define):
+    long, worker = define(time_slice=3600), make_worker("high,jobs", slots=2, **FAIR)
+    for queue in ("high", "jobs"):
+        long.apply_async([queue, 9], queue=queue, **of("a"))
+    worker.drain()
+    assert tick(worker) == []
+    assert "ok" in worker.control("limit", tenant="a", to="50%")
+    assert tick(worker) == [0]
+    worker.control("pause_tenant", tenant="a")
+    assert tick(worker) == [1]
+
+
 @pytest.mark.parametrize("state", ["none", "same", "ignored"])
 def test_a_job_that_would_never_finish_does_not_keep_yielding(app, make_worker, send, state):
     runs = []

@@ -83,5 +83,13 @@ def test_the_children_of_old_jobs_do_not_undo_an_upgrade(app, clock, command, se
         worker.finish(worker.busy_slots[0])
         worker.drain()
         assert len(worker.busy_slots) == 3
-    assert command("limits").splitlines()[1].split()[:4] == ["acme", "in", "jobs", "3"]
+    assert command("limits").splitlines()[1].split()[:5] == ["acme", "in", "all", "queues", "3"]
     assert "set by its jobs" in command("limits")
+
+
+def test_only_what_the_tenant_function_says_is_sent(app, redis, send):
+    values = {"silent": Tenant("acme"), "lifts": Tenant("acme", 1, "default")}
+    app.conf.strategies_fair_share = lambda job: values[job.args[0]]
+    send("silent lifts")
+    assert get_headers(redis) == [("acme", None), ("acme", "default")]
+    assert ["fair_weight" in redis.client.rpop("jobs") for _ in values] == [False, True]

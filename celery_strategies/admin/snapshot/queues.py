@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from celery_strategies.admin.snapshot.jobs import (
@@ -38,12 +38,12 @@ class TenantState:
     #: Like ``latency``, but 0 while a free slot would not help: the tenant is at its limit, or the queue at its rate.
     slot_wait: Latency | None = None
 
-    @property
+    @cached_property
     def limit(self) -> Limit:
-        """The stricter of the two limits."""
-        return max(
-            self.limits, key=lambda each: (each.paused_until_ms or 0, -each.room, each.interval_ms)
-        )
+        """The stricter of the two limits, with the longer of their pauses."""
+        stricter = min(self.limits, key=lambda each: (each.room, -each.interval_ms))
+        until_ms = max(each.paused_until_ms or 0 for each in self.limits)
+        return replace(stricter, paused_until_ms=until_ms) if until_ms else stricter
 
     def get_capacity(self, now_ms: int) -> float:
         """Return how many more jobs both limits let start now."""

@@ -144,6 +144,12 @@ local function check_turn(turn, options, only_looks)
     table.insert(limit_ids, 1, throttled_by)
   end
   local states, exhausted = check_limits(queue, limit_ids, options)
+  local overall = states and priority ~= '0' and ids.overall_limit(tenant)
+  if overall and states[overall] and states[overall].is_last_place then
+    -- While that place is on offer to another queue, a more urgent job of this one stays blocked.
+    local _, first_priority = wait_lists.get_first(overall, queue)
+    exhausted = first_priority and first_priority < tonumber(priority) and overall
+  end
   if exhausted or not only_looks then
     for _, limit_id in ipairs(limit_ids) do
       limits.mark_changed(limit_id) -- Whether or not this job starts, the next waiter may have to be unblocked.

@@ -50,7 +50,7 @@ function overall_limits.unblock_waiters(limit_id, tenant, blocked_queues)
     local state = overall_limits.narrow(states[encoded], queue, tenant)
     if state.has_capacity and state.is_last_place then
       local count = running.count(ids.tenant_limit(queue, tenant))
-      local since = #blocked_queues > 1 and count == 0 and wait_lists.get_first_position(limit_id, queue) or 0
+      local since = #blocked_queues > 1 and count == 0 and wait_lists.get_first(limit_id, queue) or 0
       rivals[#rivals + 1] = { queue = queue, count = count, since = since, is_kept = state.kept_for }
     elseif state.has_capacity then
       wait_lists.unblock_next(limit_id, queue)

@@ -266,9 +266,10 @@ function wait_lists.unblock_tenant(queue, priority, tenant)
   fair_share.mark_activated(queue)
 end
 
--- Return the position of the first waiter of a tenant's limit in a queue, which is the time of its arrival.
-function wait_lists.get_first_position(limit_id, queue)
-  return (call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0', 'WITHSCORES')[2] or 0) % PRIORITY_SCALE
+-- Return since when the first waiter of a tenant's limit in a queue has waited, and its priority. Nil if there is none.
+function wait_lists.get_first(limit_id, queue)
+  local score = call('ZRANGE', keys.wait_list(queue, limit_id), '0', '0', 'WITHSCORES')[2]
+  return score and score % PRIORITY_SCALE, score and math.floor(score / PRIORITY_SCALE)
 end
 
 return wait_lists
