@@ -341,7 +341,12 @@ class Model:
     def is_deferred(self, job: Job) -> bool:
         """Return whether the last place of a job's tenant may be on offer to another queue."""
         limit = LimitId("overall", job.queue, job.tenant)
-        rule = limit in self.deferred and self.get_rule(limit)
+        return limit in self.deferred and self.is_last_place(job)
+
+    def is_last_place(self, job: Job) -> bool:
+        """Return whether a job's start may leave its tenant's overall limit without capacity."""
+        limit = LimitId("overall", job.queue, job.tenant)
+        rule = self.get_rule(limit)
         return bool(rule and (rule.interval_ms or self.get_room(limit) == 1))
 
     def is_restricted(self, job: Job) -> bool:

@@ -29,6 +29,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations.lookup import count_backlog
 from celery_strategies.broker.publish import UniqueCall
+from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import Strategy
 from tests.broker.fleet import build_message, get_name
 from tests.broker.model import Job, Model, State, scale_rule
@@ -190,6 +191,7 @@ class Simulation:
             model.release(model.jobs.pop(previous.job.name), started=True)
             ack = previous.reservation.tag
         timers, delays = self._read_timers(), list[float]()
+        plans = model.plans
         woken_for = self.queues[slot % len(self.queues)].name
         for _ in range(self.random.choice([1] * 8 + [2, 3])):  # Only the last reply arrives.
             arguments = (worker.id, slot, self.queues, worker.strategy)
@@ -216,6 +218,7 @@ class Simulation:
         self.read_deferred(timers)
         if job:
             model.deferred.discard(LimitId("overall", job.queue, job.tenant))
+        self._excuse_passed_jobs(job, plans)
         queues = model.order_queues(
             worker.strategy, worker.served, priority_across_queues=worker.priority_across_queues
         )
@@ -271,6 +274,17 @@ class Simulation:
                     for job in jobs
                     if not fetched or _get_subqueue(job) != _get_subqueue(fetched)
                 }
+
+    def _excuse_passed_jobs(self, fetched: Job | None, plans: dict[str, LimitRule]) -> None:
+        """Note the jobs that a fetch may have passed before it found a new plan, or the queue with their last place."""
+        model = self.model
+        for job in model.select(State.QUEUED):
+            if not job.tenant or (fetched and _get_subqueue(job) == _get_subqueue(fetched)):
+                continue
+            is_rival = fetched and fetched.tenant == job.tenant and fetched.queue != job.queue
+            has_new_plan = plans.get(job.tenant) != model.plans.get(job.tenant)
+            if (has_new_plan and len(self.queues) > 1) or (is_rival and model.is_last_place(job)):
+                model.held_back.add(job.name)
 
     def read_deferred(self, earlier: Iterable[tuple[str, bytes, float]] = ()) -> None:
         """Tell the model which queues have a timer for an overall limit. It does not know whose turn it is."""
