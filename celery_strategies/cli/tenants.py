@@ -76,7 +76,7 @@ def tenants(
 
 def _describe_tenants(queue: Queue) -> list[dict[str, object]]:
     """Return a queue's tenants for JSON. If some usage has no name, a last entry has that and nothing else."""
-    usage, names = queue.usage, [each.name for each in fields(TenantState)]
+    usage, names = queue.usage, [*(each.name for each in fields(TenantState)), "limit"]
     entries = [
         {name: getattr(tenant, name) for name in names}
         | {"usage": tenant.usage and _describe_usage(usage, tenant.usage)}

@@ -21,6 +21,8 @@ class Plans:
         #: The time and the concurrency of all messages so far, by tenant.
         self._published = defaultdict[str | None, set[tuple[int, LimitRule]]](set)
         self._is_used = False
+        #: The tenants with several plans whose messages were just classified. One call may have gone there and back.
+        self.unsettled: set[str] = set()
 
     def add_headers(self, job: Job, headers: dict[str, Any]) -> None:
         """Complete the headers of a message that is being published."""
@@ -39,6 +41,12 @@ class Plans:
         stored = {name: json.loads(entry) for name, entry in entries.items() if name}
         assert stored.keys() >= self.model.plans.keys(), "a plan was forgotten"
         self.model.plans = {name: parse_rule(plan) for name, plan in stored.items()}
+        self.unsettled = {
+            name
+            for name, plan in stored.items()
+            if plan["seen_at"] == self.model.now
+            and len({rule for _, rule in self._published[name]}) > 1
+        }
         return {name: plan["time"] for name, plan in stored.items()}
 
     def check(self, snapshot: Snapshot) -> None:

@@ -283,6 +283,7 @@ class Simulation:
                 continue
             is_rival = fetched and fetched.tenant == job.tenant and fetched.queue != job.queue
             has_new_plan = plans.get(job.tenant) != model.plans.get(job.tenant)
+            has_new_plan |= job.tenant in self.plans.unsettled
             if (has_new_plan and len(self.queues) > 1) or (is_rival and model.is_last_place(job)):
                 model.held_back.add(job.name)
 

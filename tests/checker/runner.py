@@ -21,7 +21,8 @@ from tests.checker.workload import EARLIER_RESULT, TIMEOUT, Workload
 
 #: The keys without an expiry that may remain when all jobs are done and all workers have stopped.
 PERMANENT_KEYS = (
-    r"_kombu\.binding.*|strategies:(layout|epoch|revoked|queues|partitions|(evictable|protected)_bytes|audit_log:\w+|"
+    r"_kombu\.binding.*|strategies:(layout|epoch|revoked|queues|plans|partitions|(evictable|protected)_bytes|"
+    r"audit_log:\w+|"
     r"\{\w+\}:(state|marker|dead|evictable|protected))"
 )
 #: The keys that may expire later than ``MAX_TTL``: statistics, and records whose number does not follow the traffic.
