@@ -277,11 +277,17 @@ class JobCheckpointer(Checkpointer):
                 if serialized and serialized == self._loaded_state:
                     self._catch_up_time = self._get_elapsed()
                 self.progress = self.progress if progress is None else progress
-            is_due = not self._must_stop(can_resume) and self._take_call(can_resume)
+            is_due = not self._get_stop_verdict(can_resume) and self._take_call(can_resume)
         if is_due and (call := self._start_call(can_resume)):
             return Reply(call, partial(self._interrupt_if_told, can_resume))
         self._interrupt_if_told(can_resume)
         return DONE
+
+    def begin_loop(self, description: str) -> Any:
+        """Also begin the time slice of a job that resumes, which has so far only repeated its setup."""
+        if (position := super().begin_loop(description)) is not None:
+            self._catch_up_time = self._get_elapsed()
+        return position
 
     @shielded
     def end_loop(self) -> Awaitable[None]:
@@ -326,7 +332,7 @@ class JobCheckpointer(Checkpointer):
         if not self._call_lock.acquire(blocking=False):
             return
         try:
-            if self._is_closed or self._must_stop(can_resume):
+            if self._is_closed or self._get_stop_verdict(can_resume):
                 return  # The call has waited for a thread.
             must_leave = can_resume and self._must_leave_slot()
             competition = self._get_competition() if can_resume and not must_leave else None
@@ -371,14 +377,18 @@ class JobCheckpointer(Checkpointer):
             across_queues=context.info.priority_across_queues,
         )
 
-    def _must_stop(self, can_resume: bool) -> Verdict | None:
+    def _get_stop_verdict(self, can_resume: bool) -> Verdict | None:
         """Return the verdict by which the job must stop at this checkpoint, if any."""
         must_stop = can_resume if self._verdict is Verdict.YIELD else self._verdict in INTERRUPTIONS
         return self.interrupted_by or (self._verdict if must_stop else None)
 
     def _interrupt_if_told(self, can_resume: bool) -> None:
         """Raise if the job must stop."""
-        if (verdict := self._must_stop(can_resume)) and self._may_interrupt() and not is_ending():
+        if (
+            (verdict := self._get_stop_verdict(can_resume))
+            and self._may_interrupt()
+            and not is_ending()
+        ):
             self.interrupted_by = verdict
             self.close()  # If the task catches this, a later state would count the interrupted work as done.
             error_class, text = INTERRUPTIONS[verdict]

@@ -30,7 +30,8 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
     """Iterate with a `checkpoint()` after each item. Use it with `for` or `async for`.
 
     In any task, the loop reports its progress and can be cancelled. In a task with `resumable=True`, it also leaves out
-    the items that earlier runs of the job have finished. An item is finished when the loop asks for the next one.
+    the items that earlier runs of the job have finished. An item is finished when the loop asks for the next one,
+    so do not pass this iterator to anything that reads ahead, such as `batched()` or `Executor.map()`.
 
     Such a task can have only one of these loops, and no other state. Its items must be one of the following:
 
@@ -69,7 +70,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
     ) -> None:
         self._items: Any = items
         self._key, self._total, self._batch_size = key, total, batch_size
-        self._rows: KeysetPaginator | None = None
+        self._paginator: KeysetPaginator | None = None
         #: The number of items that this run has read, and the position of the latest.
         self._count = 0
         self._position: Any = None
@@ -82,7 +83,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 yield item
                 self._save()
             else:  # Restarts the time slice and the timeout, and lets a deploy or a cancel through.
-                self._checkpointer.save(self._finished, None)
+                self._checkpointer.save(self._last_finished_key, None)
         self._checkpointer.end_loop()
 
     async def __aiter__(self) -> AsyncIterator[T]:
@@ -92,7 +93,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 yield item
                 await self._save()
             else:
-                await self._checkpointer.save(self._finished, None)
+                await self._checkpointer.save(self._last_finished_key, None)
         await self._checkpointer.end_loop()
 
     def _begin(self, *, is_async: bool) -> Any:
@@ -100,7 +101,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         self._checkpointer = checkpointer = get_checkpointer()
         items = self._items
         if checkpointer.is_resumable and not self._key and is_queryset(items):
-            self._rows = rows = KeysetPaginator(items, self._batch_size)
+            self._paginator = rows = KeysetPaginator(items, self._batch_size)
             rows.position = _to_tuples(checkpointer.begin_loop(rows.description))
             self._earlier_progress = 0 if rows.position is None else checkpointer.progress or 0
             return rows
@@ -110,7 +111,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         if not checkpointer.is_resumable:
             return items
         if self._key:
-            self._finished = _to_tuples(checkpointer.begin_loop("items with a key"))
+            self._last_finished_key = _to_tuples(checkpointer.begin_loop("items with a key"))
             return items
         self._count = checkpointer.begin_loop(_describe(items, checkpointer.arguments)) or 0
         self._length = len(items)
@@ -120,7 +121,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
         """Move on to an item, and return whether it is still to be done."""
         self._count += 1
         if not (self._key and self._checkpointer.is_resumable):
-            self._position = self._rows.position if self._rows else self._count
+            self._position = self._paginator.position if self._paginator else self._count
             return True
         key = _to_tuples(self._key(item))
         if self._count > 1 and not key > self._position:
@@ -128,7 +129,7 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
                 f"checkpointed: key {key!r} follows {self._position!r}: the keys must increase"
             )
         self._position = key
-        return self._finished is None or key > self._finished
+        return self._last_finished_key is None or key > self._last_finished_key
 
     def _save(self) -> Awaitable[None]:
         """Record that the latest item is done."""
@@ -136,9 +137,9 @@ class checkpointed(Generic[T]):  # noqa: N801  # Used like a function, as enumer
             raise CheckpointError(
                 "checkpointed: the loop must not add items to its list, or remove any"
             )
-        if self._rows:
+        if self._paginator:
             # Finished rows may have left the queryset, so only the rest is counted.
-            share = min(1, self._count / self._rows.count)
+            share = min(1, self._count / self._paginator.count)
             progress = self._earlier_progress + (1 - self._earlier_progress) * share
             return self._checkpointer.save(self._position, progress)
         return self._checkpointer.save(
@@ -154,7 +155,7 @@ def _describe(items: object, arguments: object) -> str:
         raise CheckpointError(
             f"checkpointed: this {type(items).__name__} may have other items when the job resumes, so counting them "
             "could skip some. Pass a queryset, a range or one of the task's own arguments, or else sort the items "
-            "and name their key, as in checkpointed(sorted(paths), key=str)"
+            "and name their key, as in checkpointed(sorted(names), key=str)"
         )
     content = json.dumps(items, default=_to_text, skipkeys=True).encode()
     return f"{len(items)} items with the digest {hashlib.sha256(content).hexdigest()[:16]}"

@@ -29,6 +29,10 @@ class KeysetPaginator:
     count = 0
 
     def __init__(self, queryset: Any, batch_size: int) -> None:
+        if batch_size < 1:
+            raise CheckpointError(
+                f"checkpointed: needs a batch_size of at least 1, not {batch_size}"
+            )
         meta, query = queryset.model._meta, queryset.query
         names = {"pk", meta.pk.name, meta.pk.attname}
         order = str(query.order_by[0]) if query.order_by else "pk"
@@ -42,8 +46,7 @@ class KeysetPaginator:
             "must have no window function, which would see only a part of the rows": any(
                 each.contains_over_clause for each in query.annotations.values()
             ),
-            "must select it": queryset._fields is not None and self._column is None,
-            f"needs a batch_size of at least 1, not {batch_size}": batch_size < 1,
+            "must select it in values()": queryset._fields is not None and self._column is None,
         }
         if problem := next(filter(problems.get, problems), None):
             raise CheckpointError(
@@ -58,12 +61,14 @@ class KeysetPaginator:
 
     def __iter__(self) -> Iterator[Any]:
         while batch := self._read_batch():
-            for self.position, row in batch:
+            for key, row in batch:
+                self.position = key
                 yield row
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         while batch := await import_module("asgiref.sync").sync_to_async(self._read_batch)():
-            for self.position, row in batch:
+            for key, row in batch:
+                self.position = key
                 yield row
 
     def _read_batch(self) -> list[tuple[Any, Any]]:

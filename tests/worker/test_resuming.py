@@ -418,3 +418,16 @@ def test_a_cancelled_job_that_runs_ends_its_chain_at_once(task, make_worker, ret
     worker.step()
     assert (result.parent.state, result.state) == ("REVOKED", "REVOKED")
     assert not worker.step()
+
+
+def test_the_code_before_a_loop_does_not_use_up_each_time_slice(task, make_worker, clock, send):
+    runs = []
+
+    def prepare_and_loop():
+        runs.append(send("short", tenant="b"))
+        clock.advance(2)
+        list(checkpointed(range(9)))
+
+    task(prepare_and_loop, time_slice=1).apply_async(**of("a"))
+    run_out(make_worker(**FAIR))
+    assert len(runs) == 2

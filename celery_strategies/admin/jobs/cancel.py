@@ -37,7 +37,7 @@ TERMINATION_TIMEOUT, POLL_INTERVAL = 5.0, 0.1
 #: The number of task ids in one remote control command.
 BATCH_SIZE = 1000
 #: How often to look for a job that is neither running nor removed. It may be moving, or a worker has discarded it.
-SEARCHES = 4
+MAX_SEARCHES = 4
 
 
 class Cancellation:
@@ -87,10 +87,10 @@ class Cancellation:
         running = self._find_running(task_ids)
         # Not for our own running jobs: on the command, other workers would store REVOKED while they still run.
         self._broadcast(job.id for job in running if not job.worker)
-        unkept = self._extend_revokes(running)
-        self._skipped["Redis has too many revokes"] = len(unkept)
+        dropped = self._extend_revokes(running)
+        self._skipped["Redis has too many revokes"] = len(dropped)
         self._skipped["only revoked, because this app cannot read the body"] = len(self._unreadable)
-        task_ids = list(set(task_ids) - unkept - self._unreadable)
+        task_ids = list(set(task_ids) - dropped - self._unreadable)
         obstacles = self._terminate_jobs(running) if self._terminate else {}
         return self._get_result(task_ids, running, obstacles)
 
@@ -142,14 +142,13 @@ class Cancellation:
     def _remove_waiting(self, jobs: Sequence[Job]) -> None:
         """Remove those of some revoked jobs that wait, wherever they are by now."""
         left, queues = {job.id for job in jobs}, {job.queue for job in jobs}
-        for _ in range(SEARCHES):
+        for _ in range(MAX_SEARCHES):
             for part in self._search_again(left - {job.id for job in self._find_running(left)}):
                 waiting = list(part.scan_queued(queues))
                 self._broadcast(job.id for job in waiting)
                 left -= {job.id for job in waiting if self._remove(job)} | self._unreadable
-                queues.update(
-                    part.options
-                )  # Includes any queue to which an operator has moved a job.
+                # An operator may have moved a job to any of these.
+                queues.update(part.options)
 
     def _remove(self, job: Job) -> bool:
         """Remove a waiting job and tell its callers. Return False if it has moved, or its body cannot be verified."""
