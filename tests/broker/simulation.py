@@ -122,6 +122,7 @@ class Simulation:
         self.seen_weights = defaultdict[tuple[str, str | None], set[float]](set)
         #: The queues that have ignored the weights in messages at some time.
         self._unweighted: set[str] = set()
+        self._has_throttled = False
         self.send_heartbeats()
 
     def log(self, *words: object) -> None:
@@ -255,6 +256,10 @@ class Simulation:
         model, execute = self.model, self.store.connection.execute
         waiting = [job for job in model.select(State.QUEUED) if job.throttled_by]
         model.held_back = set()
+        self._has_throttled |= bool(waiting)
+        for job in model.select(State.QUEUED) if self._has_throttled else ():
+            if job.tenant and job is not fetched and self._has_saved_place(job):
+                model.held_back.add(job.name)
         for limit in {job.throttled_by for job in waiting if job.throttled_by}:
             until = float(execute("HGET", self.store.keys.limit(limit), "head_start") or 0)
             assert until <= model.now + MAX_HEAD_START_MS, f"{limit} stands idle for too long"
@@ -294,6 +299,14 @@ class Simulation:
             for queue, limit, due_ms in self._read_timers().union(earlier)
             if limit.startswith(b"overall:") and due_ms <= self.model.now + 1000
         }
+
+    def _has_saved_place(self, job: Job) -> bool:
+        """Return whether a job's tenant keeps its last place for a job that lags on a task limit."""
+        limits = (each for each in self.model.get_fetch_limits(job) if each.name == job.tenant)
+        return any(
+            float(self.store.connection.execute("HGET", key, "saved_until") or 0) > self.model.now
+            for key in map(self.store.keys.limit, filter(self.model.get_rule, limits))
+        )
 
     def _read_timers(self) -> set[tuple[str, bytes, float]]:
         """Return the queue, the limit and the due time of each timer."""

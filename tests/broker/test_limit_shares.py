@@ -94,3 +94,30 @@ def test_a_large_job_does_not_take_the_units_that_small_ones_are_about_to_use(fl
         clock.advance(0.2)
         starts += run(1, limits)
     assert starts.keys() == {"m"}
+
+
+@pytest.mark.parametrize("queue", QUEUES)
+@pytest.mark.parametrize("cap", [1, 2])
+@pytest.mark.parametrize("rule", [LimitRule(None, 500), LimitRule(1)], ids=["rate", "concurrency"])
+def test_a_tenant_at_its_own_limit_still_gets_its_share_of_a_task_limit(
+    fleet, clock, queue, cap, rule
+):
+    """The other jobs of a never end at a moment when the task's limit is free."""
+    options, limit = replace(FAIR, tenant_default_limit=LimitRule(cap)), TaskLimit("api", rule)
+    ends, calls = {fleet.slot(" ".join(QUEUES)): 0 for _ in range(6)}, []
+    fleet.publish("b*40", "first")
+    for now in range(90):
+        fleet.declare(WorkerInfo("worker", queues=QUEUES, slots=6), options, options)
+        fleet.store.promote_scheduled(QUEUES)
+        if now == 2:
+            fleet.publish("a*3", "first")
+            fleet.publish("a*60", queue)
+        for slot in ends:
+            while ends[slot] <= now and (name := slot.fetch()):
+                if name[0] == "a" and int(name[1:]) > 3:
+                    ends[slot] = now // 5 * 5 + 7
+                elif fleet.store.acquire_limits(slot.held.tag, [limit]):
+                    ends[slot] = now + (5 if rule.concurrency else 1)
+                    calls.append(name[0])
+        clock.advance(0.1)
+    assert calls.count("a") == 3

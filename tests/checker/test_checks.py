@@ -231,7 +231,12 @@ def test_a_rate_bounds_the_starts(interval):
 @pytest.mark.parametrize("rival", ["whale", "premium"])
 def test_a_tenant_gets_ahead_only_by_its_weight(sharing, rival):
     history = Builder(sharing=sharing).publish("a", tenant="minnow").run("a", 1.4, 1.41)
-    expect(history.run_many(15, 0.1, 0.05, tenant=rival), "G5 fairness", unless=rival == "premium")
+    count = 15 if sharing == "jobs" else 30  # By time, the rival may have credit.
+    expect(
+        history.run_many(count, 0.1, 0.75 / count, tenant=rival),
+        "G5 fairness",
+        unless=rival == "premium",
+    )
 
 
 @pytest.mark.parametrize("rival", ["whale", "premium"])

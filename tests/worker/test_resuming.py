@@ -21,6 +21,7 @@ from celery_strategies import (
     last_checkpoint,
     limit,
 )
+from celery_strategies.execution.checkpointer import JobCheckpointer
 from tests.support.waiting import sleep
 from tests.worker.long_jobs import FAIR, of, run_out, run_with_a_yield_at_each_checkpoint, tick
 
@@ -420,12 +421,15 @@ def test_a_cancelled_job_that_runs_ends_its_chain_at_once(task, make_worker, ret
     assert not worker.step()
 
 
-def test_the_code_before_a_loop_does_not_use_up_each_time_slice(task, make_worker, clock, send):
+def test_the_code_before_a_loop_does_not_use_up_each_time_slice(
+    task, make_worker, monkeypatch, send
+):
+    """That code takes two seconds, and the items no time."""
+    monkeypatch.setattr(JobCheckpointer, "_get_elapsed", lambda _: 2)
     runs = []
 
     def prepare_and_loop():
         runs.append(send("short", tenant="b"))
-        clock.advance(2)
         list(checkpointed(range(9)))
 
     task(prepare_and_loop, time_slice=1).apply_async(**of("a"))

@@ -140,6 +140,9 @@ local function check_turn(turn, options, only_looks)
   end
   local _, throttled_by = ids.parse_subqueue(subqueue)
   local limit_ids = queues.get_tenant_limits(queue, tenant, options)
+  if unblocked then
+    limits.free_place(limit_ids)
+  end
   if throttled_by then
     table.insert(limit_ids, 1, throttled_by)
   end
@@ -158,6 +161,9 @@ local function check_turn(turn, options, only_looks)
   if exhausted then
     -- Unblocked subqueues go first, because other tenants wait behind them for their task limits.
     block(queue, priority, unblocked or subqueue, exhausted)
+    if exhausted == throttled_by and wait_lists.is_lagging(queue, priority, subqueue) then
+      limits.save_place({ unpack(limit_ids, 2) }, throttled_by)
+    end
   elseif not throttled_by and subqueues.is_sequence_blocked(queue, priority, tenant, options) then
     fair_share.block(queue, priority, tenant)
   else

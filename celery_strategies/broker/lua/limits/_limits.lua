@@ -20,6 +20,8 @@ local RATE_TOLERANCE_MS = 100
 local MAX_DEBT_MS = 3650 * clock.DAY_MS
 -- For how long a keyed limit's hash outlasts its rate or pause, so that a key in steady use keeps its total cost.
 local IDLE_GRACE_MS = 30000
+-- See save_place().
+local SAVE_PLACE_MS = 30000
 local STATE_FIELDS = {
   'concurrency',
   'interval_ms',
@@ -36,6 +38,7 @@ local STATE_FIELDS = {
   'total_cost',
   'kept_for',
   'kept_until',
+  'saved_until',
 }
 local EXPIRY_FIELDS = {
   'override',
@@ -48,6 +51,7 @@ local EXPIRY_FIELDS = {
   'interval_ms',
   'burst',
   'kept_until',
+  'saved_until',
 }
 
 -- Note that a limit's capacity may have changed, so that unblock_changed() re-evaluates its waiters.
@@ -86,7 +90,7 @@ function limits.get_state(limit_id, options)
   local stored = call('HMGET', keys.limit(limit_id), unpack(STATE_FIELDS))
   local concurrency, interval_ms, burst, override, workers, next_start = unpack(stored)
   local paused_until, held_until, backoff_until, debt, head_start, percent, total_cost = unpack(stored, 7)
-  local rule, kept_for, kept_until = {}, unpack(stored, 14)
+  local rule, kept_for, kept_until, saved_until = {}, unpack(stored, 14)
   concurrency, interval_ms, burst = tonumber(concurrency), tonumber(interval_ms), tonumber(burst)
   if not concurrency and not percent and not interval_ms then
     rule = get_configured_rule(options, queue, tenant) or {}
@@ -111,6 +115,9 @@ function limits.get_state(limit_id, options)
   local available_at = math.max(next_start - interval_ms * (burst - 1), resumes_at)
   local excess = concurrency and running.count(limit_id) - concurrency
   local saturated = excess and excess >= 0
+  if saved_until and excess == -1 and saved_until - now <= SAVE_PLACE_MS then
+    available_at = math.max(available_at, saved_until)
+  end
   return {
     has_capacity = not saturated and available_at <= now,
     is_blocked = saturated or resumes_at > now,
@@ -210,6 +217,24 @@ function limits.release(limit_id, reservation, refund)
   end
 end
 
+-- Keep the last place in a tenant's limits from its backlog for a while, because a job of the tenant lags on the wait
+-- list of a task limit. Otherwise the two limits might never have capacity at the same moment.
+function limits.save_place(limit_ids, task_limit)
+  local state, until_ms = limit_ids[1] and limits.get_state(task_limit), clock.now_ms + SAVE_PLACE_MS
+  for _, limit_id in ipairs(state and not state.is_paused and state.available_at < until_ms and limit_ids or {}) do
+    call('HSET', keys.limit(limit_id), 'saved_until', until_ms)
+  end
+end
+
+-- Undo save_place(), because a task limit has unblocked a job of the tenant.
+function limits.free_place(limit_ids)
+  for _, limit_id in ipairs(limit_ids) do
+    if call('HDEL', keys.limit(limit_id), 'saved_until') == 1 then
+      limits.mark_changed(limit_id)
+    end
+  end
+end
+
 -- Record that a whole queue waits for a limit, so that its workers are woken when the limit has capacity. Marks the
 -- limit as changed.
 function limits.block_queue(limit_id, queue)
@@ -266,8 +291,9 @@ local function review_expiry(limit_id)
   if not ids.is_keyed_limit(limit_id) or call('EXISTS', key) == 0 then
     return
   end
-  local override, subqueues, total_cost, next_start, paused_until, held_until, backoff_until, interval_ms, burst, kept =
-    unpack(call('HMGET', key, unpack(EXPIRY_FIELDS)))
+  local stored = call('HMGET', key, unpack(EXPIRY_FIELDS))
+  local override, subqueues, total_cost, next_start, paused_until, held_until, backoff_until = unpack(stored)
+  local interval_ms, burst, kept_until, saved_until = unpack(stored, 8)
   if override or limits.is_paused_by_operator(limit_id, (tonumber(paused_until) or 0) - clock.now_ms) then
     return
   end
@@ -275,8 +301,9 @@ local function review_expiry(limit_id)
   local after_backoff = (tonumber(backoff_until) or 0) + (tonumber(interval_ms) or 0) * ((tonumber(burst) or 1) - 1)
   local now = clock.now_ms
   local rate_ms = math.min(math.max(tonumber(next_start) or 0, after_backoff) + RATE_TOLERANCE_MS - now, MAX_DEBT_MS)
-  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0, tonumber(kept) or 0) - now
-  local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms))
+  local pause_ms = math.max(tonumber(paused_until) or 0, tonumber(held_until) or 0) - now
+  local place_ms = math.max(tonumber(kept_until) or 0, tonumber(saved_until) or 0) - now
+  local needed_ms = math.ceil(math.max(0, rate_ms, pause_ms, place_ms))
   if subqueues or ids.parse_limit(limit_id) == 'task' and running.count(limit_id) > 0 then
     call('PEXPIRE', key, needed_ms + clock.DAY_MS)
   elseif needed_ms > 0 or total_cost then
