@@ -97,6 +97,11 @@ function wait_lists.advance_time(queue, priority, subqueue)
   end
 end
 
+-- Advance a task limit's virtual time for a job that has not waited. A waiter may be off the list for the moment.
+function wait_lists.count_start(limit_id, priority)
+  call('HINCRBY', keys.limit(limit_id), 'time:' .. priority, DEFAULT_STEP)
+end
+
 -- Move a throttled subqueue back by the virtual time of some jobs, or forward if that is negative. Does nothing if the
 -- subqueue does not exist.
 function wait_lists.shift(queue, priority, subqueue, jobs)

@@ -153,6 +153,9 @@ if #to_acquire > 0 or next(expiry) then
       call('HINCRBYFLOAT', keys.limit(limit.id), 'total_cost', limit.cost)
       count_cost(limit, throttled_by == limit.id)
     end
+    if not throttled_by and tenant ~= ids.NO_TENANT then
+      wait_lists.count_start(limit.id, priority)
+    end
     limits.acquire(limit.id, reservation, limit.state, charged[limit.id])
     table.insert(reservation.limits, limit.id)
   end
