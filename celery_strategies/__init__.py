@@ -1,7 +1,7 @@
 """Queue strategies, fair share and global limits for Celery workers on Redis.
 
-Importing the package registers it with Celery. Import it in a module that both producers and
-workers load, such as the one that creates or configures the app.
+Importing the package registers it with Celery. Call ``setup(app)`` where the app is created, so that both producers
+and workers load it.
 
 PYTEST_DONT_REWRITE: pytest would otherwise warn if a package with a plugin is imported before it starts.
 """
@@ -29,6 +29,7 @@ from celery_strategies.publishing.limits import limit, limits_concurrency
 from celery_strategies.publishing.middleware import tenant_middleware
 from celery_strategies.publishing.tenant import NO_TENANT, Publication, Tenant
 from celery_strategies.publishing.unique import debounce, unique
+from celery_strategies.settings.loader import setup
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ __all__ = (
     "limit",
     "limits_concurrency",
     "publish",
+    "setup",
     "tenant",
     "tenant_middleware",
     "unique",

@@ -81,7 +81,8 @@ PATCHES = {
         Patch("celery.app.task:Task", "apply", "publishing.eager:wrap_task_apply"),
         Patch("celery.canvas:_chain", "apply", "publishing.eager:wrap_canvas_apply"),
         Patch("celery.canvas:_chord", "apply", "publishing.eager:wrap_canvas_apply"),
-        Patch("celery.canvas:group", "apply", "publishing.eager:wrap_group_apply"),
+        # The sender sees a chord's members one by one, and so cannot tell whether they have the same tenant.
+        Patch("celery.canvas:_chord", "run", "publishing.chords:wrap_chord_run"),
         # Also deletes the jobs that workers have moved out of Kombu's lists. All of Celery's ways to purge call it.
         Patch("kombu.transport.virtual.base:Channel", "queue_purge", "patches:_wrap_queue_purge"),
     ),

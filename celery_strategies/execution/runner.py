@@ -322,7 +322,7 @@ class TaskRunner(Consumer):
         worker.warned_about_producer = True
         logger.warning(
             "Task %s[%s] has no tenant or group, because its producer %s has not loaded celery_strategies or its "
-            "settings. Add `import celery_strategies` where the app is created: producers do not load `imports`",
+            "settings. Call celery_strategies.setup() where the app is created: producers do not load `imports`",
             fields["task"],
             fields.get("id"),
             fields.get("origin", "(unknown)"),

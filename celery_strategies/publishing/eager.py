@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
 
@@ -18,30 +18,32 @@ from celery.app.amqp import task_message
 from celery.exceptions import QueueNotFound
 from kombu.utils.functional import maybe_list
 
+from celery_strategies.publishing.errbacks import PARENT_OPTION
 from celery_strategies.publishing.sender import StrategiesSender, report_unused_block
 from celery_strategies.publishing.tenant import Headers, get_header_specs
 from celery_strategies.publishing.validation import load_producer_settings
 from celery_strategies.settings import Settings
-from celery_strategies.upstream import task_stack
 
 
 @dataclass
 class _Canvas:
-    """A chain, chord or group that is being applied.
+    """A chain or chord that is being applied.
 
     On a worker, each step publishes the next, which inherits its tenant. In eager mode the caller applies all steps.
     """
 
-    is_sequence: bool
-    #: The headers from which the next job inherits, and those of the job that has run last.
-    inherited: Headers | None
-    last: Headers | None = None
+    #: The headers from which the current step inherits, by tenant, and those of its jobs that have run.
+    inherited: dict[object, Headers]
+    ended: dict[object, Headers] = field(default_factory=dict)
+    #: Set if the current step is a group, whose members do not inherit from each other.
+    group_id: object = None
 
-    def record(self, headers: Headers | None) -> None:
-        """Note the headers of a step that has run."""
-        self.last = headers
-        if self.is_sequence:
-            self.inherited = headers
+    def advance(self, group_id: object = None) -> dict[object, Headers]:
+        """Begin the next step, or the next member of a group, and return what it inherits: at most one entry."""
+        if group_id is None or group_id != self.group_id:
+            self.inherited = self.ended if len(self.ended) == 1 else self.inherited
+            self.ended, self.group_id = {}, group_id
+        return self.inherited
 
 
 _current_canvas: ContextVar[_Canvas | None] = ContextVar("eager_canvas", default=None)
@@ -57,27 +59,20 @@ def _enter(current: _Canvas | None) -> Iterator[None]:
         _current_canvas.reset(token)
 
 
-def wrap_canvas_apply(
-    apply: Callable[..., object], *, is_sequence: bool = True
-) -> Callable[..., object]:
+def wrap_canvas_apply(apply: Callable[..., object]) -> Callable[..., object]:
     """Return an ``apply`` whose steps can inherit from each other."""
 
     @wraps(apply)
-    def apply_steps(*args: object, **kwargs: object) -> object:
-        outer = _current_canvas.get()
-        current = _Canvas(is_sequence, outer.inherited if outer else None)
+    def apply_steps(*args: object, **options: object) -> object:
+        outer = _current_canvas.get() or _Canvas({})
+        # Celery does not use this option in eager mode. Passed on, it would make the steps look like a group.
+        current = _Canvas(outer.advance(options.pop("group_id", None)))
         with _enter(current):
-            result = apply(*args, **kwargs)
-        if outer and current.last is not None:
-            outer.record(current.last)
+            result = apply(*args, **options)
+        outer.ended |= current.ended
         return result
 
     return apply_steps
-
-
-def wrap_group_apply(apply: Callable[..., object]) -> Callable[..., object]:
-    """Return an ``apply`` whose members inherit from the step before the group, and not from each other."""
-    return wrap_canvas_apply(apply, is_sequence=False)
 
 
 def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
@@ -86,38 +81,28 @@ def wrap_task_apply(apply: Callable[..., object]) -> Callable[..., object]:
 
     @wraps(apply)
     def apply_with_headers(task: Task, /, *args: object, **options: Any) -> object:
-        settings, current = load_producer_settings(task.app.conf), _current_canvas.get()
+        settings, current = (
+            load_producer_settings(task.app.conf),
+            _current_canvas.get() or _Canvas({}),
+        )
         if not settings.fair_share:
             report_unused_block(settings, task.name, options)
         if not get_header_specs(settings):
             return apply(task, *args, **options)
         options.update(zip(positional, args, strict=False))
-        with _as_parent(task, current.inherited if current else None):
-            _add_headers(task, settings, options)
-        if current:
-            current.record(options["headers"])
+        parent = next(iter(current.advance(options.get("group_id")).values()), None)
+        _add_headers(task, settings, options, parent)
+        headers = {settings.tenant_header: None, **options["headers"]}
+        current.ended[headers[settings.tenant_header]] = headers
         with _enter(None):  # What the job itself calls is not a step.
             return apply(task, **options)
 
     return apply_with_headers
 
 
-@contextmanager
-def _as_parent(task: Task, headers: Headers | None) -> Iterator[None]:
-    """Make a job with these headers, if any, the parent from which a job inherits inside the block."""
-    if headers is None:
-        yield
-        return
-    task_stack.push(task)
-    task.push_request(headers=headers)
-    try:
-        yield
-    finally:
-        task.pop_request()
-        task_stack.pop()
-
-
-def _add_headers(task: Task, settings: Settings, options: dict[str, Any]) -> None:
+def _add_headers(
+    task: Task, settings: Settings, options: dict[str, Any], parent: Headers | None
+) -> None:
     """Add the headers to the arguments of ``apply``, by describing the call to the sender as a message."""
     args, kwargs = options.get("args") or (), options.get("kwargs") or {}
     options["task_id"] = options.get("task_id") or uuid()
@@ -130,14 +115,14 @@ def _add_headers(task: Task, settings: Settings, options: dict[str, Any]) -> Non
         routed = task.app.amqp.router.route(dict(routed), task.name, args, kwargs, task)
     if isinstance(routed.get("queue"), str):
         del routed["queue"]
-    routed["headers"] = options.get("headers")
+    routed |= {"headers": options.get("headers"), PARENT_OPTION: parent}
     links = {"callbacks": "link", "errbacks": "link_error"}
-    embed = {field: maybe_list(options.get(name)) for field, name in links.items()}
+    embed = {key: maybe_list(options.get(name)) for key, name in links.items()}
     fields = {"id": options["task_id"], "retries": options.get("retries")}
     message = task_message(fields, {}, (args, kwargs, embed), None)
     sender = StrategiesSender(task.app, settings, send=lambda: None)
     sender.prepare(task.name, message, routed)
     options["headers"] = routed["headers"]
-    for field, name in links.items():
-        if embed[field]:
-            options[name] = [canvas.maybe_signature(each, task.app) for each in embed[field]]
+    for key, name in links.items():
+        if embed[key]:
+            options[name] = [canvas.maybe_signature(each, task.app) for each in embed[key]]

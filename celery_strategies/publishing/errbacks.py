@@ -14,6 +14,8 @@ from kombu.utils.functional import maybe_list
 
 #: A Celery ``Signature``, or the plain dict that it is serialized to.
 SignatureDict: TypeAlias = Mapping[str, Any]
+#: The option of a chord's body with the tenant headers that it inherits, if its members have several tenants.
+PARENT_OPTION = "strategies_parent"
 
 
 def add_errback_headers(embed: dict[str, Any], headers: Mapping[str, object]) -> None:
@@ -88,6 +90,8 @@ def _copy_with_errback_headers(
 ) -> SignatureDict:
     """Copy a signature, adding default headers to its errbacks and those of nested signatures."""
     options, kwargs = dict(signature.get("options") or {}), dict(signature.get("kwargs") or {})
+    if PARENT_OPTION in options:
+        headers = options[PARENT_OPTION]
     if errbacks := maybe_list(options.get("link_error") or []):
         options["link_error"] = [_copy_with_headers(errback, headers) for errback in errbacks]
     if options.get("chord"):

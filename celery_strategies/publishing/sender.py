@@ -19,7 +19,12 @@ from kombu.utils.functional import maybe_list
 from celery_strategies.broker.constants import SENT_AT_HEADER, SENT_AT_PROPERTY, UNRESOLVED_HEADER
 from celery_strategies.errors import FairShareError, ImproperlyConfigured, truncate_line
 from celery_strategies.publishing.blocks import get_block_value
-from celery_strategies.publishing.errbacks import add_errback_headers, add_step_headers, copy_canvas
+from celery_strategies.publishing.errbacks import (
+    PARENT_OPTION,
+    add_errback_headers,
+    add_step_headers,
+    copy_canvas,
+)
 from celery_strategies.publishing.tenant import (
     NO_TENANT,
     PARTITION_KEY_PROPERTY,
@@ -195,9 +200,10 @@ class StrategiesSender:
             app=self._app,
         )
         headers, is_retry = dict(explicit), bool(fields["retries"])
+        parent = options.pop(PARENT_OPTION, None)
         for spec in self._header_specs:
             resolved, is_from_block = resolve_headers(
-                spec, publication, self._settings, is_retry=is_retry
+                spec, publication, self._settings, is_retry=is_retry, parent=parent
             )
             if is_from_block:
                 later = spec.mark_inherited(resolved) or {spec.name_header: None}

@@ -8,10 +8,11 @@ job. A retry keeps its headers.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
+from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 from uuid import UUID
 
@@ -159,6 +160,12 @@ class HeaderSpec(NamedTuple):
         names = filter(None, (self.name_header, self.weight_header, self.concurrency_header))
         return {name: headers[name] for name in names if name in headers}
 
+    def select_inherited(self, headers: Mapping[str, object]) -> Headers:
+        """Return the entries of a job's ``headers`` that the jobs after it inherit."""
+        selected = {} if headers.get(self.name_header) is None else self.select_headers(headers)
+        selected[UNRESOLVED_HEADER] = headers.get(UNRESOLVED_HEADER) or None
+        return {name: value for name, value in selected.items() if value is not None}
+
     def mark_inherited(self, headers: Headers) -> Headers:
         """Return a tenant's headers for a later job, whose copy of the concurrency must not replace a newer one."""
         has_tenant = self.kind == "tenant" and self.name_header in headers
@@ -196,7 +203,12 @@ def get_header_specs(settings: Settings) -> list[HeaderSpec]:
 
 
 def resolve_headers(
-    spec: HeaderSpec, publication: Publication, settings: Settings, *, is_retry: bool
+    spec: HeaderSpec,
+    publication: Publication,
+    settings: Settings,
+    *,
+    is_retry: bool,
+    parent: Headers | None,
 ) -> Resolution:
     """Determine the tenant or group headers of a job. Invalid values are logged and ignored.
 
@@ -205,6 +217,7 @@ def resolve_headers(
         publication: The job.
         settings: The producer's settings.
         is_retry: Whether the job is a retry, for which the resolver is not called again.
+        parent: Headers to inherit in place of those of the running job, if they include the name.
 
     Returns:
         The headers, and whether they come from a block.
@@ -216,7 +229,7 @@ def resolve_headers(
     mark: Headers = {}
     if not is_retry:
         try:
-            own = _get_own_headers(spec, publication, settings)
+            own = get_own_headers(spec, publication, settings)
         except Exception as error:
             omitted = "group, so it may run out of order" if spec.kind == "group" else spec.kind
             log_unless_strict(settings, omitted, error)
@@ -225,7 +238,9 @@ def resolve_headers(
         own = Resolution(spec.select_headers(publication.headers))
     if own is not None:
         return own
-    inherited = {**get_parent_headers(spec), **mark}
+    if parent is None or spec.name_header not in parent:
+        parent = get_parent_headers(spec)
+    inherited = spec.select_inherited(parent) | mark
     if spec.concurrency_header in publication.headers:
         # The job has a limit of its own, so that limit is not out of date.
         return Resolution(inherited)
@@ -265,7 +280,7 @@ def call_resolver(
         _active_resolvers.reset(token)
 
 
-def _get_own_headers(
+def get_own_headers(
     spec: HeaderSpec, publication: Publication, settings: Settings
 ) -> Resolution | None:
     """Return validated headers from the caller, a block or the resolver, or None if none of them sets a name."""
@@ -278,7 +293,9 @@ def _get_own_headers(
         value = _read_explicit_value(spec, explicit)
     elif spec.resolver is not None and not is_from_block:
         source = f"{spec.setting} returned"
-        value = call_resolver(spec.setting, spec.resolver, publication, subject=subject)
+        resolve = partial(call_resolver, spec.setting, spec.resolver, subject=subject)
+        values = {parse_tenant_name(each): each for each in map(resolve, _iter_calls(publication))}
+        value = NO_TENANT if len(values) > 1 else next(iter(values.values()), None)
 
     def describe(error: ValueError) -> FairShareError:
         return FairShareError(
@@ -304,6 +321,35 @@ def _get_own_headers(
         except ValueError as error:
             log_unless_strict(settings, "concurrency limit", describe(error))
     return Resolution(headers, is_from_block)
+
+
+def _iter_calls(job: Publication) -> Iterator[Publication]:
+    """Yield the calls of the app's tasks that a job stands for. A resolver knows nothing of Celery's own tasks."""
+    if job.task in ("celery.map", "celery.starmap", "celery.chunks"):
+        for item in job.argument("it"):
+            args = (item,) if job.task == "celery.map" else item
+            yield replace(job, task=job.argument("task")["task"], args=args, kwargs={})
+    elif job.task == "celery.chord_unlock":
+        yield replace(describe_signature(job.app, job.args[1], [None]), queue=job.queue)
+    elif job.task not in ("celery.accumulate", "celery.backend_cleanup"):
+        yield job
+
+
+def describe_signature(
+    app: Celery, signature: Mapping[str, Any], args: Sequence[object]
+) -> Publication:
+    """Return the job that a signature will be if it is called with *args*. It is not routed yet."""
+    options = signature.get("options") or {}
+    return Publication(
+        task=signature["task"],
+        id=options.get("task_id", ""),
+        args=(*(() if signature.get("immutable") else args), *signature.get("args", ())),
+        kwargs=signature.get("kwargs") or {},
+        queue=None,
+        priority=options.get("priority"),
+        headers=options.get("headers") or {},
+        app=app,
+    )
 
 
 def _read_explicit_value(spec: HeaderSpec, headers: Mapping[str, object]) -> object:
@@ -359,11 +405,6 @@ def get_parent_headers(spec: HeaderSpec) -> Headers:
     for task in reversed(task_stack.stack):
         for request in reversed(task.request_stack.stack):
             # Custom headers are request attributes in protocol 2, and a nested dict in protocol 1.
-            fields = {**(request.headers or {}), **vars(request)}
-            mark: Headers = {UNRESOLVED_HEADER: True} if fields.get(UNRESOLVED_HEADER) else {}
-            if fields.get(spec.name_header) is not None:
-                headers = {**spec.select_headers(fields), **mark}
-                return {name: value for name, value in headers.items() if value is not None}
-            if mark:
-                return mark
+            if headers := spec.select_inherited({**(request.headers or {}), **vars(request)}):
+                return headers
     return {}

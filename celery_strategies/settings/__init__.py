@@ -1,7 +1,6 @@
 """The ``strategies_*`` settings: their definitions, validation and loading.
 
-This package neither connects to Redis nor modifies the app's configuration, so it can check a
-configuration before a deployment.
+This package does not connect to Redis, so it can check a configuration before a deployment.
 """
 
 from celery_strategies.settings.loader import load_settings, read_settings

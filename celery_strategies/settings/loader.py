@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import ModuleType
 from typing import Any, NamedTuple
+
+from celery import Celery
 
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting, truncate_line
 from celery_strategies.settings.models import Settings
@@ -19,6 +21,14 @@ from celery_strategies.settings.validators import VALIDATORS
 
 #: The settings that turn a feature on. For these, False means off, as None does.
 SWITCHES = ("fair_share", "event_fair_share", "group_mode", "group_key")
+#: The key of ``app.conf`` with the defaults of ``setup()``. Celery's ``add_defaults`` would put them above the
+#: configuration module, and they would not reach a spawned child.
+DEFAULTS_KEY = "defaults_of_strategies"
+RECOMMENDED = {
+    "strategies_strategy": "least_busy",
+    "strategies_fair_share": True,
+    "strategies_fair_share_by": "time",
+}
 
 
 class _Entry(NamedTuple):
@@ -26,6 +36,32 @@ class _Entry(NamedTuple):
 
     key: str
     value: object
+
+
+def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = None) -> None:
+    """Turn on fair share, with `strategies_strategy = "least_busy"` and `strategies_fair_share_by = "time"`.
+
+    These are defaults, which the app's configuration overrides. Call this where the app is created, before or after
+    `config_from_object`. It does not load the configuration.
+
+    Args:
+        app: The Celery app.
+        tenant: Assigned to `strategies_fair_share`: a function that returns the tenant of a `Publication`, its import
+            path, or False for an app without tenants. Omit it if `tenant()` blocks or headers name the tenants.
+
+    Example:
+        ```python
+        celery_strategies.setup(app, tenant=lambda job: job.argument("customer"))
+        ```
+    """
+    changes: dict[str, object] = {DEFAULTS_KEY: RECOMMENDED}
+    if tenant is not None:
+        changes["strategies_fair_share"] = tenant
+    app.conf.update(changes)
+    if (
+        app.configured
+    ):  # A later config_from_object() discards the changes to a loaded configuration.
+        app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)
 
 
 def load_settings(
@@ -105,14 +141,14 @@ def _collect_entries(
     ``strategies_x``, ``STRATEGIES_X``, ``CELERY_STRATEGIES_X`` and ``<NAMESPACE>_STRATEGIES_X`` are
     the same setting. Celery resolves only some of these, so the layers are scanned directly.
     """
-    conf.get("strategies_strategy")  # Force a lazy app.conf to load.
+    defaults: Any = conf.get(DEFAULTS_KEY, {})  # This also makes a lazy app.conf load.
     conf = getattr(conf, "data", conf)
     namespace = getattr(conf, "prefix", None) or ""
 
     entries: dict[str, _Entry] = {}
     errors = []
     # Earlier layers take precedence: assignments to app.conf override the configuration module.
-    for layer in getattr(conf, "maps", None) or [conf]:
+    for layer in (*getattr(conf, "maps", [conf]), defaults):
         layer_entries: dict[str, _Entry] = {}
         for key, name in _find_setting_keys(layer, namespace):
             try:

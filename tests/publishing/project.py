@@ -50,7 +50,7 @@ def retry(self: Task, label: str, tenant: str) -> None:
 
 @app.task(bind=True)
 def replace(self: Task, label: str, tenant: str) -> None:
-    raise self.replace(record.si(label=label))
+    raise self.replace(chord([record.si(label=label)], record.si(label=f"{label}, body")))
 
 
 @app.task
@@ -67,14 +67,16 @@ def publish_workflows() -> None:
     """Publish every kind of workflow, and print the expected tenant of each label as JSON."""
     expected = {}
 
-    def job(label: str) -> Any:
-        expected[label] = "acme"
+    def job(label: str, tenant: str = "acme") -> Any:
+        expected[label] = tenant
         return record.s(label=label)
 
     first = record.s(label="first", tenant="acme")
     retry.delay("after a retry", "acme")
     replace.delay("in place of another", "acme")
-    expected |= dict.fromkeys(("after a retry", "in place of another"), "acme")
+    expected |= dict.fromkeys(
+        ("after a retry", "in place of another", "in place of another, body"), "acme"
+    )
     first.clone().apply_async(link=job("linked"))
     chain(first.clone(), job("second"), group(job("third"), job("fourth")), job("last")).delay()
     chord([first.clone(), first.clone()], job("body")).delay()
@@ -88,6 +90,19 @@ def publish_workflows() -> None:
     # The main process publishes these errbacks, so there is no parent job to inherit from.
     hanging.clone().on_error(job("killed")).delay()
     chord([hanging], record.s(label="never").on_error(job("chord killed"))).delay()
+
+    def members() -> list[Any]:
+        bolt, coil = (record.s(label=name, tenant=name) for name in ("bolt", "coil"))
+        return [bolt, coil | job("after coil", "coil")]
+
+    expected |= {"bolt": "bolt", "coil": "coil"}
+    nobody = "no tenant"
+    chord(iter(members()), job("mixed", nobody) | job("after mixed", nobody)).delay()
+    chord(members(), group(job("mixed 1", nobody), job("mixed 2", nobody))).delay()
+    chord(members(), first.clone() | job("after a body with its own tenant")).delay()
+    chain(first.clone(), group(members()), job("mixed, in a chain")).delay()
+    never = record.s(label="never").on_error(job("mixed failed", nobody))
+    chord([fail.s(tenant="acme"), *members()], never).delay()
 
     record.delay(label="unrelated")
     expected |= {"first": "acme", "unrelated": "no tenant"}

@@ -104,3 +104,21 @@ def test_a_step_inherits_from_the_previous_step_but_not_from_its_siblings(work, 
     chord([work.si("acme"), work.si("acme")], work.si()).delay()
     group(work.si("bolt"), work.si()).delay()
     assert seen == ["acme", "acme", "acme", "bolt", None]
+
+
+def test_the_body_of_a_chord_over_several_tenants_inherits_from_the_step_before(work, seen):
+    chord([work.si("acme"), work.si("bolt") | work.si()], work.si()).delay()
+    assert seen == ["acme", "bolt", "bolt", None]
+    (work.si("coil") | chord([work.si("acme"), work.si("bolt")], work.si())).delay()
+    assert seen[-1] == "coil"
+
+
+def test_the_members_of_a_nested_group_do_not_inherit_from_each_other(work, seen):
+    group(work.si("acme") | work.si() | group(work.si("bolt"), work.si()), work.si()).delay()
+    assert seen == ["acme", "acme", "bolt", "acme", None]
+
+
+def test_chunks_have_the_tenant_of_their_calls(work, seen):
+    work.starmap([("acme",)] * 2).delay()
+    work.chunks([("bolt",), ("coil",)], 1).apply_async()
+    assert seen == ["acme", "acme", "bolt", "coil"]

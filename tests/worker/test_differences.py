@@ -123,7 +123,7 @@ def test_a_worker_warns_once_about_a_producer_that_has_not_loaded_the_package(
             unaware.send_task("work", (name,))
     worker.drain()
     assert len(log.read()) == 4
-    assert caplog.text.count("Add `import celery_strategies` where the app is created") == 1
+    assert caplog.text.count("Call celery_strategies.setup() where the app is created") == 1
 
 
 def test_async_tasks_in_a_green_pool_are_reported(app):

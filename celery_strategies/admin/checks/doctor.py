@@ -267,7 +267,7 @@ def _check_queue(settings: Settings, queue: Queue) -> Iterator[Finding]:
     no_tenant = queue.tenants.get(None)
     if queue.has_tenants and no_tenant and no_tenant.backlog:
         message = f"{queue.name} has {format_count(no_tenant.backlog)} with no tenant"
-        hint = "import celery_strategies in producers, and check what strategies_fair_share returns"
+        hint = "call celery_strategies.setup() in producers, and check what the tenant function returns"
         yield Finding("fair share", message, hint, is_error=False)
 
 

@@ -36,7 +36,8 @@ def check_order(app: Celery, settings: Settings, snapshot: Snapshot) -> Iterator
         yield Finding(
             "order",
             f"a worker with several queues empties the first before the next, where a stock worker takes them {way}",
-            f'for the stock order, set {setting}. To keep this one, set strategies_strategy = "priority"',
+            f'for the stock order, set {setting}. To keep this one, set strategies_strategy = "priority". '
+            'With "least_busy", the queues share the slots and none starves',
             is_error=False,
         )
     if "priority_across_queues" not in configured and _uses_priorities(app, snapshot):

@@ -1,0 +1,68 @@
+"""Keep the body of a chord over several tenants from inheriting the tenant of the member that ends last."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import wraps
+from typing import Any
+
+from celery import Celery
+
+from celery_strategies.errors import FairShareError
+from celery_strategies.publishing.errbacks import PARENT_OPTION
+from celery_strategies.publishing.tenant import (
+    describe_signature,
+    get_own_headers,
+    get_parent_headers,
+    get_tenant_spec,
+)
+from celery_strategies.settings import Settings, read_settings
+
+
+def wrap_chord_run(run: Callable[..., object]) -> Callable[..., object]:
+    """Return a ``run`` after which such a body inherits from the job that has published the chord, if any."""
+
+    @wraps(run)
+    def run_chord(
+        chord: Any, /, header: Any, body: Any, partial_args: Any, *args: object, **options: Any
+    ) -> object:
+        settings, _ = read_settings(chord.app.conf)
+        if settings.fair_share:
+            spec = get_tenant_spec(settings)
+            parent = {spec.name_header: None, **spec.mark_inherited(get_parent_headers(spec))}
+            inherited = {parent[spec.name_header]}
+            if (
+                len(_predict_tenants(chord.app, settings, header, partial_args or (), inherited))
+                > 1
+            ):
+                body.options[PARENT_OPTION] = parent
+        return run(chord, header, body, partial_args, *args, **options)
+
+    return run_chord
+
+
+def _predict_tenants(
+    app: Celery, settings: Settings, canvas: Any, args: Sequence[object], inherited: set[object]
+) -> set[object]:
+    """Return the tenants of the last jobs of a signature, or of a list of them. None stands for no tenant."""
+    kind = canvas.get("subtask_type") if isinstance(canvas, dict) else "group"
+    if kind == "group":
+        members = canvas["kwargs"]["tasks"] if isinstance(canvas, dict) else canvas
+        return {
+            name
+            for each in members
+            for name in _predict_tenants(app, settings, each, args, inherited)
+        }
+    if kind in ("chain", "chord"):
+        parts = canvas["kwargs"]
+        for step in parts["tasks"] if kind == "chain" else (parts["header"], parts["body"]):
+            inherited = _predict_tenants(app, settings, step, args, inherited)
+            args = [None]  # The result of a step is not known yet.
+        return inherited
+    with suppress(FairShareError):  # It is reported when the job is published.
+        if own := get_own_headers(
+            get_tenant_spec(settings), describe_signature(app, canvas, args), settings
+        ):
+            return {own.headers.get(settings.fair_key_header)}
+    return inherited
