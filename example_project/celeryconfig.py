@@ -11,14 +11,13 @@ task_routes = {
     "proj.tasks.send_alert": "alerts",
     "proj.tasks.build_report": "reports",
     "proj.tasks.send_email": "emails",
-    "proj.tasks.sync_contact": "emails",
     "proj.tasks.export_data": "exports",
     "proj.tasks.export_pages": "exports",
-    "proj.tasks.export_archive": "exports",
     "proj.tasks.post_entry": "ledger",
 }
 
-# How a worker picks the next queue: priority, round_robin, max_len or min_len. `--strategy` overrides it.
+# How a worker picks the next queue: priority, round_robin, max_len, min_len, or least_busy, which setup() would
+# choose. `--strategy` overrides it.
 strategies_strategy = "priority"
 
 # The lowest rank goes first. Queues without a rank go last.
@@ -27,8 +26,8 @@ strategies_ranks = {"alerts": 1, "reports": 2}
 # Reports have the priorities 0 (most urgent), 1 (the default) and 2.
 strategies_priority_levels = {"reports": 3}
 
-# Customers share each queue in proportion to their weights.
-strategies_fair_share = "proj.tenants:get_tenant"
+# Customers take turns by jobs, so that the order is the same in every run. setup() would choose "time".
+strategies_fair_share_by = "jobs"
 
 # One worker at a time consumes the ledger, in order. The others stand by.
 strategies_single_active_consumer = ["ledger"]

@@ -13,8 +13,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import saas
 from kombu import Connection
-from load import publish_load
+from load import Fleet, build_day
 from processes import CELERY, TIMEOUT, run_program, run_worker
 
 from proj import tasks
@@ -129,7 +130,9 @@ def show_cluster(cluster: RedisCluster) -> None:
     for customer in ["Acme", "Bolt", "Coil"] * 30:
         tasks.export_data.delay(customer, 0.3)
     with run_partition_workers():
-        subprocess.run([*CELERY, "strategies", "status"], cwd=Path(__file__).parent, check=True)
+        subprocess.run(
+            [*CELERY, "-A", "proj", "strategies", "status"], cwd=Path(__file__).parent, check=True
+        )
         print("\nThe primary of partition a hands over to its replica.")
         cluster.fail_over("a")
         print("Partition b moves to another shard.")
@@ -138,16 +141,14 @@ def show_cluster(cluster: RedisCluster) -> None:
     print("  jobs run          ", *(f"{customer}:{count}" for customer, count in counts))
 
 
-def serve_dashboard(port: int, history: Path, *, cluster: bool) -> None:
-    """Run workers and the dashboard under load, until interrupted."""
-    web = ("strategies", "web", "--port", str(port), "--history", str(history))
-    queues = "alerts,reports,emails,ledger" + ("" if cluster else ",exports")
-    with (
-        run_program(*CELERY, *web, ready="http://"),
-        run_worker(queues, "--strategy", "round_robin", name="first", slots=2),
-        run_worker(queues, "--strategy", "round_robin", name="second", slots=2),
-        run_partition_workers() if cluster else ExitStack(),
-    ):
+def serve_dashboard(port: int, history: Path) -> None:
+    """Run the reference deployment and the dashboard, until interrupted."""
+    web = ("-A", "saas", "strategies", "web", "--port", str(port), "--history", str(history))
+    with run_program(*CELERY, *web, ready="http://"), Fleet() as fleet:
+        fleet.deploy()
         print(f"\nDashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")
-        for second in itertools.count():
-            publish_load(second)
+        for day in itertools.count():
+            # So that there are jobs in every state.
+            saas.send_email.delay("shop-1", "failed", 0, "ann.example.com")
+            saas.send_email.apply_async(["shop-2", "scheduled", 0], countdown=600)
+            fleet.run_day(build_day(), deploy=day == 0)

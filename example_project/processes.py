@@ -15,7 +15,7 @@ from typing import NamedTuple
 #: Seconds to wait for a program to start, or for a job to finish.
 TIMEOUT = 60
 #: "-W ignore" hides Celery's warning about running as root.
-CELERY = (sys.executable, "-W", "ignore", "-m", "celery", "-A", "proj")
+CELERY = (sys.executable, "-W", "ignore", "-m", "celery")
 
 
 class Program(NamedTuple):
@@ -68,11 +68,29 @@ def run_redis(directory: Path) -> Iterator[str]:
 
 
 def run_worker(
-    queues: str, *options: str, name: str = "example", pool: str = "strategies", slots: int = 1
+    queues: str,
+    *options: str,
+    app: str = "proj",
+    name: str = "example",
+    pool: str = "strategies",
+    slots: int = 1,
 ) -> AbstractContextManager[Program]:
     """Run ``celery worker`` on the comma-separated *queues* during a ``with`` block."""
     return run_program(
-        *(*CELERY, "worker", "-P", pool, "-Q", queues, "-c", str(slots), "-n", f"{name}@%h"),
+        *(
+            *CELERY,
+            "-A",
+            app,
+            "worker",
+            "-P",
+            pool,
+            "-Q",
+            queues,
+            "-c",
+            str(slots),
+            "-n",
+            f"{name}@%h",
+        ),
         *("-l", "INFO", "--without-mingle", "--without-gossip", *options),
         ready=" ready.",
     )

@@ -58,9 +58,9 @@ def main() -> None:
             demo.show_long_job()
             demo.show_kombu_program()
         if options.dashboard:
-            demo.serve_dashboard(options.port, state / "history.db", cluster=options.cluster)
+            demo.serve_dashboard(options.port, state / "history.db")
         else:
-            print("\nAdd --dashboard to watch these queues under load in a browser.")
+            print("\nAdd --dashboard to watch 200 tenants share three workers in a browser.")
 
 
 if __name__ == "__main__":

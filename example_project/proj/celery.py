@@ -2,8 +2,10 @@
 
 from celery import Celery
 
-# Celery loads `imports` only in workers. Producers need the package too: it adds tenants and priorities to messages.
-import celery_strategies  # noqa: F401
+import celery_strategies
+from proj.tenants import get_tenant
 
 app = Celery("proj")
 app.config_from_object("celeryconfig")
+# Celery loads `imports` only in workers. This also makes producers add tenants and priorities to their messages.
+celery_strategies.setup(app, tenant=get_tenant)

@@ -6,7 +6,7 @@ import time
 from celery import Task
 from redis import Redis
 
-from celery_strategies import checkpoint, checkpointed, limit
+from celery_strategies import checkpointed
 from proj.celery import app
 
 #: The Redis list from which ``run.py`` reads the order of the jobs.
@@ -34,18 +34,9 @@ def build_report(title: str = "report") -> None:
 
 
 @app.task
-def send_email(customer: str | None = None, address: str = "ann@example.com") -> None:
+def send_email() -> None:
     """Send an email."""
-    if "@" not in address:
-        raise ValueError(f"{address!r} is not an email address")
     simulate_work("email")
-
-
-@app.task
-@limit(rate="20/m")
-def sync_contact() -> None:
-    """Call an API that allows 20 requests a minute."""
-    simulate_work("contact")
 
 
 @app.task
@@ -59,15 +50,6 @@ def export_pages(customer: str, pages: int, seconds: float = 0.2) -> None:
     """Export a customer's data page by page. After each page, the job may give way, move or be cancelled."""
     for page in checkpointed(range(1, pages + 1)):
         simulate_work(f"{customer[0]}{page}", seconds)
-
-
-@app.task
-def export_archive(customer: str, seconds: int) -> None:
-    """Export in one piece. The job is not resumable, but it shows its progress and can be cancelled."""
-    for second in range(seconds):
-        checkpoint(progress=second / seconds)
-        time.sleep(1)
-    simulate_work(customer[0])
 
 
 @app.task(bind=True, acks_late=True, reject_on_worker_lost=True)

@@ -52,7 +52,7 @@ def test_example_matches_the_readme_and_serves_the_dashboard_until_interrupted(t
                 "Scheduled [1-9]",
                 "Throttled [1-9]",
                 "Failed [1-9]",
-                "Acme holds 3 of",
+                "Bolt uses up the limit tokens",
             ):
                 wait_until(partial(is_on_overview, port, pattern), pattern, 60, interval=0.5)
         finally:
