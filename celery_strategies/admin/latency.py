@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import replace
 
 from celery_strategies.admin.messages import MessageSummary, summarize_message
@@ -19,29 +19,46 @@ from celery_strategies.broker.operations.queries import JobList, QueueRecord
 def add_latencies(reader: MessageReader, queue: Queue, record: QueueRecord, now_ms: int) -> Queue:
     """Return a queue with its latency, those of its tenants, and the time for which it has been stalled."""
     fingerprint, next_since_ms = record.next_job or (None, now_ms)
-    stalled_seconds, by_tenant = 0.0, defaultdict[str | None, list[Latency | None]](list)
-    ages: list[Latency | None] = []
-    for job_list, raw, recorded_age in _iter_ages(reader, queue, now_ms):
-        age = recorded_age
-        # A tenant that exceeds its own limit delays only itself, which is the purpose of that limit.
-        if not job_list.is_subqueue or queue.tenants[job_list.tenant].get_capacity(now_ms):
+    stalled_seconds = 0.0
+    ages: dict[JobList, Latency | None] = {}
+    # These lists count for the queue. A tenant or task that exceeds its limit delays only itself, as intended.
+    ready = set()
+    measured = [each for each in queue.job_lists if _is_measured(queue, each)]
+    for job_list, raw in reader.peek(measured):
+        summary = summarize_message(parse_envelope(raw))
+        # A job that has yielded is in a throttled subqueue only to keep its place in a limit or a group.
+        is_held = job_list.waits_for and (job_list.is_blocked or not summary.has_yielded)
+        age = (
+            _get_job_age(summary, now_ms)
+            if job_list.waits_for
+            else _get_age(reader, job_list, summary, now_ms)
+        )
+        has_room = not job_list.is_subqueue or queue.tenants[job_list.tenant].get_capacity(now_ms)
+        if has_room and not is_held:
+            ready.add(job_list)
             is_next = fingerprint and get_fingerprint(raw) == fingerprint
             if is_next and queue.limit.get_capacity(now_ms):
                 stalled_seconds = max(0, now_ms - next_since_ms) / 1000
                 age = age or Latency(stalled_seconds, is_lower_bound=True)
-            ages.append(age)
-        if job_list.is_subqueue:
-            by_tenant[job_list.tenant].append(age)
+        ages[job_list] = age
+    queue_ages = [ages[each] for each in ready]
     if record.first_due_ms is not None and not queue.limit.paused_until_ms:
-        ages.append(Latency(max(0, now_ms - record.first_due_ms) / 1000))
-    tenants = {}
-    for name, tenant in queue.tenants.items():
-        latency = get_oldest(by_tenant.get(name, ()))
-        needs_slot = queue.limit.available_at_ms <= now_ms and tenant.get_capacity(now_ms)
-        slot_wait = latency if needs_slot else Latency(0)
-        tenants[name] = replace(tenant, latency=latency, slot_wait=slot_wait)
+        queue_ages.append(Latency(max(0, now_ms - record.first_due_ms) / 1000))
+    by_tenant = defaultdict[str | None, set[JobList]](set)
+    for job_list in ages.keys() - queue.kombu_lists:
+        by_tenant[job_list.tenant].add(job_list)
+    needs_slot = ready if queue.limit.available_at_ms <= now_ms else set()
+    tenants = {
+        name: replace(
+            tenant,
+            latency=get_oldest(map(ages.get, by_tenant[name])),
+            slot_wait=get_oldest(map(ages.get, by_tenant[name] & needs_slot)),
+        )
+        for name, tenant in queue.tenants.items()
+    }
+    latency = get_oldest(queue_ages)
     return replace(
-        queue, tenants=tenants, latency=get_oldest(ages), stalled_seconds=stalled_seconds
+        queue, tenants=tenants, ages=ages, latency=latency, stalled_seconds=stalled_seconds
     )
 
 
@@ -55,35 +72,24 @@ def get_oldest(latencies: Iterable[Latency | None]) -> Latency | None:
     return Latency(max(each.seconds for each in known), is_lower_bound)
 
 
-def _iter_ages(
-    reader: MessageReader, queue: Queue, now_ms: int
-) -> Iterator[tuple[JobList, bytes, Latency | None]]:
-    """Yield each list that counts for the latency, with its first message and its age."""
-    for job_list, raw in reader.peek([each for each in queue.job_lists if _may_start(queue, each)]):
-        if not job_list.waits_for:
-            yield job_list, raw, _get_age(reader, job_list, raw, now_ms)
-        elif (summary := summarize_message(parse_envelope(raw))).has_yielded:
-            # It is in a throttled subqueue only to keep its place in a limit or a group. It waits for a slot.
-            yield job_list, raw, _get_job_age(summary, now_ms)
-
-
-def _may_start(queue: Queue, job_list: JobList) -> bool:
-    """Return whether neither a pause, a task limit nor an earlier job holds back a list's first job."""
-    is_held = job_list.waits_for and (job_list.blocked_by or job_list.is_blocked)
-    if is_held or queue.limit.paused_until_ms:
+def _is_measured(queue: Queue, job_list: JobList) -> bool:
+    """Return whether neither a pause nor an earlier job holds back a list's first job."""
+    is_task_paused = job_list.waits_for and job_list.waits_for.paused_task
+    if is_task_paused or job_list.blocked_by or queue.limit.paused_until_ms:
         return False
     return not (job_list.is_subqueue and queue.tenants[job_list.tenant].limit.paused_until_ms)
 
 
-def _get_age(reader: MessageReader, job_list: JobList, first: bytes, now_ms: int) -> Latency | None:
+def _get_age(
+    reader: MessageReader, job_list: JobList, first: MessageSummary, now_ms: int
+) -> Latency | None:
     """Return the age of a list's oldest job that is due, or None if its producer has not recorded the time.
 
     That is the first job, with two exceptions. No worker may have put a job with an ETA aside yet. And a job that has
     yielded is first although it has waited only since then, so it must not hide the older jobs behind it.
     """
-    summary = summarize_message(parse_envelope(first))
-    if (summary.eta_ms or 0) <= now_ms and not summary.has_yielded:
-        return _get_job_age(summary, now_ms)
+    if (first.eta_ms or 0) <= now_ms and not first.has_yielded:
+        return _get_job_age(first, now_ms)
     batch = reader.read_front(job_list)
     ages: list[Latency | None] = []
     for raw in batch:

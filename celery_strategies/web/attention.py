@@ -8,6 +8,7 @@ from typing import Literal
 
 from celery_strategies.admin import FailureGroup, Snapshot, check_jobs
 from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.checks.partitions import check_partition_health
 from celery_strategies.admin.formatting import (
     format_age,
@@ -19,10 +20,17 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.snapshot import Limit
 from celery_strategies.web.rendering import build_url
 
+Level = Literal["danger", "warning"]
 #: The overview names this many failure groups, and this many pauses. One more entry counts the others.
 MAX_FAILURE_GROUPS, MAX_PAUSES = 3, 20
 #: A queue at its limit is reported from this latency on, in seconds. The alert ``CeleryHighLatency`` has the same.
 HIGH_LATENCY = 15 * 60
+#: The label and the page for each check of ``doctor`` whose findings are shown as they are.
+SHOWN_CHECKS = {
+    "starvation": ("starving", "queues"),
+    "order": ("stopped", "failures"),
+    "quota": ("at limit", "limits"),
+}
 
 
 @dataclass(frozen=True)
@@ -31,7 +39,7 @@ class Problem:
 
     label: str
     #: The Bootstrap colour of the label.
-    level: Literal["danger", "warning"]
+    level: Level
     message: str
     url: str
     hint: str | None = None
@@ -45,7 +53,10 @@ class Problem:
 def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[Problem]:
     """Return the problems, those first that keep jobs from running."""
     return [
-        *_check_partitions(snapshot),
+        *(
+            _describe_finding(each, "partition", "queues")
+            for each in check_partition_health(snapshot)
+        ),
         *_check_crowding(snapshot),
         *_check_queues(snapshot),
         *_check_workers(snapshot),
@@ -56,17 +67,10 @@ def find_problems(snapshot: Snapshot, failures: Sequence[FailureGroup]) -> list[
     ]
 
 
-def _check_partitions(snapshot: Snapshot) -> Iterator[Problem]:
-    """Report what keeps the jobs of a cluster's partitions from running."""
-    url = build_url("queues")
-    for finding in check_partition_health(snapshot):
-        yield Problem(
-            "partition",
-            "danger" if finding.is_error else "warning",
-            finding.message,
-            url,
-            finding.hint,
-        )
+def _describe_finding(finding: Finding, label: str, page: str) -> Problem:
+    """Describe a finding of ``doctor``."""
+    level: Level = "danger" if finding.is_error else "warning"
+    return Problem(label, level, finding.message, build_url(page), finding.hint)
 
 
 def _check_crowding(snapshot: Snapshot) -> Iterator[Problem]:
@@ -88,10 +92,8 @@ def _check_crowding(snapshot: Snapshot) -> Iterator[Problem]:
 def _check_queues(snapshot: Snapshot) -> Iterator[Problem]:
     """Report the queues that starve, have stopped, have jobs but no consumer, or wait long for their limit."""
     for finding in check_jobs(snapshot):
-        if finding.check == "starvation":
-            yield Problem("starving", "danger", finding.message, build_url("queues"), finding.hint)
-        elif finding.check == "order":
-            yield Problem("stopped", "danger", finding.message, build_url("failures"), finding.hint)
+        if finding.check in SHOWN_CHECKS:
+            yield _describe_finding(finding, *SHOWN_CHECKS[finding.check])
     for queue in snapshot.queues.values():
         if not queue.consumers and (count := queue.counts.backlog + queue.counts.scheduled):
             yield Problem(

@@ -40,7 +40,7 @@ DEFINITIONS = {
     "failures": "Jobs that have failed in the range, after their last attempt.",
     "wait p50": "Half of the attempts in the range started within this time, from their publication or their ETA.",
     "wait p95": "95 % of the attempts in the range started within this time.",
-    "wait": "The age of the tenant's oldest job that lacks only a slot, even while the queue is at its limit.",
+    "wait": "The age of the tenant's oldest job that waits for a slot or a limit.",
     "concurrency": "The largest number of jobs that may run at once.",
     "rate": "How often a job may start.",
     "age": "The time since the job has failed, else started or yielded, else was published.",

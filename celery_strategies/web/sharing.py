@@ -63,8 +63,8 @@ class TenantRow:
 
     @property
     def wait(self) -> Latency | None:
-        """For how long its oldest job that lacks only a slot has been waiting."""
-        return self.live.slot_wait if self.live else Latency(0)
+        """For how long its oldest job has been waiting for a slot or a limit."""
+        return self.live.latency if self.live else Latency(0)
 
     def count(self, state: str) -> int:
         """Return the number of its jobs in a state."""
@@ -194,7 +194,7 @@ class Sharing:
             live = replace(
                 lives[0],
                 running=sum(each.running for each in lives),
-                slot_wait=get_oldest(each.slot_wait for each in lives),
+                latency=get_oldest(each.latency for each in lives),
             )
         return replace(
             rows[0], usage=usage, share=self.total.get_share(usage) if usage else None, live=live

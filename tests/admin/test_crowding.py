@@ -12,15 +12,16 @@ import pytest
 from click.testing import CliRunner
 
 from celery_strategies.admin import Control, collect_snapshot
-from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import INDEFINITELY, Partition
-from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec
+from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
 from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.broker.usage.storage import send_reports
 from celery_strategies.cli import strategies
 from celery_strategies.settings import LimitRule
+from celery_strategies.web.sharing import TenantRow
 
 TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
 
@@ -344,3 +345,48 @@ def test_a_tenant_that_crowds_through_two_queues_is_limited_in_all(fleet, comman
     assert crowding.command == f"celery strategies limit --tenant {name} --to 75%"
     command(crowding.command.removeprefix("celery strategies "))
     assert fleet.find(0)[0].is_limited
+
+
+HOURLY = LimitRule(interval_ms=3_600_000)
+
+
+def throttle(fleet, limit, tenants, seconds=20):
+    """Let a job of each tenant ask for a limit, and return a later snapshot."""
+    for slot, name in enumerate(tenants.split()):
+        fleet.enqueue(name)
+        fleet.worker.acquire(fleet.worker.fetch(slot), limit)
+    fleet.clock.advance(seconds)
+    return collect_snapshot(fleet.app, fleet.store)
+
+
+def test_a_wait_for_a_task_limit_counts_for_the_tenant_but_asks_for_no_slot(make_fleet):
+    queue = throttle(make_fleet(), TaskLimit("tokens", HOURLY), "acme bolt").queues["jobs"]
+    bolt = queue.tenants["bolt"]
+    assert bolt.latency.seconds > 10
+    assert TenantRow("bolt", "jobs", None, None, bolt).wait == bolt.latency
+    assert bolt.slot_wait.seconds == queue.latency.seconds == 0
+
+
+@pytest.mark.parametrize(
+    ("limit", "tenants", "seconds", "expected"),
+    [
+        (TaskLimit("api", HOURLY), "acme acme bolt bolt", 20, "api: 3 jobs of 2 tenants"),
+        (TaskLimit("api", HOURLY), "acme acme", 20, "api: 1 job of 1 tenant"),
+        (TaskLimit("api[eu]", LimitRule(2)), "acme acme bolt", 20, "api[eu]: 1 job of 1 tenant"),
+        pytest.param(TaskLimit("api", HOURLY), "acme acme bolt", 1, None, id="a short wait"),
+        pytest.param(TaskLimit("api[acme]", HOURLY), "acme acme", 20, None, id="its own limit"),
+        pytest.param(
+            TaskLimit("api", LimitRule(interval_ms=9000)),
+            "acme acme",
+            20,
+            None,
+            id="an unused rate",
+        ),
+    ],
+)
+def test_the_tenant_that_uses_up_a_shared_limit_is_named(
+    make_fleet, limit, tenants, seconds, expected
+):
+    findings = check_crowding(throttle(make_fleet(), limit, tenants, seconds))
+    messages = [each.message.partition(" waiting")[0] for each in findings]
+    assert messages == ([f"acme uses up the limit {expected}"] if expected else [])

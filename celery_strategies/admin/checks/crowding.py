@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -25,11 +25,14 @@ from typing import NamedTuple
 from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration, format_rate
 from celery_strategies.admin.snapshot import Limit, Queue, RunningJob, Snapshot, TenantState
+from celery_strategies.broker.models import LimitId
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import ALL_TENANTS
 
 #: A shorter wait harms nobody.
 MIN_WAIT_SECONDS = 2
+#: A limit is meant to delay a burst, so it is reported later.
+MIN_LIMIT_WAIT_SECONDS = 10
 #: A tenant that holds a smaller part of the slots is not the reason why they are all busy.
 MIN_FRACTION = 0.25
 #: The remedy takes this part of its slots away from a tenant.
@@ -122,9 +125,49 @@ class _Party(NamedTuple):
 
 
 def check_crowding(snapshot: Snapshot) -> Iterator[Finding]:
-    """Warn about each tenant that crowds out others."""
+    """Warn about each tenant that crowds out others, or that uses up a limit which tenants share."""
     for crowding in find_crowding(snapshot):
         yield Finding("crowding", crowding.message, crowding.hint, is_error=False)
+    for part in _split(snapshot):
+        yield from _check_quotas(part)
+
+
+def _split(snapshot: Snapshot) -> list[Snapshot]:
+    """Return the partitions of a cluster, each of which has its own workers and limits, or the single server."""
+    return [each.snapshot for each in snapshot.partitions.values() if each.snapshot] or [snapshot]
+
+
+def _check_quotas(snapshot: Snapshot) -> Iterator[Finding]:
+    """Name the tenant that holds most of a full task limit, or else has the oldest backlog for it.
+
+    Waiting tenants share a rate evenly, so the one that has waited longest has taken the most, in any unit.
+    """
+    waits = defaultdict[LimitId, dict[str | None, float]](dict)
+    for queue in snapshot.queues.values():
+        for each, age in queue.ages.items():
+            if (
+                age
+                and each.throttled_by
+                and each.throttled_by.scope == "task"
+                and not queue.options.ordered
+            ):
+                by_tenant = waits[each.throttled_by]
+                by_tenant[each.tenant] = max(age.seconds, by_tenant.get(each.tenant, 0))
+    for limit_id, by_tenant in waits.items():
+        limit, longest = snapshot.task_limits[limit_id], max(by_tenant.values())
+        held = Counter(job.tenant for job in limit.running_jobs if limit.is_full)
+        tenants = [*{**held, **by_tenant}]
+        name = max(tenants, key=lambda each: (held[each], by_tenant.get(each, 0)))
+        # A fast rate allows a start every few milliseconds, however long its backlog is.
+        is_used_up = not limit.get_capacity(snapshot.now_ms - 1000) and not limit.backoff_until_ms
+        # A limit with a key may be the tenant's own.
+        is_shared = len(tenants) > 1 or not limit.name.endswith("]")
+        if name and is_used_up and is_shared and longest >= MIN_LIMIT_WAIT_SECONDS:
+            message = (
+                f"{truncate_line(name)} uses up the limit {limit.name}: {format_count(limit.backlog)} of "
+                f"{format_count(len(by_tenant), 'tenant')} waiting, for up to {format_duration(longest)}"
+            )
+            yield Finding("quota", message, "Raise the limit, or limit the tenant", is_error=False)
 
 
 def find_crowding(snapshot: Snapshot) -> list[Crowding]:
@@ -136,11 +179,9 @@ def find_crowding(snapshot: Snapshot) -> list[Crowding]:
     Returns:
         One entry for each such tenant. The one that holds most slots is first.
     """
-    # Each partition has its own workers.
-    parts = [each.snapshot for each in snapshot.partitions.values() if each.snapshot] or [snapshot]
     found = [
         crowding
-        for part in parts
+        for part in _split(snapshot)
         for queue in part.queues.values()
         if (crowding := _find_in_queue(part, queue))
     ]

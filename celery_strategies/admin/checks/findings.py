@@ -22,6 +22,7 @@ Check = Literal[
     "limits",
     "starvation",
     "crowding",
+    "quota",
     "failed jobs",
     "order",
     "connections",

@@ -42,7 +42,7 @@ QUEUED_STATES = frozenset((JobState.WAITING, JobState.THROTTLED, JobState.PAUSED
 class Latency(NamedTuple):
     """The age of the oldest waiting or due job, counted from its publication, ETA or yield. Without one, it is 0.
 
-    A job that waits for its tenant's own limit counts for the latency of that tenant, but not for that of the queue.
+    A job that waits for a limit of its tenant or task counts for the tenant's latency, but not for the queue's.
     """
 
     seconds: float

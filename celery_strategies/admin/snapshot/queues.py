@@ -35,7 +35,7 @@ class TenantState:
     latency: Latency | None = None
     #: The tenant's part of ``Queue.usage``. None if it has none, or is not among the heaviest tenants.
     usage: Usage | None = None
-    #: Like ``latency``, but 0 while a free slot would not help: the tenant is at its limit, or the queue at its rate.
+    #: Like ``latency``, but only of the jobs that lack nothing but a slot.
     slot_wait: Latency | None = None
 
     @cached_property
@@ -110,6 +110,8 @@ class Queue:
     unique_keys: int
     #: None if unknown.
     latency: Latency | None = None
+    #: The age of the oldest job in each list that is not paused. On a cluster, see the partitions' snapshots.
+    ages: dict[JobList, Latency | None] = field(default_factory=dict)
     #: For at least how many seconds the next job has been the same, although its limits let it start.
     stalled_seconds: float = 0
     #: In the last five minutes or so, or in the period that was passed to ``collect_snapshot``.
