@@ -66,6 +66,7 @@ nav:
       - Scheduling:
           - Share workers fairly between tenants: how-to/fair-share.md
           - Set the tenant of a job: how-to/tenants.md
+          - Cap backlogs and defer bulk work: how-to/tenant-recipes.md
           - Run long jobs: how-to/long-jobs.md
           - Run urgent tasks first: how-to/priority.md
           - Choose a queue strategy: how-to/queue-order.md

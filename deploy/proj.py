@@ -2,9 +2,10 @@
 
 from celery import Celery
 
-import celery_strategies  # noqa: F401
+import celery_strategies
 
 app = Celery("proj")  # The broker URL comes from the environment variable CELERY_BROKER_URL.
+celery_strategies.setup(app, tenant=False)
 # Redeliver the jobs of a container that is killed.
 app.conf.task_acks_late = True
 app.conf.task_reject_on_worker_lost = True
