@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import click
 from celery.utils.nodenames import default_nodename, host_format
 from click.core import ParameterSource
@@ -31,7 +29,7 @@ from celery_strategies.cli.options import (
 )
 from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
-from celery_strategies.settings import load_settings
+from celery_strategies.settings import Settings, load_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
 
 #: Exit code of ``alive`` for a dead worker. Click uses 1 for errors and 2 for wrong usage.
@@ -118,26 +116,24 @@ def simulate(
 ) -> None:
     """Show the order in which a worker would fetch jobs, or how long tenants would wait. Does not need Redis.
 
-    With --slots, FILE is a CSV log of your jobs, with the columns submit_s, tenant, run_s and optionally weight. It is
-    replayed as one FIFO queue, as on stock Celery, and with fair share.
+    With --slots, FILE is a CSV log of your jobs, with the columns submit_s, tenant, run_s and optionally weight and
+    queue. It is replayed as on stock Celery, and with fair share and the strategy.
     """
-    if slots is None:
-        if (
-            click.get_current_context().get_parameter_source("max_rows")
-            is not ParameterSource.DEFAULT
-        ):
-            raise click.UsageError("-n applies only to a file, which needs --slots")
-        _print_fetches(context, backlog, strategy, ranks)
-    elif len(backlog) > 1 or strategy or ranks:
-        raise click.UsageError("--slots takes one file, and neither --strategy nor --rank")
+    settings = load_settings(context.app.conf, strategy, ranks)
+    if slots is not None:
+        if len(backlog) > 1:
+            raise click.UsageError("--slots takes one file")
+        _print_replay(backlog[0], slots, settings, max_rows)
+    elif click.get_current_context().get_parameter_source("max_rows") is ParameterSource.DEFAULT:
+        _print_fetches(backlog, settings)
     else:
-        _print_replay(backlog[0], slots, max_rows)
+        raise click.UsageError("-n applies only to a file, which needs --slots")
 
 
-def _print_replay(path: str, slots: int, max_rows: int) -> None:
+def _print_replay(path: str, slots: int, settings: Settings, max_rows: int) -> None:
     """Print the waits of a log's tenants, with and without fair share."""
     with show_progress("Replaying"):
-        rows = compare_disciplines(read_log(path), slots)
+        rows = compare_disciplines(read_log(path), slots, settings)
     click.echo(f"Time until a job starts (p50 / p95), on {format_count(slots, 'slot')}:")
     print_table(
         ("tenant", "jobs", "of run time", "FIFO (stock)", "fair share", "fair share by time"),
@@ -154,11 +150,8 @@ def _print_replay(path: str, slots: int, max_rows: int) -> None:
     )
 
 
-def _print_fetches(
-    context: CLIContext, backlog: tuple[str, ...], strategy: str | None, ranks: tuple[str, ...]
-) -> None:
+def _print_fetches(backlog: tuple[str, ...], settings: Settings) -> None:
     """Print the order in which a strategy drains some queues."""
-    settings = load_settings(context.app.conf, strategy, ranks)
     lengths = {}
     for argument in backlog:
         queue, _, count = argument.rpartition("=")
@@ -167,7 +160,7 @@ def _print_fetches(
                 f"{argument}: must be QUEUE=JOBS, as in alerts=2. To replay a file, add --slots"
             )
         lengths[queue] = int(count)
-    order = sorted(lengths, key=lambda queue: settings.ranks.get(queue, math.inf))
+    order = settings.sort_by_rank(lengths)
     fetches = simulate_strategy(settings.strategy, {queue: lengths[queue] for queue in order})
     print_table(
         ("fetch", *order, "queue", "reason"),

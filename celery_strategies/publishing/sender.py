@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
-from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -58,23 +57,15 @@ def wrap_task_sender(app: Celery, send: TaskSender) -> TaskSender:
     settings = load_producer_settings(app.conf)
     if settings != Settings(strict=settings.strict):
         return StrategiesSender(app, settings, send)
-    send = partial(_send_without_tenant, settings, send)
     is_listed = "celery_strategies" in (maybe_list(app.conf.imports) or ())
-    return partial(_send_with_time, send) if is_listed else send
 
+    def send_without_settings(producer: Producer, name: str, *args: Any, **options: Any) -> object:
+        if is_listed:
+            options[SENT_AT_PROPERTY] = round(time.time(), 3)
+        report_unused_block(settings, name, options)
+        return send(producer, name, *args, **options)
 
-def _send_without_tenant(
-    settings: Settings,
-    send: TaskSender,
-    /,
-    producer: Producer,
-    name: str,
-    *args: Any,
-    **options: Any,
-) -> object:
-    """Publish a task message of an app without ``strategies_*`` settings."""
-    report_unused_block(settings, name, options)
-    return send(producer, name, *args, **options)
+    return send_without_settings
 
 
 def report_unused_block(settings: Settings, name: str, options: dict[str, Any]) -> None:
@@ -90,12 +81,6 @@ def report_unused_block(settings: Settings, name: str, options: dict[str, Any]) 
             )
     except Exception as error:
         log_unless_strict(settings, "tenant", error)
-
-
-def _send_with_time(send: TaskSender, /, *args: Any, **options: Any) -> object:
-    """Publish a task message with the current time among its properties."""
-    options[SENT_AT_PROPERTY] = round(time.time(), 3)
-    return send(*args, **options)
 
 
 def get_used_priorities(app: Celery, queue: str, steps: Iterable[int] | None) -> tuple[int, ...]:

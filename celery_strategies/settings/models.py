@@ -189,6 +189,10 @@ class Settings:
         """The header that names a job's tenant, or its group in an app with groups."""
         return self.group_key_header if self.group_mode else self.fair_key_header
 
+    def sort_by_rank(self, queues: Iterable[str]) -> list[str]:
+        """Return queues by rank, lowest first. Those without one go last, and equals keep their order."""
+        return sorted(queues, key=lambda queue: self.ranks.get(queue, math.inf))
+
     def validate_single_server(self) -> None:
         """Raise ImproperlyConfigured if a setting needs a cluster."""
         if self.partition is not None:

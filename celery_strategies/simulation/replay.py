@@ -7,18 +7,22 @@ import gzip
 import heapq
 import math
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
 from celery_strategies.errors import StrategiesError
+from celery_strategies.settings import Settings
 from celery_strategies.simulation.fair_share import FairQueue, Start
+from celery_strategies.strategies import order_queues
 from celery_strategies.utils import format_count, format_tenant
 
-#: The queueing discipline: one FIFO queue, as stock Celery has, or a value of ``strategies_fair_share_by``.
+#: The queueing discipline: FIFO queues in turn, as on stock Celery, or a value of ``strategies_fair_share_by``.
 Discipline: TypeAlias = Literal["fifo", "jobs", "time"]
 COLUMNS = ("submit_s", "tenant", "run_s")
+DEFAULTS = Settings()
 
 
 class LoggedJob(NamedTuple):
@@ -31,6 +35,7 @@ class LoggedJob(NamedTuple):
     #: In seconds.
     run_time: float
     weight: float = 1
+    queue: str = "celery"
 
 
 class Waits(NamedTuple):
@@ -47,7 +52,7 @@ class Waits(NamedTuple):
 
 
 def read_log(path: str | Path) -> list[LoggedJob]:
-    """Read a CSV file with the columns ``submit_s``, ``tenant``, ``run_s`` and optionally ``weight``.
+    """Read a CSV file with the columns ``submit_s``, ``tenant``, ``run_s`` and optionally ``weight`` and ``queue``.
 
     Args:
         path: The file. It is decompressed if its name ends with ``.gz``.
@@ -93,35 +98,43 @@ def _parse_row(row: Mapping[str, str | None], location: str) -> LoggedJob:
         row["tenant"] or "",
         parse("run_s", 0, 1e10),
         parse("weight", MIN_WEIGHT, MAX_WEIGHT, default="1"),
+        row.get("queue") or "celery",
     )
 
 
-def replay_log(jobs: Sequence[LoggedJob], slots: int, discipline: Discipline) -> list[float]:
-    """Simulate a queue without priorities and limits until all of its jobs have run.
+def replay_log(
+    jobs: Sequence[LoggedJob], slots: int, discipline: Discipline, settings: Settings = DEFAULTS
+) -> list[float]:
+    """Simulate queues without priorities and limits until all of their jobs have run.
 
     Args:
         jobs: In the order of their submission.
-        slots: The number of slots of all workers together.
+        slots: The number of slots of all workers together. Each serves all queues.
         discipline: How a free slot chooses its job.
+        settings: The strategy and the ranks, which "fifo" ignores.
 
     Returns:
         The seconds for which each job has waited.
     """
-    queue = FairQueue[int](by_time=discipline == "time")
+    strategy = "round_robin" if discipline == "fifo" else settings.strategy
+    lengths = dict.fromkeys(settings.sort_by_rank(job.queue for job in jobs), 0)
+    queues = {name: FairQueue[int](by_time=discipline == "time") for name in lengths}
     running: list[tuple[float, int, Start]] = []
-    waits, submitted = [0.0] * len(jobs), 0
-    while submitted < len(jobs) or queue:
-        next_submission = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf
-        if running and running[0][0] < next_submission:
+    waits, submitted, busy, name = [0.0] * len(jobs), 0, Counter[str](), None
+    while submitted < len(jobs) or running:
+        now = jobs[submitted].submitted_at if submitted < len(jobs) else math.inf
+        if running and running[0][0] < now:
             now, number, start = heapq.heappop(running)
-            queue.finish(start, jobs[number].run_time)
-        else:
-            now = next_submission
-            while submitted < len(jobs) and (job := jobs[submitted]).submitted_at == now:
-                queue.add(submitted, "" if discipline == "fifo" else job.tenant, job.weight)
-                submitted += 1
-        while queue and len(running) < slots:
-            number, start = queue.start()
+            queues[jobs[number].queue].finish(start, jobs[number].run_time)
+            busy[jobs[number].queue] -= 1
+        while submitted < len(jobs) and (job := jobs[submitted]).submitted_at == now:
+            queues[job.queue].add(submitted, "" if discipline == "fifo" else job.tenant, job.weight)
+            lengths[job.queue] += 1
+            submitted += 1
+        while len(running) < slots and any(lengths.values()):
+            name = next(filter(lengths.get, order_queues(strategy, lengths, name, busy)))
+            number, start = queues[name].start()
+            lengths[name], busy[name] = lengths[name] - 1, busy[name] + 1
             waits[number] = now - jobs[number].submitted_at
             heapq.heappush(running, (now + jobs[number].run_time, number, start))
     return waits
@@ -152,19 +165,17 @@ class ReplayRow(NamedTuple):
     waits: dict[Discipline, Waits]
 
 
-def compare_disciplines(jobs: Sequence[LoggedJob], slots: int) -> list[ReplayRow]:
-    """Replay a log as one FIFO queue, and with both kinds of fair share.
-
-    Args:
-        jobs: The result of :func:`read_log`.
-        slots: The number of slots of all workers together.
+def compare_disciplines(
+    jobs: Sequence[LoggedJob], slots: int, settings: Settings = DEFAULTS
+) -> list[ReplayRow]:
+    """Replay a log as on stock Celery, and with both kinds of fair share. The arguments are as for ``replay_log``.
 
     Returns:
         A row for all tenants, for the light and for the heavy ones if there are both, and then for each tenant, by
         run time. A light tenant uses less than an equal part of all run time.
     """
     kinds: tuple[Discipline, ...] = ("fifo", "jobs", "time")
-    waits = {kind: replay_log(jobs, slots, kind) for kind in kinds}
+    waits = {kind: replay_log(jobs, slots, kind, settings) for kind in kinds}
     totals, light = sum_run_times(jobs), find_light_tenants(jobs)
     numbers: dict[str, list[int]] = {tenant: [] for tenant in totals}
     for number, job in enumerate(jobs):

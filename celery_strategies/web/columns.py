@@ -22,8 +22,8 @@ DEFINITIONS = {
     "running": "Jobs that a slot has reserved.",
     "failed": "Jobs that are kept after their last attempt has failed, or because no worker could run them.",
     "backlog": "The waiting, throttled and paused jobs.",
-    "latency": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a tenant's own limit "
-    "counts only for that tenant. >= marks a lower bound.",
+    "latency": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a limit of a tenant "
+    "or task counts only for the tenant. >= marks a lower bound.",
     "throughput": "Attempts that have ended, over the last five minutes.",
     "failure rate": "Failed jobs as a share of those that succeeded or failed, over the last five minutes.",
     "mean run time": "Of the attempts that have ended in the last five minutes.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import random
+import re
 from dataclasses import replace
 
 import pytest
@@ -98,8 +99,22 @@ def test_the_command_compares_the_waits_of_light_and_heavy_tenants(command, tmp_
     assert [line.split()[0] for line in lines[-2:]] == ["hog", "light"]
 
 
-@pytest.mark.parametrize(
-    "arguments", ["alerts=2 -n 1", "a.csv b.csv --slots 1", "a.csv --slots 1 --strategy max_len"]
-)
+@pytest.mark.parametrize("arguments", ["alerts=2 -n 1", "a.csv b.csv --slots 1"])
 def test_an_option_of_the_other_kind_of_simulation_is_refused(command, arguments):
     assert "--slots" in command(f"simulate {arguments}", exit_code=2)
+
+
+@pytest.mark.parametrize(
+    ("options", "wait"),
+    [
+        ("", "5 min"),
+        ("--rank mail=1", "52.0 s"),
+        ("--strategy round_robin", "2 min"),
+        ("--strategy least_busy", "52.0 s"),
+    ],
+)
+def test_the_strategy_chooses_among_the_queues_of_a_log(command, tmp_path, options, wait):
+    path = tmp_path / "log.csv"
+    path.write_text("submit_s,tenant,run_s,queue\n" + "0,hog,60,\n" * 10 + "10,light,1,mail\n" * 3)
+    row = command(f"simulate {path} --slots 2 {options}").splitlines()[-1]
+    assert re.findall(r"/ (\S+ \w+)", row) == ["2 min", wait, wait]
