@@ -37,7 +37,7 @@ def validate_strategy(queues: Iterable[Queue], settings: Settings) -> None:
     """Call a custom strategy once. Raise ImproperlyConfigured if it cannot order these queues."""
     if callable(settings.strategy):
         names = [queue.name for queue in queues if not is_broadcast(queue)]
-        names.sort(key=lambda name: settings.ranks.get(name, math.inf))
+        names = settings.sort_by_rank(names)
         call_custom_strategy(settings.strategy, names)
 
 

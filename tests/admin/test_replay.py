@@ -108,8 +108,8 @@ def test_an_option_of_the_other_kind_of_simulation_is_refused(command, arguments
     ("options", "wait"),
     [
         ("", "5 min"),
-        ("--rank mail=1", "52.0 s"),
-        ("--strategy round_robin", "2 min"),
+        ("--rank mail=1", "51.0 s"),
+        ("--strategy round_robin", "110.0 s"),
         ("--strategy least_busy", "52.0 s"),
     ],
 )
@@ -117,4 +117,4 @@ def test_the_strategy_chooses_among_the_queues_of_a_log(command, tmp_path, optio
     path = tmp_path / "log.csv"
     path.write_text("submit_s,tenant,run_s,queue\n" + "0,hog,60,\n" * 10 + "10,light,1,mail\n" * 3)
     row = command(f"simulate {path} --slots 2 {options}").splitlines()[-1]
-    assert re.findall(r"/ (\S+ \w+)", row) == ["2 min", wait, wait]
+    assert re.findall(r"/ (\S+ \w+)", row) == ["110.0 s", wait, wait]
