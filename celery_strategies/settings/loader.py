@@ -58,9 +58,8 @@ def setup(app: Celery, *, tenant: Callable[[Any], object] | str | bool | None = 
     if tenant is not None:
         changes["strategies_fair_share"] = tenant
     app.conf.update(changes)
-    if (
-        app.configured
-    ):  # A later config_from_object() discards the changes to a loaded configuration.
+    # A later config_from_object() discards the changes to a loaded configuration.
+    if app.configured:  # type: ignore[attr-defined]
         app.on_after_configure.connect(lambda **_: app.conf.update(changes), weak=False)
 
 
