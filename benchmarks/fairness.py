@@ -1,25 +1,27 @@
 """Replay logs of jobs on real workers, and compare how long light tenants wait here and on stock Celery.
 
-    python3 benchmarks/fairness.py [--log FILE [--every 16] [--speed 4000] [--slots 64]] [--plot FILE] [CASE ...]
+    python3 benchmarks/fairness.py [--log FILE [--every 16] [--speed 4000] [--slots 64] [--workers 1]] [CASE ...]
 
 The built-in cases take about four minutes, and need a machine that does nothing else. FILE is a CSV file with the
-columns submit_s, tenant and run_s, as for `celery strategies simulate`. Its jobs sleep on one worker's thread slots.
+columns submit_s, tenant and run_s, as for `celery strategies simulate`. Its jobs sleep on thread slots.
 
-In the third run of each case, the jobs call `checkpoint()` every 0.1 s of real time, and may yield at each.
+Our workers have the settings of `setup()`. With --resumable, there is a third run in which
+ the jobs call `checkpoint()` every 0.1 s of real time, and may yield at each.
 
-A light tenant uses less than an equal part of all run time. A job that has not started when the log ends counts with
-its wait until then, so a long wait is a lower bound.
+A light tenant uses less than an equal part of all run time. Each run lasts until all jobs of light tenants have started.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -71,6 +73,9 @@ class Case(NamedTuple):
     pool: str = "prefork"
     #: How many seconds of the log pass in one real second.
     speed: float = 1
+    workers: int = 1
+    #: The light tenants, if the jobs are only a part of a log.
+    light: Collection[str] = ()
 
 
 class Point(NamedTuple):
@@ -78,7 +83,6 @@ class Point(NamedTuple):
 
     submitted_at: float
     wait: float
-    has_started: bool
 
 
 class Result(NamedTuple):
@@ -125,34 +129,48 @@ def publish(app: Celery, case: Case, task: str) -> list[float]:
         times.append(time.time())
         headers = {"fair_key": job.tenant, "fair_weight": job.weight}
         arguments = (number, job.run_time / case.speed)
-        app.send_task(task, arguments, queue="jobs", headers=headers)
+        app.send_task(task, arguments, queue=job.queue, headers=headers)
     if (delay := times[-1] - began - (case.jobs[-1].submitted_at - first) / case.speed) > 1:
         sys.exit(f"The producer fell behind by {delay:.1f} s: lower --speed, or raise --every")
     return times
 
 
 def measure(case: Case, contender: Contender) -> Result:
-    """Replay a case on a new Redis server and a new worker."""
-    tool = speed.build_tools(case.slots)[f"{contender.worker} {case.pool}"]
+    """Replay a case on a new Redis server and new workers."""
+    light = case.light or find_light_tenants(case.jobs)
+    numbers = [number for number, job in enumerate(case.jobs) if job.tenant in light or not light]
+    queues = ",".join(dict.fromkeys(job.queue for job in case.jobs))
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         server = stack.enter_context(closing(RedisServer(folder)))
-        process = stack.enter_context(speed.run_worker(tool, server.url, folder / "worker.log"))
         app = stack.enter_context(Celery(broker=server.url, set_as_current=False))
-        app.send_task("logged_job", (-1, 0), queue="jobs")
-        wait_until(lambda: server.client.exists(STARTS_KEY), "the worker runs jobs", 30)
-        wait_until(lambda: speed.is_idle(process), "the worker has finished starting", 30)
+        for index in range(case.workers):
+            slots = len(range(index, case.slots, case.workers))
+            command, env = speed.build_tools(slots)[f"{contender.worker} {case.pool}"]
+            tool = speed.Tool(
+                (*command, "-Q", queues, "-n", str(index)), {**env, "BENCHMARK_MARK_READY": "1"}
+            )
+            process = stack.enter_context(
+                speed.run_worker(tool, server.url, folder / f"{index}.log")
+            )
+            assert server.client.blpop([speed.TIMES_KEY], 30), "the worker has not started"
+            wait_until(partial(speed.is_idle, process), "the worker has finished starting", 30)
         published = publish(app, case, contender.task)
-        time.sleep(0.1)  # So that the last job can start.
-        end, started = time.time(), server.client.hgetall(STARTS_KEY)
-    starts = [min(end, float(started.get(str(number), end))) for number in range(len(case.jobs))]
-    light, points, used = find_light_tenants(case.jobs), [], 0.0
-    for job, published_at, start in zip(case.jobs, published, starts, strict=True):
-        used += min(job.run_time / case.speed, end - start)
-        if job.tenant in light or not light:
-            submitted_at, wait = published_at - published[0], start - published_at
-            points.append(Point(submitted_at * case.speed, wait * case.speed, start < end))
-    return Result(points, used / case.slots / (end - published[0]))
+        wait_until(
+            lambda: all(server.client.hmget(STARTS_KEY, numbers)), "the jobs start", 600, 0.5
+        )
+        starts = {
+            int(number): float(at) for number, at in server.client.hgetall(STARTS_KEY).items()
+        }
+    first, last = published[0], published[-1]
+    used = sum(
+        min(case.jobs[n].run_time / case.speed, max(0, last - at)) for n, at in starts.items()
+    )
+    points = [
+        Point((published[n] - first) * case.speed, (starts[n] - published[n]) * case.speed)
+        for n in numbers
+    ]
+    return Result(points, used / case.slots / (last - first))
 
 
 def select_unit(seconds: float) -> tuple[str, float]:
@@ -183,15 +201,8 @@ def draw(results: Mapping[str, Mapping[Contender, Result]], path: Path) -> None:
                 [point.submitted_at / x_unit[1] for point in result.points],
                 [point.wait / y_unit[1] for point in result.points],
                 s=12,
-                facecolors=[color if point.has_started else "white" for point in result.points],
-                edgecolors=color,
-                linewidths=0.5,
+                color=color,
                 label=f"{label}: median {p50}, p95 {p95}",
-            )
-        if not all(point.has_started for point in points):
-            label = "still waiting when the log ends"
-            panel.scatter(
-                [], [], s=12, color="white", edgecolors="gray", linewidths=0.5, label=label
             )
         panel.set(
             title=title, xlabel=f"submitted, in {x_unit[0]}", ylabel=f"waited, in {y_unit[0]}"
@@ -218,6 +229,9 @@ def main() -> None:
     )
     parser.add_argument("--speed", type=float, default=4000, help="how many times as fast")
     parser.add_argument("--slots", type=int, default=64, help="for the file")
+    parser.add_argument("--workers", type=int, default=1, help="that share those slots")
+    parser.add_argument("--period", type=float, nargs=2, default=(0, math.inf), help="of submit_s")
+    parser.add_argument("--resumable", action="store_true")
     parser.add_argument("--title", help="of the file's plot")
     parser.add_argument("--plot", type=Path, default=Path("fairness.png"))
     parser.add_argument("--no-plot", dest="plot", action="store_const", const=None)
@@ -230,15 +244,19 @@ def main() -> None:
             jobs = read_log(args.log)[:: args.every]
         except StrategiesError as error:
             parser.error(str(error))
-        selected.append(Case(args.title or args.log.name, jobs, args.slots, "threads", args.speed))
+        light, (start, end) = find_light_tenants(jobs), args.period
+        jobs = [job for job in jobs if start <= job.submitted_at < end]
+        title = args.title or args.log.name
+        selected.append(Case(title, jobs, args.slots, "threads", args.speed, args.workers, light))
     results = {}
     for case in selected:
         print(f"{case.title}, on {case.slots} slots. The light tenants have waited:", flush=True)
-        results[case.title] = {each: measure(case, each) for each in CONTENDERS}
+        results[case.title] = {
+            each: measure(case, each) for each in CONTENDERS[: 2 + args.resumable]
+        }
         for contender, result in results[case.title].items():
             p50, p95 = map(format_time, result.percentiles)
-            started = sum(point.has_started for point in result.points)
-            used = f"{started:,} of {len(result.points):,} started, slots used {result.utilization:.0%}"
+            used = f"slots used {result.utilization:.0%}"
             print(f"  {contender.label:18} p50 {p50:13} p95 {p95:13} {used}", flush=True)
     if args.plot:
         draw(results, args.plot)

@@ -38,6 +38,7 @@ if __name__ == "__main__":
 import redis  # noqa: E402
 
 from benchmarks.proxy import run_proxy  # noqa: E402
+from celery_strategies.settings.loader import RECOMMENDED  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.waiting import wait_until  # noqa: E402
 
@@ -72,8 +73,8 @@ def build_tools(slots: int, *, production: bool = False) -> dict[str, Tool]:
     for pool in POOLS:
         found[f"celery {pool}"] = Tool((*celery, *quiet, "-P", pool), env)
         ours = (*celery, *quiet, "-P", pool if pool in ("gevent", "eventlet") else "strategies")
-        for name, fair_share in (("strategies", None), ("tenants", True)):
-            settings = json.dumps({"strategies_pool": pool, "strategies_fair_share": fair_share})
+        for name, sharing in (("strategies", {}), ("tenants", RECOMMENDED)):
+            settings = json.dumps({"strategies_pool": pool, **sharing})
             found[f"{name} {pool}"] = Tool(ours, {**env, "BENCHMARK_SETTINGS": settings})
     for pool, kind, counts in (
         ("prefork", "process", (slots, 1)),
