@@ -8,7 +8,7 @@ columns submit_s, tenant and run_s, as for `celery strategies simulate`. Its job
 Our workers have the settings of `setup()`. With --resumable, there is a third run in which
  the jobs call `checkpoint()` every 0.1 s of real time, and may yield at each.
 
-A light tenant uses less than an equal part of all run time. Each run lasts until all jobs of light tenants have started.
+A light tenant uses less than an equal part of all run time. A run lasts until all their jobs have started.
 """
 
 from __future__ import annotations
