@@ -24,7 +24,9 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate()
 
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect  # noqa: E402
+from celery_strategies.admin import Client, JobSelector  # noqa: E402
+from celery_strategies.admin.collect import collect_snapshot  # noqa: E402
+from celery_strategies.admin.connection import connect  # noqa: E402
 from celery_strategies.broker.models import QueueOptions, QueueSpec  # noqa: E402
 from tests.support.project import make_app  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
@@ -83,12 +85,12 @@ def run_layout(server: RedisServer, layout: str, count: int, tenants: int) -> No
         while layout in ("tenants", "whale") and store.classify("benchmark", QueueSpec("jobs")):
             pass
         jobs, moved, deleted = (
-            Jobs(app, store),
+            Client(app),
             JobSelector(task="proj.moved"),
             JobSelector(queue="jobs", task="proj.deleted"),
         )
-        measure(client, "first page", lambda: len(jobs.list().jobs))
-        measure(client, "first page of a task", lambda: len(jobs.list(moved).jobs))
+        measure(client, "first page", lambda: len(jobs.list_jobs().jobs))
+        measure(client, "first page of a task", lambda: len(jobs.list_jobs(moved).jobs))
         measure(
             client, "status", lambda: collect_snapshot(app, store).get_queue("jobs").counts.waiting
         )

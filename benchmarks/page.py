@@ -25,7 +25,7 @@ from tools import environment  # noqa: E402
 if __name__ == "__main__":
     environment.activate("test")
 
-from celery_strategies.admin import connect  # noqa: E402
+from celery_strategies.admin.connection import connect  # noqa: E402
 from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError, WorkerInfo  # noqa: E402
 from tests.support.project import make_app  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402

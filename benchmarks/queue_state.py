@@ -1,4 +1,4 @@
-"""Measure the calls of QueueState beside backlogs of different sizes.
+"""Measure the calls of Client beside backlogs of different sizes.
 
 python3 benchmarks/queue_state.py [--jobs 1000000]
 
@@ -25,8 +25,8 @@ if __name__ == "__main__":
 
 from celery import Celery
 
-from celery_strategies import QueueState
-from celery_strategies.admin import connect
+from celery_strategies import Client
+from celery_strategies.admin.connection import connect
 from celery_strategies.broker.models import QueueOptions, QueueSpec
 from tests.support.redis_server import RedisServer
 
@@ -43,13 +43,13 @@ def measure(call: Callable[[], object], rounds: int) -> float:
     return statistics.median(times)
 
 
-def print_row(label: str, queues: QueueState) -> None:
+def print_row(label: str, queues: Client) -> None:
     """Measure each call. The searches are for a job that does not exist, which is their worst case."""
     times = (
         measure(lambda: queues.get_backlog(QUEUE), 500),
         measure(lambda: queues.get_backlog(QUEUE, "large"), 500),
-        measure(lambda: queues.get_job_states(["x"], queue=QUEUE, tenant="small", timeout=600), 1),
-        measure(lambda: queues.get_job_states(["x"], queue=QUEUE, timeout=600), 1),
+        measure(lambda: queues.get_jobs(["x"], queue=QUEUE, tenant="small", timeout=600), 1),
+        measure(lambda: queues.get_jobs(["x"], queue=QUEUE, timeout=600), 1),
     )
     print(f"{label:<20}", *(f"{each:>18.2f}" for each in times))
 
@@ -65,7 +65,7 @@ def run(server: RedisServer, jobs: int) -> None:
         server.client.lpush(QUEUE, *[message] * min(BATCH_SIZE, jobs - start))
     for _ in range(SMALL):
         app.send_task("work", headers={"fair_key": "small"})
-    with closing(QueueState(app)) as queues, connect(app) as store:
+    with closing(Client(app)) as queues, connect(app) as store:
         print_row(f"{jobs:,} new", queues)
         store.set_queue_options(QUEUE, QueueOptions(tenant_header="fair_key"))
         while store.classify("benchmark", QueueSpec(QUEUE)):

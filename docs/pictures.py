@@ -27,8 +27,7 @@ if __name__ == "__main__":
 
 from celery import Celery  # noqa: E402
 
-from celery_strategies.admin import Actor, Control, Jobs, JobSelector, connect  # noqa: E402
-from celery_strategies.settings import LimitRule  # noqa: E402
+from celery_strategies.admin import Actor, Client, JobSelector  # noqa: E402
 from tests.support.redis_server import RedisServer  # noqa: E402
 from tests.support.worker import Worker  # noqa: E402
 from tests.web.browser import DashboardPage, DashboardServer, start_browser  # noqa: E402
@@ -119,20 +118,18 @@ def publish(app: Celery, stop: Event) -> None:
 
 def make_changes(app: Celery) -> None:
     """Do what an operator would."""
-    with connect(app) as store:
-        control = Control(app, store, Actor("ann", "command"))
-        control.pause("reports", "stark", control.snapshot.now_ms + 3_600_000)
-        control.pause_task("shop.search.reindex")
-        control.set_limit("reports", "hooli", LimitRule(concurrency=1))
-        control.set_weight("reports", "globex", 2)
+    control = Client(app, Actor("ann", "command"))
+    control.pause(queue="reports", tenant="stark", seconds=3600)
+    control.pause(task="shop.search.reindex")
+    control.set_limit(queue="reports", tenant="hooli", to=1)
+    control.set_weight(2, queue="reports", tenant="globex")
 
 
 def find_job_ids(app: Celery) -> dict[str, str]:
     """Return the ids of a job that cannot start, and of a failed one."""
-    with connect(app) as store:
-        jobs = Jobs(app, store)
-        waiting = jobs.list(JobSelector(queue="reports", tenant="stark", states=["paused"]))
-        failed = jobs.list(JobSelector(error="TimeoutError"))
+    jobs = Client(app)
+    waiting = jobs.list_jobs(JobSelector(queue="reports", tenant="stark", states=["paused"]))
+    failed = jobs.list_jobs(JobSelector(error="TimeoutError"))
     return {"waiting": waiting.jobs[-1].id, "failed": failed.jobs[0].id}
 
 

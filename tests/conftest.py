@@ -288,7 +288,7 @@ def stock(request: pytest.FixtureRequest) -> bool:
 
 @pytest.fixture
 def command(app: Celery) -> Callable[..., str]:
-    """Run ``celery strategies`` in this process and return its output: ``command("pause jobs", exit_code=1)``."""
+    """Run ``celery strategies`` in this process and return its output: ``command("pause -Q jobs", exit_code=1)``."""
 
     def call(line: str, exit_code: int = 0) -> str:
         result = CliRunner().invoke(strategies, shlex.split(line), obj=SimpleNamespace(app=app))

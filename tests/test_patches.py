@@ -235,9 +235,9 @@ def test_the_plugin_knows_the_packages_names():
 
 def test_an_apps_control_command_is_kept_and_reported(make_worker, monkeypatch, caplog):
     assert not OWN_COMMANDS.keys() & Panel.data.keys()
-    monkeypatch.setitem(Panel.data, "pause_tenant", lambda _, tenant: "own")
+    monkeypatch.setitem(Panel.data, "pause", lambda _, tenant: "own")
     worker = make_worker()
-    assert worker.control("pause_tenant", tenant="acme") == "own"
-    assert "ok" in worker.control("resume_tenant", tenant="acme")
+    assert worker.control("pause", tenant="acme") == "own"
+    assert "ok" in worker.control("resume", tenant="acme")
     warn_about_hidden_commands()
-    assert "command pause_tenant hides" in caplog.text
+    assert "command pause hides" in caplog.text

@@ -62,9 +62,16 @@ from celery_strategies.errors import truncate_line
 from celery_strategies.publishing.sender import get_used_priorities
 from celery_strategies.settings import LimitRule
 
+#: A database with more keys, such as results, is scanned for queues only on request.
+MAX_SCANNED_KEYS = 100_000
+
 
 def collect_snapshot(
-    app: Celery, store: PartitionStore, usage_period: float = DEFAULT_PERIOD
+    app: Celery,
+    store: PartitionStore,
+    usage_period: float = DEFAULT_PERIOD,
+    *,
+    thorough: bool = False,
 ) -> Snapshot:
     """Read the state of all workers, queues and limits.
 
@@ -76,6 +83,7 @@ def collect_snapshot(
         store: A connection from :func:`~celery_strategies.admin.connect`.
         usage_period: The seconds that the usage of queues and tenants covers, at most a day. Its start is rounded
             down: to a whole minute for up to 5 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
+        thorough: See :func:`find_declared_queues`.
 
     Returns:
         The snapshot, with workers and queues sorted by name.
@@ -83,9 +91,10 @@ def collect_snapshot(
     Raises:
         ValueError: The period is not positive, or is longer than a day.
     """
+    declared = find_declared_queues(app, store, thorough=thorough)
     if store.partitions.map is None:
-        return _collect_partition(app, store, find_declared_queues(app, store), usage_period)
-    declared, cluster = find_declared_queues(app, store), get_cluster(app.connection_for_read())
+        return _collect_partition(app, store, declared, usage_period)
+    cluster = get_cluster(app.connection_for_read())
     partitions = [
         _read_partition(app, each, declared, cluster, usage_period)
         for each in store.partitions.get_all()
@@ -157,10 +166,30 @@ def _collect_partition(
     )
 
 
-def find_declared_queues(app: Celery, store: PartitionStore) -> set[str]:
-    """Return the queues that the app configures or maps to a partition, and those that have a binding."""
-    mapped = store.partitions.map.by_queue if store.partitions.map else ()
-    return {*app.amqp.queues, *mapped, *queries.get_bound_queues(store)}
+def find_declared_queues(app: Celery, store: PartitionStore, *, thorough: bool) -> set[str]:
+    """Return the queues that the app configures or maps to a partition, and those that have a binding.
+
+    Finding the bindings takes a scan of all keys. In a large database, the app's routes replace it unless *thorough*.
+    """
+    names = {*app.amqp.queues, *(store.partitions.map.by_queue if store.partitions.map else ())}
+    [size] = store.connection.pipeline(("DBSIZE",))
+    if thorough or not isinstance(size, int) or size <= MAX_SCANNED_KEYS:
+        return names | queries.get_bound_queues(store)
+    routes = app.conf.task_routes.values() if isinstance(app.conf.task_routes, dict) else ()
+    routed = (each.get("queue") if isinstance(each, dict) else each for each in routes)
+    return names | {name for name in routed if isinstance(name, str)}
+
+
+def require_queue(app: Celery, store: PartitionStore, name: str) -> None:
+    """Raise StrategiesError for an unknown queue. For one that is configured or in use, this takes a few commands."""
+    spec = QueueSpec(name, get_own_priorities(app, store, name))
+    if name not in app.amqp.queues and not any(
+        name in queries.get_queue_options(each)
+        or queries.find_used_queues(each, [spec])
+        or any(name in worker.info.queues for worker in queries.get_workers(each, 0))
+        for each in store.partitions.get_mapped(name)
+    ):
+        collect_snapshot(app, store, thorough=True).get_queue(name)
 
 
 def get_consumed_priorities(app: Celery, queue: str) -> tuple[int, ...]:

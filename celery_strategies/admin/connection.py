@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_strategies.broker.connect import validate_broker, validate_server
 from celery_strategies.broker.connection import ConnectionLost, ResponseError
@@ -17,29 +18,25 @@ from celery_strategies.errors import StrategiesError, truncate_line
 REPLY_TIMEOUT = 3
 
 
-@contextmanager
-def connect(app: Celery) -> Iterator[PartitionStore]:
-    """Open a connection to the broker for the duration of a ``with`` block.
-
-    Args:
-        app: The app whose ``broker_url`` and transport options are used.
-
-    Yields:
-        The store that the other functions of this package take.
-
-    Raises:
-        ImproperlyConfigured: The broker is not a supported Redis.
-        StrategiesError: Redis is unreachable or refuses a command, also inside the block.
-    """
+def open_broker(app: Celery) -> PartitionStore:
+    """Connect to the default partition, after checking that the broker is a supported Redis."""
     connection = app.connection_for_read()
     validate_broker(connection)
     store = open_partitions(connection, REPLY_TIMEOUT).default
-    try:
-        with describe_errors(app, store):
-            validate_server(store)
-            yield store
-    finally:
-        store.partitions.close()
+    store.connection.interruptions = (SoftTimeLimitExceeded,)
+    with ExitStack() as cleanup, describe_errors(app, store):
+        cleanup.callback(store.close)
+        validate_server(store)
+        cleanup.pop_all()
+    return store
+
+
+@contextmanager
+def connect(app: Celery) -> Iterator[PartitionStore]:
+    """Connect for the duration of a ``with`` block, whose Redis errors become a StrategiesError."""
+    store = open_broker(app)
+    with closing(store.partitions), describe_errors(app, store):
+        yield store
 
 
 @contextmanager

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from celery import Celery
+
 from celery_strategies.admin.checks.partitions import get_drain_command
 from celery_strategies.admin.formatting import (
     format_age,
@@ -17,8 +19,10 @@ from celery_strategies.admin.formatting import (
     format_progress,
     format_rate,
     format_tenant,
+    format_time,
 )
-from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.jobs.custom_states import read_reports
+from celery_strategies.admin.messages import parse_time, summarize_message
 from celery_strategies.admin.models import Job
 from celery_strategies.admin.snapshot import (
     JobState,
@@ -33,6 +37,7 @@ from celery_strategies.broker.models import DeliveryTag, LimitId
 from celery_strategies.broker.operations.browse import QueuedMessage, ReservedMessage
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.errors import StrategiesError
 from celery_strategies.simulation.fair_share import is_passed_over
 from celery_strategies.strategies import STRATEGIES, order_queues
 
@@ -70,20 +75,35 @@ class Explanation:
     Attributes:
         description: A phrase that follows the task's name, such as `is scheduled to run in 10 min`.
         reasons: In fetch order. At least one for a waiting, throttled or paused job, and none for any other.
+        job: None if the job has ended, and only the result backend knows it.
+        outcome: For such a job, `SUCCESS`, `FAILURE` or `REVOKED`.
     """
 
     description: str
     reasons: list[Reason]
+    job: Job | None = None
+    outcome: str | None = None
+
+
+class JobNotFoundError(StrategiesError):
+    """Neither the broker nor the result backend knows the id."""
+
+
+def explain_outcome(app: Celery, task_id: str) -> Explanation:
+    """Describe a job that is not in the broker by what the result backend has, or raise JobNotFoundError."""
+    report = read_reports(app, [task_id]).get(task_id)
+    if report is None or report.outcome is None:
+        cause = "it has finished and has no stored result, was never published, or went to another broker"
+        raise JobNotFoundError(
+            f"job {task_id} not found: {cause if report else 'the result backend cannot be read'}"
+        )
+    ended_at = parse_time(report.date_done)
+    when = f" at {format_time(ended_at)}" if ended_at else ""
+    return Explanation(f"has ended with {report.outcome}{when}", [], outcome=report.outcome)
 
 
 def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanation:
-    """Describe a job, and list everything that keeps it from running now.
-
-    Args:
-        store: A connection from [`connect`][celery_strategies.admin.connect].
-        snapshot: A recent result of [`collect_snapshot`][celery_strategies.admin.collect_snapshot].
-        job: A result of [`Jobs.show`][celery_strategies.admin.Jobs.show].
-    """
+    """Describe a job, and list everything that keeps it from running now."""
     partition = snapshot.partitions.get(job.partition or "")
     if partition and partition.snapshot:
         return _explain_in_partition(store.partitions.get(partition.name), partition, job)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from datetime import datetime
 
-from celery_strategies.admin.models import CancelResult
+from celery_strategies.admin.models import CancelResult, OperationResult
 from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit, get_percent
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.stats import RUNTIME_BOUNDS
@@ -104,12 +104,6 @@ def format_pause(until_ms: int) -> str:
     return f"paused until {format_time(until_ms)}"
 
 
-def format_resumption(was_paused: bool, remaining: Sequence[str] = ()) -> str:
-    """Describe the result of a resume, and the queues in which a tenant has a pause that is *remaining*."""
-    result = "resumed" if was_paused else "was not paused"
-    return f"{result}, but has a separate pause in {', '.join(remaining)}" if remaining else result
-
-
 def format_limit_notes(limit: Limit) -> str:
     """Describe a limit's source, pause, back-off and costs, if it has any."""
     notes = [
@@ -130,12 +124,10 @@ def format_time(time_ms: float) -> str:
 
 
 def format_audit_details(details: Mapping[str, object]) -> str:
-    """Format the details of an audit entry, such as ``queue=reports, paused indefinitely``."""
+    """Format the details of an audit entry, such as ``queue=reports, seconds=600``."""
     parts = []
     for name, value in details.items():
-        if name == "until_ms" and isinstance(value, int):
-            parts.append(format_pause(value))
-        elif value is True:
+        if value is True:
             parts.append(name)
         else:
             parts.append(f"{name}={' '.join(value) if isinstance(value, list) else value}")
@@ -183,9 +175,12 @@ def parse_duration(text: str) -> float:
     return float(match[1]) * SECONDS_PER_UNIT[match[2]]
 
 
-def format_cancellation(result: CancelResult, *, dry_run: bool = False) -> list[str]:
-    """Return the lines that say what becomes of the running ones among cancelled jobs."""
-    lines = []
+def format_result(result: OperationResult, *, dry_run: bool = False) -> list[str]:
+    """Return the lines that say which jobs an operation skips or warns of, and what becomes of cancelled ones."""
+    lines = [f"{format_count(count)} skipped: {why}" for why, count in result.skipped.items()]
+    lines += [f"{format_count(count)} {warning}" for warning, count in result.warnings.items()]
+    if not isinstance(result, CancelResult):
+        return lines
     if result.terminated:
         verb = "would be terminated" if dry_run else "terminated"
         lines.append(f"{format_count(result.terminated, 'running job')} {verb}")

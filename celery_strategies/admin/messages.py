@@ -86,8 +86,8 @@ def summarize_message(envelope: Envelope) -> MessageSummary:
         task_id=str(task_id) if task_id else None,
         arguments=" ".join(arguments) or None,
         retries=_get_count(headers, "retries") + _get_count(properties, OPERATOR_RETRIES_PROPERTY),
-        eta_ms=_parse_time(headers.get("eta")),
-        expires_ms=_parse_time(headers.get("expires")),
+        eta_ms=parse_time(headers.get("eta")),
+        expires_ms=parse_time(headers.get("expires")),
         sent_at_ms=sent_at_ms,
         due_at_ms=due_at_ms,
         headers=headers,
@@ -101,7 +101,7 @@ def _get_count(fields: dict[str, Any], name: str) -> int:
     return value if isinstance(value := fields.get(name), int) else 0
 
 
-def _parse_time(value: Any) -> int | None:
+def parse_time(value: Any) -> int | None:
     """Convert an ISO 8601 header to a Unix time in milliseconds. Return None if it is absent or invalid."""
     if value:
         with suppress(AttributeError, TypeError, ValueError, OverflowError):

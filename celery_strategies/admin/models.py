@@ -10,9 +10,11 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
+from typing import Any
 
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.models import UniqueMode
+from celery_strategies.broker.models.ids import parse_name
 from celery_strategies.broker.operations.browse import (
     FailedMessage,
     QueuedMessage,
@@ -46,6 +48,7 @@ class Job:
 
     Attributes:
         id: The task id. A message without one gets an id that is derived from its bytes.
+        root_id: The id of the first job of its workflow.
         task: None if the headers name no task, as with task protocol 1.
         queue: The queue name.
         state: The job's state, as `status` counts it.
@@ -75,6 +78,7 @@ class Job:
     """
 
     id: str
+    root_id: str | None
     task: str | None
     queue: str
     state: JobState
@@ -132,6 +136,7 @@ class JobSelector:
         task: A task name, in which `*` matches any text.
         tenant: A tenant or group.
         ids: Any of these ids.
+        root_id: The id of the first job of a workflow: of a chain, a chord, or the jobs that a job has published.
         error: The name of an exception class, in which `*` matches any text. Only failed jobs have one.
         reason: Text that a failed job's reason contains, ignoring case.
         worker: The name of the worker that runs the job, or on which it has failed.
@@ -139,7 +144,7 @@ class JobSelector:
         newer_than: Likewise. A job of unknown age matches neither.
 
     Raises:
-        ValueError: A name is empty or an age is negative. An unset variable must not select all jobs.
+        ValueError: A condition is None or empty, or an age is negative. An unset variable must not select all jobs.
     """
 
     queue: str | None = None
@@ -147,13 +152,22 @@ class JobSelector:
     task: str | None = None
     tenant: str | None = None
     ids: Collection[str] | None = None
+    root_id: str | None = None
     error: str | None = None
     reason: str | None = None
     worker: str | None = None
     older_than: float | None = None
     newer_than: float | None = None
 
+    def __new__(cls, **conditions: object) -> JobSelector:  # noqa: PYI034  # Self needs Python 3.11.
+        """Refuse None, which ``__init__`` cannot tell from a condition that was left out."""
+        if unset := [name for name, value in conditions.items() if value is None]:
+            raise ValueError(f"{unset[0]} must not be None. To select any, leave it out")
+        return super().__new__(cls)
+
     def __post_init__(self) -> None:
+        if self.tenant is not None and type(self.tenant) is not str:
+            object.__setattr__(self, "tenant", parse_name("tenant", self.tenant))
         for name, value in self.get_conditions().items():
             if name in ("older_than", "newer_than"):
                 if not isinstance(value, int | float) or not 0 <= value < math.inf:
@@ -168,7 +182,15 @@ class JobSelector:
         if self.ids is not None:
             object.__setattr__(self, "ids", frozenset(map(str, self.ids)))
 
-    def get_conditions(self) -> dict[str, object]:
+    def replace(self, **conditions: Any) -> JobSelector:
+        """Return a copy with other conditions.
+
+        Args:
+            **conditions: Those to set.
+        """
+        return JobSelector(**self.get_conditions() | conditions)
+
+    def get_conditions(self) -> dict[str, Any]:
         """Return the conditions that are set, by name."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         return {name: value for name, value in values.items() if value is not None}
@@ -193,6 +215,7 @@ class JobSelector:
         if not (
             self.queue in (None, job.queue)
             and self.tenant in (None, job.tenant)
+            and self.root_id in (None, job.root_id)
             and self.worker in (None, job.worker)
             and (self.states is None or job.state in self.states)
             and (self.ids is None or job.id in self.ids)
@@ -275,16 +298,18 @@ class OperationResult:
         changed: The number of jobs that were retried, made due, moved, cancelled or deleted.
         skipped: The number of selected jobs that were left alone, by the reason, such as `running` or `revoked`.
         unchanged_ids: Those of the selector's ids that were skipped or not found.
+        warnings: The number of changed jobs whose change falls short, by the reason, such as a chord that has ended.
     """
 
     changed: int
     skipped: Mapping[str, int]
     unchanged_ids: Sequence[str] = ()
+    warnings: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
 class CancelResult(OperationResult):
-    """What `Jobs.cancel` has done, or in a dry run would do. It also has the attributes of `OperationResult`.
+    """What `Client.cancel` has done, or in a dry run would do. It also has the attributes of `OperationResult`.
 
     Attributes:
         running: How many of the cancelled jobs still run. Each stops at its next checkpoint, if it has one.
@@ -296,3 +321,16 @@ class CancelResult(OperationResult):
     running: int
     terminated: int
     not_terminated: Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class Change:
+    """What has become of a pause, a limit or a weight.
+
+    Attributes:
+        description: Such as `queue reports is paused indefinitely`.
+        warning: Set if the tenant has no jobs, since its name may be mistyped.
+    """
+
+    description: str
+    warning: str | None = None

@@ -5,42 +5,15 @@ from __future__ import annotations
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.formatting import format_count
-from celery_strategies.broker.operations import audit, diagnostics, queries
-from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations import diagnostics, queries
 from celery_strategies.cluster.stores import PartitionStore
-from celery_strategies.errors import truncate_line
 
 #: Subqueues per script call.
 REINDEX_BATCH_SIZE = 100
 
 
-def repair_indexes(
-    store: PartitionStore, *, dry_run: bool = False, actor: Actor | None = None
-) -> list[str]:
-    """Rebuild the subqueue indexes, the wait lists, the job counters and the worker registry from the remaining keys.
-
-    Also resumes the ordered sequences that have stopped at a job which no longer exists.
-
-    Args:
-        store: A connection from :func:`~celery_strategies.admin.connect`.
-        dry_run: Only report problems. Wait lists and job counters are not checked in this mode.
-        actor: Whom the audit log names if anything was repaired. By default, the user of this process.
-
-    Returns:
-        One line for each problem found.
-    """
-    problems = []
-    for each in store.partitions.get_all():
-        label = f"partition {each.partition}: " if each.partition else ""
-        problems += [label + problem for problem in repair_store(each, dry_run=dry_run)]
-    if problems and not dry_run:
-        details = {"problems": truncate_line("; ".join(problems))}
-        audit.add_entry(store, actor or Actor.for_current_user(), "repair", details)
-    return problems
-
-
 def repair_store(store: PartitionStore, *, dry_run: bool) -> list[str]:
-    """Do the work of :func:`repair_indexes` for one partition, or for a single server."""
+    """Repair one partition, and return a line for each problem. A dry run checks neither wait lists nor counters."""
     problems = []
     for queue, unindexed in sorted(diagnostics.find_unindexed_subqueues(store).items()):
         batches = chunks(iter(unindexed), REINDEX_BATCH_SIZE)

@@ -17,13 +17,6 @@ def find_live_workers(store: PartitionStore, name: str) -> list[Worker]:
     """Return the live workers with a node name. This reads no queues, so it is cheap enough for probes.
 
     Fails if Redis refuses writes, because healthy workers then cannot send heartbeats and would appear dead.
-
-    Args:
-        store: A connection from :func:`~celery_strategies.admin.connect`.
-        name: The node name, such as ``celery@host``.
-
-    Returns:
-        The workers of that name whose lease has not expired.
     """
     failure = None
     for each in _iter_stores_for_probe(store):

@@ -15,10 +15,9 @@ from celery_strategies.errors import StrategiesError, suggest_name
 COMMANDS = {
     **dict.fromkeys(("status", "tasks"), "inspect"),
     "tenants": "tenants",
-    **dict.fromkeys(("limits", "explain", "audit-log"), "inspect"),
-    "jobs": "jobs",
-    **dict.fromkeys(("pause", "resume", "weight", "limit", "purge"), "control"),
-    **dict.fromkeys(("retention", "rollback"), "control"),
+    **dict.fromkeys(("limits", "audit-log"), "inspect"),
+    **dict.fromkeys(("explain", "jobs"), "jobs"),
+    **dict.fromkeys(("pause", "resume", "weight", "limit", "retention", "rollback"), "control"),
     **dict.fromkeys(("doctor", "alive", "repair", "simulate"), "diagnostics"),
     **dict.fromkeys(("exporter", "web"), "servers"),
 }

@@ -7,9 +7,7 @@ from celery.utils.nodenames import default_nodename, host_format
 from click.core import ParameterSource
 
 from celery_strategies.admin import (
-    connect,
-    find_live_workers,
-    repair_indexes,
+    Client,
     run_checks,
     simulate_strategy,
 )
@@ -22,10 +20,10 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.cli.options import (
     CLIContext,
     format_example,
-    get_actor,
     get_app_option,
     json_option,
     max_rows_option,
+    pass_client,
 )
 from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
@@ -61,8 +59,8 @@ def doctor(context: CLIContext, as_json: bool) -> None:
 
 @click.command(epilog=format_example("alive reports@%h"))
 @click.argument("node_name", metavar="[WORKER]", default="celery@%h")
-@click.pass_obj
-def alive(context: CLIContext, node_name: str) -> None:
+@pass_client
+def alive(client: Client, node_name: str) -> None:
     """Check that a worker is alive, even if it is busy. For probes and health checks.
 
     WORKER is the node name given with -n. Exits with 3 if the worker is dead or frozen, or if the event loop of
@@ -70,8 +68,7 @@ def alive(context: CLIContext, node_name: str) -> None:
     has started yet.
     """
     name = host_format(default_nodename(node_name))
-    with connect(context.app) as store:
-        workers = find_live_workers(store, name)
+    workers = client.find_workers(name)
     if not workers:
         print_line(f"{name} is dead, frozen, or not running with -P strategies")
         raise SystemExit(EXIT_WORKER_DEAD)
@@ -84,11 +81,11 @@ def alive(context: CLIContext, node_name: str) -> None:
 
 
 @click.command()
-@click.pass_obj
-def repair(context: CLIContext) -> None:
+@pass_client
+def repair(client: Client) -> None:
     """Recover jobs that became unreachable because Redis keys were deleted."""
-    with connect(context.app) as store, show_progress("Scanning keys"):
-        problems = repair_indexes(store, actor=get_actor())
+    with show_progress("Scanning keys"):
+        problems = client.repair()
     for problem in problems:
         print_line(f"repaired: {problem}")
     if not problems:

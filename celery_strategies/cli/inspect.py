@@ -1,4 +1,4 @@
-"""Read-only commands: ``status``, ``limits``, ``explain``, ``tasks`` and ``audit-log``."""
+"""Read-only commands: ``status``, ``limits``, ``tasks`` and ``audit-log``."""
 
 from __future__ import annotations
 
@@ -8,15 +8,7 @@ from itertools import islice
 
 import click
 
-from celery_strategies.admin import (
-    Jobs,
-    JobState,
-    Snapshot,
-    collect_snapshot,
-    connect,
-    explain_job,
-    iter_audit_log,
-)
+from celery_strategies.admin import Client, JobState, Snapshot
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
@@ -36,8 +28,12 @@ from celery_strategies.admin.formatting import (
 )
 from celery_strategies.admin.snapshot import Activity, Partition, Queue, Stats, Task
 from celery_strategies.broker.stats import COUNTERS
-from celery_strategies.cli.options import CLIContext, format_example, json_option, max_rows_option
-from celery_strategies.cli.output import Cell, print_json, print_line, print_table, show_progress
+from celery_strategies.cli.options import (
+    json_option,
+    max_rows_option,
+    pass_client,
+)
+from celery_strategies.cli.output import Cell, print_json, print_line, print_table
 from celery_strategies.errors import truncate_line
 
 #: How many tasks ``status`` lists, apart from paused ones, and how many paused tenants of a queue it names.
@@ -47,29 +43,28 @@ MAX_STATUS_TASKS, MAX_STATUS_TENANTS = 10, 3
 @click.command()
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @json_option
-@click.pass_obj
-def status(context: CLIContext, watch: bool, as_json: bool) -> None:
+@pass_client
+def status(client: Client, watch: bool, as_json: bool) -> None:
     """Show the queues, the busiest tasks, and the workers.
 
     Latency is the age of the oldest waiting job whose tenant is within its limit. Throughput, failure rate and run
     time cover the last five minutes. "-" means unknown, or that nothing has happened from which to compute the figure.
     """
-    with connect(context.app) as store:
-        while True:
-            snapshot = collect_snapshot(context.app, store)
-            if as_json:
-                _print_status_json(snapshot)
-            else:
-                if watch:
-                    click.clear()
-                _print_queues(snapshot)
-                click.echo()
-                _print_partitions(snapshot)
-                _print_active_tasks(snapshot)
-                _print_workers(snapshot)
-            if not watch:
-                break
-            time.sleep(1)
+    while True:
+        snapshot = client.get_snapshot()
+        if as_json:
+            _print_status_json(snapshot)
+        else:
+            if watch:
+                click.clear()
+            _print_queues(snapshot)
+            click.echo()
+            _print_partitions(snapshot)
+            _print_active_tasks(snapshot)
+            _print_workers(snapshot)
+        if not watch:
+            break
+        time.sleep(1)
 
 
 def _print_status_json(snapshot: Snapshot) -> None:
@@ -217,11 +212,10 @@ def _format_notes(snapshot: Snapshot, queue: Queue) -> str:
 @click.command()
 @max_rows_option
 @json_option
-@click.pass_obj
-def limits(context: CLIContext, max_rows: int, as_json: bool) -> None:
+@pass_client
+def limits(client: Client, max_rows: int, as_json: bool) -> None:
     """Show the limits in use, with their running jobs and backlog."""
-    with connect(context.app) as store:
-        active = collect_snapshot(context.app, store).get_active_limits()
+    active = client.get_snapshot().get_active_limits()
     if as_json:
         print_json(active)
     elif not active:
@@ -241,40 +235,13 @@ def limits(context: CLIContext, max_rows: int, as_json: bool) -> None:
         print_table(("limit", "concurrency", "rate", "running", "backlog", ""), rows, max_rows)
 
 
-@click.command(epilog=format_example("explain TASK_ID --json"))
-@click.argument("task_id")
-@json_option
-@click.pass_obj
-def explain(context: CLIContext, task_id: str, as_json: bool) -> None:
-    """Show the state of the job TASK_ID, and why it is not running."""
-    with connect(context.app) as store, show_progress("Searching the queues"):
-        job = Jobs(context.app, store).show(task_id)
-        explanation = explain_job(store, collect_snapshot(context.app, store), job)
-    if as_json:
-        progress = {"progress": job.progress, "has_yielded": job.has_yielded}
-        print_json(
-            {
-                "task": job.task,
-                "queue": job.queue,
-                "state": job.state,
-                **progress,
-                **vars(explanation),
-            }
-        )
-    else:
-        print_line(f"{job.task or 'A message'} in {job.queue} {explanation.description}")
-        for reason in explanation.reasons:
-            print_line(f"  {reason.step.value}: {reason.message}")
-
-
 @click.command()
 @max_rows_option
 @json_option
-@click.pass_obj
-def tasks(context: CLIContext, max_rows: int, as_json: bool) -> None:
+@pass_client
+def tasks(client: Client, max_rows: int, as_json: bool) -> None:
     """Show the throughput, failure rate and run time of each task, over the last five minutes."""
-    with connect(context.app) as store:
-        snapshot = collect_snapshot(context.app, store)
+    snapshot = client.get_snapshot()
     if as_json:
         print_json({task.name: _serialize_task(task) for task in snapshot.tasks.values()})
     elif snapshot.tasks:
@@ -331,11 +298,10 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
 @click.command("audit-log")
 @max_rows_option
 @json_option
-@click.pass_obj
-def audit_log(context: CLIContext, max_rows: int, as_json: bool) -> None:
+@pass_client
+def audit_log(client: Client, max_rows: int, as_json: bool) -> None:
     """Show the changes that operators have made, newest first."""
-    with connect(context.app) as store:
-        entries = list(islice(iter_audit_log(store), max_rows + 1 if max_rows else None))
+    entries = list(islice(client.iter_audit_log(), max_rows + 1 if max_rows else None))
     shown = entries[: max_rows or None]
     if as_json:
         print_json({"entries": shown, "has_more": len(shown) < len(entries)})

@@ -1,44 +1,41 @@
-"""The ``jobs`` commands: one selector, and the verbs of :class:`~celery_strategies.admin.Jobs`."""
+"""``explain``, and the ``jobs`` commands, which share one selector."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import fields
-from functools import partial, wraps
-from typing import Any, Protocol
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 import click
 
 from celery_strategies.admin import (
     CancelResult,
+    Client,
+    Explanation,
     Job,
-    Jobs,
     JobSelector,
     JobState,
     OperationResult,
-    collect_snapshot,
-    connect,
-    explain_job,
 )
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
-    format_cancellation,
     format_count,
     format_duration,
     format_progress,
+    format_result,
     format_time,
 )
-from celery_strategies.admin.jobs.operation import ProgressCallback
 from celery_strategies.cli.options import (
-    CLIContext,
     Duration,
+    combine,
     force_option,
     format_example,
-    get_actor,
     json_option,
     max_rows_option,
+    pass_client,
+    queue_option,
+    target_options,
 )
 from celery_strategies.cli.output import (
     print_json,
@@ -52,9 +49,9 @@ from celery_strategies.errors import StrategiesError, truncate_line
 AGE_HELP = (
     "30s, 10m, 2h, 1d, etc. since the job has failed, else started or yielded, else was published."
 )
-SELECTOR_OPTIONS = (
+selector_options = combine(
     click.argument("ids", metavar="[TASK_ID]...", nargs=-1),
-    click.option("-Q", "--queue", metavar="NAME", help="Only jobs of this queue."),
+    target_options,
     click.option(
         "--state",
         "states",
@@ -62,8 +59,9 @@ SELECTOR_OPTIONS = (
         multiple=True,
         help="Only jobs in this state. Can be repeated.",
     ),
-    click.option("--task", metavar="NAME", help="Only jobs of this task. * matches any text."),
-    click.option("--tenant", metavar="NAME", help="Only jobs of this tenant or group."),
+    click.option(
+        "--root-id", metavar="ID", help="Only jobs of the workflow that began with this job."
+    ),
     click.option(
         "--error", metavar="CLASS", help="Only jobs that have failed with this exception."
     ),
@@ -80,59 +78,17 @@ SELECTOR_OPTIONS = (
 )
 
 
-class Operation(Protocol):
-    """A method of ``Jobs`` that changes jobs."""
-
-    def __call__(
-        self,
-        jobs: Jobs,
-        /,
-        selector: JobSelector,
-        *,
-        dry_run: bool = ...,
-        on_progress: ProgressCallback | None = ...,
-    ) -> OperationResult:
-        """Run the operation."""
-
-
-def selector_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the selector's arguments to a command, which receives them as ``selector``."""
-
-    @wraps(command)
-    def call_with_selector(*args: object, **options: Any) -> None:
-        conditions = {each.name: options.pop(each.name) for each in fields(JobSelector)}
-        try:
-            selector = JobSelector(
-                **{name: value for name, value in conditions.items() if value != ()}
-            )
-        except ValueError as error:
-            raise click.UsageError(str(error)) from None
-        command(*args, selector=selector, **options)
-
-    decorated: Callable[..., None] = call_with_selector
-    for option in reversed(SELECTOR_OPTIONS):
-        decorated = option(decorated)
-    return decorated
-
-
-def operation_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the selector, and the options of :func:`_run`, to a command."""
-    dry_run_option = click.option("--dry-run", is_flag=True, help="Only count the jobs.")
-    return selector_options(dry_run_option(force_option(json_option(click.pass_obj(command)))))
-
-
-@contextmanager
-def _open_jobs(context: CLIContext) -> Iterator[Jobs]:
-    """Connect to the broker."""
-    with connect(context.app) as store:
-        yield Jobs(context.app, store, get_actor())
+dry_run_option = click.option("--dry-run", is_flag=True, help="Only count the jobs.")
+operation_options = combine(
+    selector_options, dry_run_option, force_option, json_option, pass_client
+)
 
 
 @click.group()
 def jobs() -> None:
-    """List, show, retry, run, move, cancel and delete jobs.
+    """List, retry, run, move, cancel and delete jobs.
 
-    All commands take the same options to select jobs. A job must meet all of them.
+    All commands take the same options to select jobs. A job must meet all of them. In --task, * matches any text.
     """
 
 
@@ -140,17 +96,13 @@ def jobs() -> None:
 @selector_options
 @max_rows_option
 @json_option
-@click.pass_obj
-def list_jobs(context: CLIContext, selector: JobSelector, max_rows: int, as_json: bool) -> None:
+@pass_client
+def list_jobs(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> None:
     """List jobs: running, then queued and scheduled, then failed."""
-    with _open_jobs(context) as api, show_progress("Searching the queues"):
-        page = api.list(selector, limit=max_rows or None)
+    with show_progress("Searching the queues"):
+        page = client.list_jobs(JobSelector(**conditions), limit=max_rows or None)
     if as_json:
-        rows = [_serialize_job(job) for job in page.jobs]
-        notes = {
-            name: vars(page)[name] for name in ("has_more", "may_be_incomplete", "unknown_age")
-        }
-        print_json({"jobs": rows, **notes})
+        print_json(page)
         return
     if page.jobs:
         headers = ("id", "task", "queue", "tenant", "state", "age", "")
@@ -199,29 +151,31 @@ def _describe_progress(job: Job) -> str | None:
     return " ".join(filter(None, (progress, job.custom_state))) or None
 
 
-def _serialize_job(job: Job) -> dict[str, object]:
-    """Return the public fields of a job."""
-    hidden = ("stored",) if job.partition else ("stored", "partition")
-    return {name: value for name, value in vars(job).items() if name not in hidden}
-
-
-@jobs.command(epilog=format_example("jobs show TASK_ID"))
+@click.command(epilog=format_example("explain TASK_ID --json"))
 @click.argument("task_id")
+@queue_option
 @json_option
-@click.pass_obj
-def show(context: CLIContext, task_id: str, as_json: bool) -> None:
-    """Show the job TASK_ID, with its traceback or with why it is not running."""
-    with _open_jobs(context) as api, show_progress("Searching the queues"):
-        job = api.show(task_id)
-        explanation = explain_job(api.store, collect_snapshot(context.app, api.store), job)
+@pass_client
+def explain(client: Client, task_id: str, as_json: bool, queue: str | None = None) -> None:
+    """Show the job TASK_ID: why it is not running, its traceback, or how it has ended."""
+    with show_progress("Searching the queues"):
+        explanation = client.explain(task_id, queue=queue)
     if as_json:
-        print_json({**_serialize_job(job), **vars(explanation)})
-        return
+        print_json(explanation)
+    elif explanation.job:
+        _print_job(explanation.job, explanation)
+    else:
+        print_line(f"Job {task_id} {explanation.description}")
+
+
+def _print_job(job: Job, explanation: Explanation) -> None:
+    """Print a job that is in the broker."""
     print_line(f"{job.task or 'A message'} in {job.queue} {explanation.description}")
     for reason in explanation.reasons:
         print_line(f"  {reason.step.value}: {reason.message}")
     details = {
         "id": job.id,
+        "root id": None if job.root_id == job.id else job.root_id,
         "arguments": job.arguments,
         "tenant": job.tenant,
         "priority": job.priority,
@@ -251,13 +205,13 @@ def show(context: CLIContext, task_id: str, as_json: bool) -> None:
 @selector_options
 @max_rows_option
 @json_option
-@click.pass_obj
-def errors(context: CLIContext, selector: JobSelector, max_rows: int, as_json: bool) -> None:
+@pass_client
+def errors(client: Client, max_rows: int, as_json: bool, **conditions: Any) -> None:
     """Count the failed jobs by exception and task."""
-    with _open_jobs(context) as api, show_progress("Reading the failed jobs"):
-        groups = api.group_failures(selector)
+    with show_progress("Reading the failed jobs"):
+        groups = client.group_failures(JobSelector(**conditions))
     if as_json:
-        print_json([{**vars(group), "latest": _serialize_job(group.latest)} for group in groups])
+        print_json(groups)
     elif not groups:
         click.echo("No failed job matches.")
     else:
@@ -278,36 +232,34 @@ def errors(context: CLIContext, selector: JobSelector, max_rows: int, as_json: b
 @jobs.command(epilog=format_example("jobs retry --error TimeoutError"))
 @click.option("--start-over", is_flag=True, help="Discard what the jobs have saved at checkpoints.")
 @operation_options
-def retry(context: CLIContext, selector: JobSelector, start_over: bool, **options: bool) -> None:
+def retry(client: Client, start_over: bool, **options: Any) -> None:
     """Give failed jobs one more attempt, at the back of their queues.
 
     A job that has called checkpoint() resumes from its saved state.
     """
     question = "Retry {} from the start?" if start_over else "Retry {}?"
-    operation = partial(Jobs.retry, start_over=start_over)
-    _run(context, selector, operation, question, "retried", **options)
+    operation = partial(client.retry, start_over=start_over)
+    _run(operation, question, "retried", **options)
 
 
 @jobs.command("run-now", epilog=format_example("jobs run-now --task proj.remind"))
 @operation_options
-def run_now(context: CLIContext, selector: JobSelector, **options: bool) -> None:
+def run_now(client: Client, **options: Any) -> None:
     """Run scheduled jobs without waiting for their ETA."""
-    _run(context, selector, Jobs.run_now, "Run {} now?", "made due", **options)
+    _run(client.run_now, "Run {} now?", "made due", **options)
 
 
 @jobs.command(epilog=format_example("jobs move --task proj.export --to reports"))
 @click.option("--to", required=True, metavar="QUEUE", help="The queue that receives the jobs.")
 @click.option("--create", is_flag=True, help="Accept a queue that does not exist yet.")
 @operation_options
-def move(
-    context: CLIContext, selector: JobSelector, to: str, create: bool, **options: bool
-) -> None:
+def move(client: Client, to: str, create: bool, **options: Any) -> None:
     """Move queued and scheduled jobs to the back of another queue.
 
     On a cluster, a job stays in its partition. It is skipped unless the other queue is mapped to that partition.
     """
-    operation = partial(Jobs.move, to=to, create=create)
-    _run(context, selector, operation, f"Move {{}} to {to}?", f"moved to {to}", **options)
+    operation = partial(client.move, to=to, create=create)
+    _run(operation, f"Move {{}} to {to}?", f"moved to {to}", **options)
 
 
 @jobs.command(epilog=format_example("jobs cancel TASK_ID"))
@@ -317,68 +269,59 @@ def move(
     help="Also end running jobs by force. The threads and solo pools cannot do that.",
 )
 @operation_options
-def cancel(context: CLIContext, selector: JobSelector, terminate: bool, **options: bool) -> None:
+def cancel(client: Client, terminate: bool, **options: Any) -> None:
     """Remove jobs that wait, and stop those that run. They end as REVOKED.
 
     A running job stops at its next checkpoint. A job that never calls checkpoint() runs on, unless it is terminated.
     """
-
-    def operation(
-        api: Jobs, /, selector: JobSelector, *, dry_run: bool = False, **_: object
-    ) -> OperationResult:
-        return api.cancel(selector, terminate=terminate, dry_run=dry_run)
-
+    operation = partial(client.cancel, terminate=terminate)
     question = "Cancel {}" + (", and terminate those that run" if terminate else "")
-    _run(
-        context, selector, operation, f"{question}? This cannot be undone.", "cancelled", **options
-    )
+    _run(operation, f"{question}? This cannot be undone.", "cancelled", **options)
 
 
 @jobs.command(epilog=format_example("jobs delete --task proj.reindex --state waiting"))
 @operation_options
-def delete(context: CLIContext, selector: JobSelector, **options: bool) -> None:
+def delete(client: Client, **options: Any) -> None:
     """Delete jobs, including failed ones. Running jobs stay."""
-    _run(context, selector, Jobs.delete, "Delete {}? This cannot be undone.", "deleted", **options)
+    _run(client.delete, "Delete {}? This cannot be undone.", "deleted", **options)
 
 
 def _run(
-    context: CLIContext,
-    selector: JobSelector,
-    operation: Operation,
+    operation: Callable[..., OperationResult],
     question: str,
     verb: str,
     dry_run: bool,
     force: bool,
     as_json: bool,
+    **conditions: Any,
 ) -> None:
     """Count the jobs, ask for confirmation, run an operation, and print the result.
 
     Raises:
         StrategiesError: A job that was given by its id was not changed, or a job was not terminated.
     """
-    result = None
-    with _open_jobs(context) as api:
-        if dry_run or not force:
-            with show_progress("Counting the jobs"):
-                result = operation(api, selector, dry_run=True)
-        if result is None or (result.changed and not dry_run):
-            if result is not None:
-                question = question.replace("{}", format_count(result.changed), 1)
-                click.confirm(question, abort=True, err=True)
-            with show_progress_bar(result.changed if result else None) as on_progress:
-                result = operation(api, selector, on_progress=on_progress)
+    selector, result = JobSelector(**conditions), None
+    if dry_run or not force:
+        with show_progress("Counting the jobs"):
+            result = operation(selector, dry_run=True)
+    if result is None or (result.changed and not dry_run):
+        if result is not None:
+            for warning, count in result.warnings.items():
+                print_line(f"{format_count(count)} {warning}", err=True)
+            click.confirm(
+                question.replace("{}", format_count(result.changed), 1), abort=True, err=True
+            )
+        with show_progress_bar(result.changed if result else None) as on_progress:
+            result = operation(selector, on_progress=on_progress)
     if as_json:
         print_json({**vars(result), "dry_run": dry_run})
     else:
         print_line(f"{format_count(result.changed)} {'would be ' if dry_run else ''}{verb}")
-        for reason, count in result.skipped.items():
-            print_line(f"{format_count(count)} skipped: {reason}")
-        if isinstance(result, CancelResult):
-            for line in format_cancellation(result, dry_run=dry_run):
-                print_line(line)
+        for line in format_result(result, dry_run=dry_run):
+            print_line(line)
 
     if result.unchanged_ids:
         ids = truncate_line(" ".join(result.unchanged_ids))
-        raise StrategiesError(f"not {verb}: {ids}. See `celery strategies jobs show`")
+        raise StrategiesError(f"not {verb}: {ids}. See `celery strategies explain`")
     if isinstance(result, CancelResult) and result.not_terminated and not dry_run:
         raise StrategiesError(f"{format_count(sum(result.not_terminated.values()))} not terminated")

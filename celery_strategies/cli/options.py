@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from contextlib import closing
+from functools import reduce, wraps
+from typing import Any, Protocol
 
 import click
 from celery import Celery
 
-from celery_strategies.admin import Actor
+from celery_strategies.admin import Actor, Client
 from celery_strategies.admin.formatting import parse_duration
-from celery_strategies.settings import validate_name
 
 
 class CLIContext(Protocol):
@@ -32,9 +34,26 @@ class Duration(click.ParamType):
             self.fail(str(error), param, ctx)
 
 
-def get_actor() -> Actor:
-    """Return whom the audit log names for a command's changes."""
-    return Actor.for_current_user("command")
+def pass_client(command: Callable[..., None]) -> Callable[..., None]:
+    """Call a command with a client, and with only those options that were given. An invalid one is a usage error."""
+
+    @wraps(command)
+    def call(context: CLIContext, /, **options: object) -> None:
+        given = {name: value for name, value in options.items() if value not in (None, ())}
+        with closing(Client(context.app, Actor.for_current_user("command"))) as client:
+            try:
+                command(client, **given)
+            except ValueError as error:
+                raise click.UsageError(str(error)) from None
+
+    return click.pass_obj(call)
+
+
+def combine(
+    *decorators: Callable[[Any], Any],
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return a decorator that stands for several, in the order in which they would be written."""
+    return lambda command: reduce(lambda inner, outer: outer(inner), reversed(decorators), command)
 
 
 def get_app_option() -> str | None:
@@ -49,9 +68,10 @@ def format_example(arguments: str) -> str:
     return f"\b\nExample: celery -A proj strategies {arguments}"
 
 
-# Validation rejects "", so that an unset shell variable cannot select the whole queue.
-tenant_argument = click.argument("tenant", type=validate_name)
-optional_tenant_argument = click.argument("tenant", type=validate_name, required=False)
+queue_option = click.option("-Q", "--queue", metavar="NAME", help="Only this queue.")
+tenant_option = click.option("--tenant", metavar="NAME", help="Only this tenant or group.")
+task_option = click.option("--task", metavar="NAME", help="Only this task.")
+target_options = combine(queue_option, tenant_option, task_option)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 max_rows_option = click.option(
     "-n",

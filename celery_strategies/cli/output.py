@@ -10,7 +10,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import asdict, is_dataclass
+from dataclasses import fields, is_dataclass
 
 import click
 
@@ -20,9 +20,9 @@ Cell = str | int | None
 UNLIMITED_WIDTH = 1_000_000
 
 
-def print_line(text: str) -> None:
+def print_line(text: str, *, err: bool = False) -> None:
     """Print one line, with control characters replaced."""
-    click.echo(_sanitize(text))
+    click.echo(_sanitize(text), err=err)
 
 
 def print_json(data: object) -> None:
@@ -99,7 +99,7 @@ def show_progress_bar(total: int | None) -> Iterator[Callable[[int], object]]:
 def _to_json_value(value: object) -> object:
     """Recursively convert dataclasses and named tuples to dicts."""
     if is_dataclass(value) and not isinstance(value, type):
-        value = asdict(value)
+        value = {each.name: getattr(value, each.name) for each in fields(value) if each.repr}
     elif hasattr(value, "_asdict"):
         value = value._asdict()
     if value == math.inf:

@@ -6,7 +6,7 @@ from dataclasses import fields
 
 import click
 
-from celery_strategies.admin import Usage, UsageByTenant, collect_snapshot, connect
+from celery_strategies.admin import Client, Usage, UsageByTenant
 from celery_strategies.admin.checks.crowding import find_crowding
 from celery_strategies.admin.formatting import (
     OTHERS,
@@ -24,18 +24,18 @@ from celery_strategies.admin.formatting import (
 from celery_strategies.admin.snapshot import Queue, TenantState
 from celery_strategies.broker.usage.models import MAX_PERIOD
 from celery_strategies.cli.options import (
-    CLIContext,
     Duration,
     format_example,
     get_app_option,
     json_option,
     max_rows_option,
+    pass_client,
 )
 from celery_strategies.cli.output import Cell, print_json, print_line, print_table
 
 
-@click.command(epilog=format_example("tenants reports --last 2h"))
-@click.argument("queue_name", metavar="[QUEUE]", required=False)
+@click.command(epilog=format_example("tenants --queue reports --last 2h"))
+@click.option("-Q", "--queue", "queue_name", metavar="NAME", help="Only this queue.")
 @click.option(
     "--last",
     "period",
@@ -46,15 +46,14 @@ from celery_strategies.cli.output import Cell, print_json, print_line, print_tab
 )
 @max_rows_option
 @json_option
-@click.pass_obj
+@pass_client
 def tenants(
-    context: CLIContext, queue_name: str | None, period: float, max_rows: int, as_json: bool
+    client: Client, period: float, max_rows: int, as_json: bool, queue_name: str | None = None
 ) -> None:
-    """Show the job counts and the usage of each tenant, in all queues or in QUEUE."""
+    """Show the job counts and the usage of each tenant, in all queues or in one."""
     if not 0 < period <= MAX_PERIOD:
         raise click.BadParameter("must be more than 0s and at most 24h", param_hint="--last")
-    with connect(context.app) as store:
-        snapshot = collect_snapshot(context.app, store, period)
+    snapshot = client.get_snapshot(period)
     queues = [queue for queue in snapshot.select_queues(queue_name) if queue.has_tenants]
     if as_json:
         print_json({queue.name: _describe_tenants(queue) for queue in queues})

@@ -15,14 +15,14 @@ from celery.worker.control import nok, ok
 
 from celery_strategies.broker.connect import Broker
 from celery_strategies.broker.connection import REDIS_ERRORS, ConnectFailed, ResponseError
-from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import audit
 from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations.queries import get_pause_end
 from celery_strategies.broker.store import Store
 from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import Partitions, PartitionStore
-from celery_strategies.errors import ImproperlyConfigured
-from celery_strategies.settings import LimitRule
+from celery_strategies.settings import parse_limit_rule
 
 logger = get_logger(__name__)
 
@@ -71,33 +71,35 @@ class ControlStore:
         actor = Actor(None, "remote control")
         audit.add_entry(self._partitions.default, actor, command, details, self._worker_id)
 
-    def override_limit(
-        self, app: Celery, limit: LimitId, rule: LimitRule | None
-    ) -> Mapping[str, object]:
-        """Store an override in the partitions of the limit's queue, or else in all, and return the command's reply."""
-        partitions = self._partitions
-        if rule is not None:
-            try:
-                validate_override(app, partitions.map, limit, rule)
-            except ImproperlyConfigured as error:
-                return nok(str(error))
-        stores = partitions.get_mapped(limit.queue) if limit.queue else partitions.get_all()
+    def limit(self, app: Celery, /, **names: object) -> Mapping[str, object]:
+        """Override the limit of a target with ``to``, ``rate`` and ``burst``. Without those, clear the override."""
+        options = {name: names.pop(name) for name in names.keys() & {"to", "rate", "burst"}}
+        target, rule = Target.parse(names), None
+        if options:
+            rule = parse_limit_rule("limit", options, is_for_task=bool(target.task))
+            validate_override(app, self._partitions.map, target.limit_id, rule)
         return self._change(
-            stores, "limit", lambda store: store.override_limit(limit, rule, self._worker_id)
+            target,
+            "limit",
+            lambda each: each.override_limit(target.limit_id, rule, self._worker_id),
         )
 
-    def pause_tenant(self, tenant: str, until_ms: int) -> Mapping[str, object]:
-        """Store a tenant's pause, or with 0 its end, in all partitions, and return the command's reply."""
-        stores = self._partitions.get_all()
-        return self._change(stores, "pause", lambda store: store.pause_tenant(tenant, until_ms))
+    def pause(self, _: Celery, /, seconds: object = None, **names: object) -> Mapping[str, object]:
+        """Pause a target, for some seconds or until it is resumed."""
+        target, until_ms = Target.parse(names), get_pause_end(self._partitions.own, seconds)
+        return self._change(target, "pause", lambda each: each.pause(target.pause_id, until_ms))
+
+    def resume(self, _: Celery, /, **names: object) -> Mapping[str, object]:
+        """End the pause of a target."""
+        target = Target.parse(names)
+        return self._change(target, "pause", lambda each: each.resume(target.pause_id))
 
     def _change(
-        self,
-        stores: Sequence[PartitionStore],
-        subject: str,
-        apply: Callable[[PartitionStore], None],
+        self, target: Target, subject: str, apply: Callable[[PartitionStore], None]
     ) -> Mapping[str, object]:
-        """Apply a change in each of some partitions, and return a reply that names those in which it has failed."""
+        """Apply a change in a target's partitions, and return a reply that names those in which it has failed."""
+        partitions = self._partitions
+        stores = partitions.get_mapped(target.queue) if target.queue else partitions.get_all()
         changed, errors = [], []
         # The worker's own partition goes first, since each one that is down takes a timeout.
         for store in sorted(stores, key=lambda each: each is not self._partitions.own):

@@ -38,18 +38,10 @@ def _copy(source: PartitionStore, target: PartitionStore) -> None:
     pauses = _read(source)
     missing = pauses.keys() - _read(target).keys()
     for limit in missing:
-        if task := limit.paused_task:
-            target.pause_task(task, pauses[limit])
-        else:
-            target.pause_tenant(str(limit.name), pauses[limit])
-    if not missing:
-        return
+        target.pause(limit, pauses[limit])
     # A resume goes from the default partition to the others. It may have passed the target just before the copy.
     for limit in missing - _read(source).keys():
-        if task := limit.paused_task:
-            target.resume_task(task)
-        else:
-            target.pause_tenant(str(limit.name), 0)
+        target.resume(limit)
 
 
 def _read(store: PartitionStore) -> dict[LimitId, int]:

@@ -19,7 +19,7 @@ from celery.backends.redis import RedisBackend
 from celery.local import Proxy
 from kombu import pools
 
-from celery_strategies.admin import state
+from celery_strategies.admin.client import instances
 from celery_strategies.errors import StrategiesError
 from celery_strategies.execution.overrides import get_first_key
 from celery_strategies.utils import override_item
@@ -106,8 +106,8 @@ def redirect_app(app: Celery, socket_path: str) -> Iterator[Celery]:
                     stack.callback(_close_backend, own)
                     override(vars(task), name, own)
         stack.callback(_disconnect, app, socket_path)
-        _close_queue_states()
-        stack.callback(_close_queue_states)
+        _close_clients()
+        stack.callback(_close_clients)
         _redirected.append(app)
         stack.callback(_redirected.remove, app)
         # A shared task publishes through the current app.
@@ -134,10 +134,10 @@ def refuse_real_brokers() -> AbstractContextManager[object]:
     return patch.object(Celery, "producer_or_acquire", acquire_unless_real)
 
 
-def _close_queue_states() -> None:
-    """Make each ``QueueState`` connect again, to the broker that its app has by then."""
-    for queue_state in list(state.instances):
-        queue_state.close()
+def _close_clients() -> None:
+    """Make each ``Client`` connect again, to the broker that its app has by then."""
+    for client in list(instances):
+        client.close()
 
 
 def _has_redis_backend(app: Celery) -> bool:

@@ -17,7 +17,7 @@ from celery import Celery, Task, signals
 from celery.result import denied_join_result
 from celery.worker import state
 
-from celery_strategies.admin import Jobs, JobSelector, JobState, connect
+from celery_strategies.admin import Client, JobSelector, JobState
 from celery_strategies.broker.models import Reservation
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.consumer.slot import Slot
@@ -110,8 +110,8 @@ class Worker:
             task: Return only the jobs of this task, or of the task with this name.
         """
         settings = read_settings(self._app.conf)[0]
-        with connect(self._app) as store:
-            page = Jobs(self._app, store).list(JobSelector(states=UNSTARTED_STATES), limit=None)
+        with closing(Client(self._app)) as client:
+            page = client.list_jobs(JobSelector(states=UNSTARTED_STATES), limit=None)
         jobs = [read_job(job.stored.raw, job.queue, self._channel, settings) for job in page.jobs]
         jobs.sort(key=lambda job: self._positions.get(job.id, math.inf))
         name = getattr(task, "name", task)

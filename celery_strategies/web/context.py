@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing
 from dataclasses import dataclass, field
 from threading import Lock
 
 from celery import Celery
 from flask import current_app, g
 
-from celery_strategies.admin import Actor, Control, Jobs, Snapshot, connect
+from celery_strategies.admin import Actor, Client, Snapshot
 from celery_strategies.web.failures import FailureCache
 from celery_strategies.web.history import History
 from celery_strategies.web.sampler import Sampler
@@ -32,17 +31,9 @@ class Dashboard:
     #: A search by id may read every message, so only one runs at a time.
     search_lock: Lock = field(default_factory=Lock)
 
-    @contextmanager
-    def open_jobs(self) -> Iterator[Jobs]:
+    def open_client(self) -> closing[Client]:
         """Connect to the broker as the user of the current request."""
-        with connect(self.app) as store:
-            yield Jobs(self.app, store, Actor(g.user, "dashboard"))
-
-    @contextmanager
-    def open_control(self) -> Iterator[Control]:
-        """Connect to the broker as the user of the current request. This collects a snapshot."""
-        with connect(self.app) as store:
-            yield Control(self.app, store, Actor(g.user, "dashboard"))
+        return closing(Client(self.app, Actor(g.user, "dashboard")))
 
     def refresh(self) -> None:
         """Update the caches, so that the next page shows the effect of a change."""

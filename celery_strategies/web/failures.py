@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from threading import Lock, Thread
 
 from celery import Celery
 
-from celery_strategies.admin import FailureGroup, Jobs, JobSelector, Snapshot, connect
+from celery_strategies.admin import Client, FailureGroup, JobSelector, Snapshot
 from celery_strategies.errors import StrategiesError
 
 #: Seconds until the next count, per CPU second that a count took.
@@ -85,8 +86,7 @@ class FailureCache:
     def _update(self, queues: list[str], now_ms: int) -> None:
         cpu_start = time.thread_time()
         try:
-            with connect(self.app) as store:
-                jobs = Jobs(self.app, store)
+            with closing(Client(self.app)) as jobs:
                 groups = {name: jobs.group_failures(JobSelector(queue=name)) for name in queues}
             self._count, self.error = FailureSummary(now_ms, groups), None
         except StrategiesError as error:

@@ -11,9 +11,10 @@ from threading import Condition, Event, Thread
 
 from celery import Celery
 
-from celery_strategies.admin import Snapshot, collect_snapshot, collect_usage_history, connect
+from celery_strategies.admin import Snapshot, collect_usage_history
 from celery_strategies.admin.checks.crowding import find_crowding
-from celery_strategies.admin.connection import REPLY_TIMEOUT
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import REPLY_TIMEOUT, connect
 from celery_strategies.admin.formatting import format_duration, format_time
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.cluster.stores import PartitionStore

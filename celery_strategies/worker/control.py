@@ -19,8 +19,8 @@ from celery.worker.control import Panel, nok
 from kombu import Queue
 
 from celery_strategies.broker.connection import REDIS_ERRORS, ResponseError
-from celery_strategies.broker.models import INDEFINITELY, Envelope, LimitId
-from celery_strategies.broker.operations.queries import count_scheduled, get_time_ms
+from celery_strategies.broker.models import Envelope, LimitId
+from celery_strategies.broker.operations.queries import count_scheduled
 from celery_strategies.cluster.control import PARTIAL_RESULT, ControlStore
 from celery_strategies.cluster.placement import validate_placement
 from celery_strategies.consumer.context import WorkerContext
@@ -35,8 +35,6 @@ from celery_strategies.ipc.control_log import (
     UpdateTask,
 )
 from celery_strategies.publishing.limits import get_rate_limit
-from celery_strategies.settings import parse_limit_rule, validate_name
-from celery_strategies.utils import is_number
 from celery_strategies.worker.pools.base import SlotHandle, SlotPool, is_revoking
 
 logger = get_logger(__name__)
@@ -50,82 +48,32 @@ MAX_SCHEDULED_JOBS, MAX_SCHEDULED_BYTES = 1000, 10_000_000
 ROUTINE_COMMANDS = ("heartbeat", "election", "enable_events")
 #: Commands that revoke jobs, and may terminate them.
 REVOKE_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate")
-#: Commands that concern jobs or tasks rather than the worker that receives them.
-FLEET_COMMANDS = ("limit", "pause_tenant", "resume_tenant", *REVOKE_COMMANDS)
-
-
-def limit(
-    panel: AttributeDict,
-    name: str | None = None,
-    queue: str | None = None,
-    tenant: str | None = None,
-    **rule: object,
-) -> Mapping[str, object]:
-    """Override the limit of a task, a queue or a tenant for all workers. Without a rule, clear the override."""
-    try:
-        override = (
-            parse_limit_rule("limit", rule, is_for_task=bool(name and not queue)) if rule else None
-        )
-    except ImproperlyConfigured as error:
-        return nok(str(error))
-    if queue:
-        limit_id = LimitId.for_selection(queue, name or tenant or None)
-    elif name:
-        limit_id = LimitId.for_task(name)
-    elif tenant:
-        limit_id = LimitId.for_selection(None, str(tenant))
-    else:
-        return nok("limit: name, queue or tenant is required")
-    store = _get_control_store(panel["consumer"].pool.context)
-    return store.override_limit(panel["app"], limit_id, override)
-
-
-def pause_tenant(
-    panel: AttributeDict, tenant: object = None, seconds: object = None
-) -> Mapping[str, object]:
-    """Pause a tenant in all queues, for some seconds or until it is resumed."""
-    if seconds is None:
-        return _set_tenant_pause(panel, tenant, INDEFINITELY)
-    if not is_number(seconds) or not seconds > 0:
-        return nok(f"seconds = {seconds!r}: must be a positive number")
-    now_ms = get_time_ms(panel["consumer"].pool.context.store)
-    return _set_tenant_pause(panel, tenant, round(min(INDEFINITELY, now_ms + 1000 * seconds)))
-
-
-def resume_tenant(panel: AttributeDict, tenant: object = None) -> Mapping[str, object]:
-    """End the pause of a tenant in all queues."""
-    return _set_tenant_pause(panel, tenant, 0)
-
-
 #: Not in Celery's registry, where they would reach stock workers, and replace an app's commands of the same names.
-OWN_COMMANDS: dict[str, Callable[..., object]] = {
-    "limit": limit,
-    "pause_tenant": pause_tenant,
-    "resume_tenant": resume_tenant,
-}
+OWN_COMMANDS = {"limit", "pause", "resume"}
+#: Commands that concern jobs or tasks rather than the worker that receives them.
+FLEET_COMMANDS = (*OWN_COMMANDS, *REVOKE_COMMANDS)
 
 
 def _get_handler(command: str) -> Callable[..., object]:
     """Return Celery's or the app's handler of a command, or else ours. Raise KeyError if there is none."""
-    return Panel.data.get(command) or OWN_COMMANDS[command]
+
+    def handle(panel: AttributeDict, /, **arguments: object) -> object:
+        store = _get_control_store(panel["consumer"].pool.context)
+        try:
+            return getattr(store, command)(panel["app"], **arguments)
+        except (ValueError, ImproperlyConfigured) as error:
+            return nok(str(error))
+
+    return Panel.data.get(command, handle) if command in OWN_COMMANDS else Panel.data[command]
 
 
 def warn_about_hidden_commands() -> None:
     """Log each of our commands whose name the app uses."""
-    for command in sorted(OWN_COMMANDS.keys() & Panel.data.keys()):
+    for command in sorted(OWN_COMMANDS & Panel.data.keys()):
         logger.warning(
             "The app's remote control command %s hides that of celery-strategies. `celery strategies` is not affected",
             command,
         )
-
-
-def _set_tenant_pause(panel: AttributeDict, tenant: object, until_ms: int) -> Mapping[str, object]:
-    """Store the end of a tenant's pause in all queues, and return the command's reply."""
-    try:
-        name = validate_name(tenant)
-    except ValueError as error:
-        return nok(f"tenant = {tenant!r}: {error}")
-    return _get_control_store(panel["consumer"].pool.context).pause_tenant(name, until_ms)
 
 
 @lru_cache(maxsize=1)

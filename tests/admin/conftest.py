@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from celery_strategies.admin import connect
+from celery_strategies.admin.connection import connect
 from celery_strategies.admin.jobs import custom_states
 from celery_strategies.broker.models import (
     DeliveryTag,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies.admin import collect_snapshot, connect
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 
 
 @pytest.mark.parametrize("options", [{}, {"global_keyprefix": "p:", "sep": ":"}], ids=str)

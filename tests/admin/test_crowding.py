@@ -11,11 +11,13 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from celery_strategies.admin import Control, collect_snapshot
+from celery_strategies.admin import Client
 from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import INDEFINITELY, Partition
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.usage.encoding import encode_report
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.broker.usage.storage import send_reports
@@ -73,7 +75,7 @@ def test_doctor_names_a_tenant_without_a_backlog_and_who_suffers(fleet, clock, c
     assert {
         "check": "crowding",
         "message": "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s",
-        "hint": "celery strategies limit jobs acme --to 50%",
+        "hint": "celery strategies limit --queue jobs --tenant acme --to 50%",
         "is_error": False,
     } in json.loads(command("doctor --json"))
 
@@ -86,7 +88,7 @@ def test_the_suggested_command_frees_a_quarter_of_the_slots(make_fleet, command,
     fleet.enqueue("bolt")
     [crowding] = fleet.find()
     command(shlex.join(shlex.split(crowding.command)[2:]))
-    command("purge jobs bolt --force")
+    command("jobs delete --queue jobs --tenant bolt --force")
     fleet.enqueue(name, slots)
     started = [fleet.worker.fetch(slot, ack=tag) for slot, tag in enumerate(fleet.running)]
     assert sum(map(bool, started)) == left
@@ -100,7 +102,7 @@ def test_no_command_is_suggested_that_would_limit_another_tenant(fleet, name):
 
 
 def test_the_suggested_command_keeps_the_rate_of_the_tenant(fleet, app, store):
-    Control(app, store).set_limit("jobs", "acme", LimitRule(None, 600, 5))
+    Client(app).set_limit(queue="jobs", tenant="acme", rate="100/m", burst=5)
     fleet.run("acme", 4)
     fleet.enqueue("bolt")
     assert fleet.find()[0].command.endswith("acme --to 75% --rate 100/m --burst 5")
@@ -109,7 +111,7 @@ def test_the_suggested_command_keeps_the_rate_of_the_tenant(fleet, app, store):
 def test_a_limit_that_has_just_been_lowered_is_not_raised_again(fleet, app, store):
     fleet.run("acme", 4)
     fleet.enqueue("bolt")
-    Control(app, store).set_limit("jobs", "acme", LimitRule(concurrency=1))
+    Client(app).set_limit(queue="jobs", tenant="acme", to=1)
     [crowding] = fleet.find()
     assert crowding.hint.endswith("its limit already allows fewer")
     assert crowding.command is None
@@ -130,7 +132,7 @@ def test_doctor_prints_the_command_with_the_app_that_it_was_given(fleet, clock, 
     clock.advance(5)
     root = click.Group(params=[click.Option(["-A", "app"])], commands={"strategies": strategies})
     result = CliRunner().invoke(root, "-A proj strategies doctor", obj=SimpleNamespace(app=app))
-    assert "-> celery -A proj strategies limit jobs acme --to 75%" in result.output
+    assert "-> celery -A proj strategies limit --queue jobs --tenant acme --to 75%" in result.output
 
 
 @pytest.mark.parametrize(("slots", "held", "to"), [(16, 12, "60%"), (200, 135, "50%")])
@@ -189,17 +191,20 @@ def test_nobody_is_crowded_out_while_a_slot_is_free(fleet):
 @pytest.mark.parametrize("obstacle", ["limit", "pause", "pause of the queue"])
 def test_waiting_for_a_limit_or_a_pause_is_not_being_crowded_out(fleet, app, store, obstacle):
     if obstacle == "limit":
-        Control(app, store).set_limit("jobs", "bolt", LimitRule(concurrency=1))
+        Client(app).set_limit(queue="jobs", tenant="bolt", to=1)
     fleet.run("acme", 3)
     fleet.run("bolt", 1)
     fleet.enqueue("bolt", 5)
     if obstacle != "limit":
-        store.pause("jobs", "bolt" if obstacle == "pause" else None, INDEFINITELY)
+        store.pause(
+            Target(queue="jobs", tenant="bolt" if obstacle == "pause" else None).pause_id,
+            INDEFINITELY,
+        )
     assert fleet.find() == []
 
 
 def test_only_the_wait_since_a_rate_has_allowed_a_start_counts(fleet, app, store):
-    Control(app, store).set_limit("jobs", "bolt", LimitRule(None, 60_000))
+    Client(app).set_limit(queue="jobs", tenant="bolt", rate="1/m")
     fleet.run("acme", 3)
     fleet.run("bolt", 1)
     fleet.enqueue("bolt", 5)
@@ -212,7 +217,7 @@ def test_only_the_wait_since_a_rate_has_allowed_a_start_counts(fleet, app, store
 def test_only_the_wait_since_a_tenants_own_job_has_ended_counts(
     fleet, app, store, has_used_its_limit
 ):
-    Control(app, store).set_limit("jobs", "bolt", LimitRule(concurrency=1))
+    Client(app).set_limit(queue="jobs", tenant="bolt", to=1)
     fleet.run("acme", 3)
     fleet.run("bolt" if has_used_its_limit else "dune", 1)
     fleet.enqueue("coil")
@@ -228,7 +233,7 @@ def test_only_the_wait_since_a_tenants_own_job_has_ended_counts(
 def test_a_tenant_that_is_far_from_its_limit_is_crowded_out_while_one_slot_turns_over(
     fleet, app, store
 ):
-    Control(app, store).set_limit("jobs", "bolt", LimitRule(concurrency=2))
+    Client(app).set_limit(queue="jobs", tenant="bolt", to=2)
     fleet.run("acme", 3)
     fleet.run("bolt", 1)
     fleet.enqueue("coil")
@@ -259,7 +264,7 @@ def test_a_single_slot_is_never_shared(make_fleet):
 
 
 def test_a_tenant_that_fills_the_limit_of_its_queue_is_named(fleet, app, store):
-    Control(app, store).set_limit("jobs", None, LimitRule(concurrency=2))
+    Client(app).set_limit(queue="jobs", to=2)
     fleet.run("acme", 2)
     fleet.enqueue("bolt")
     [crowding] = fleet.find()
@@ -282,7 +287,7 @@ def test_queues_that_share_workers_are_crowded_too(fleet):
     assert crowding.message.endswith(
         "bolt in jobs, queue mail and 2 others have waited up to 9.0 s"
     )
-    assert crowding.command == "celery strategies limit reports acme --to 75%"
+    assert crowding.command == "celery strategies limit --queue reports --tenant acme --to 75%"
 
 
 def test_a_queue_with_its_own_workers_is_not_crowded_by_another(fleet, fake_worker):

@@ -12,10 +12,10 @@ import pytest
 from celery.backends.redis import RedisBackend
 from celery.backends.rpc import RPCBackend
 
-from celery_strategies import JobProgress, JobState, QueueState, upstream
-from celery_strategies.admin import Jobs
+from celery_strategies import Client, JobState, upstream
 from celery_strategies.admin.jobs import custom_states
 from celery_strategies.admin.jobs.custom_states import Report, parse_report
+from tests.support.client import Progress, get_progress
 from tests.support.progress import set_checkpoint
 from tests.support.waiting import wait_until
 
@@ -31,14 +31,14 @@ def jobs(app, store, send, fake_worker):
         worker.fetch(slot)
         meta = {"current": current, "total": 4, "user": "ann@example.com"}
         app.tasks["work"].update_state(name, "UPLOADING", meta)
-    return Jobs(app, store)
+    return Client(app)
 
 
 def read(jobs):
     """Return the progress of each job, or "unknown"."""
     return {
         job.id: "unknown" if job.is_custom_state_unknown else job.progress
-        for job in jobs.list().jobs
+        for job in jobs.list_jobs().jobs
     }
 
 
@@ -78,7 +78,7 @@ def test_the_common_shapes_of_progress_are_understood(meta, progress):
     [
         ("STARTED", Report(None, 0.5)),
         (None, Report(None, 0.5)),
-        ("SUCCESS", Report()),
+        ("SUCCESS", Report(outcome="SUCCESS")),
         ("RETRY", Report()),
         ("X" * 1000, Report("X" * 60, 0.5)),
     ],
@@ -91,10 +91,10 @@ def test_only_custom_states_are_named_and_a_result_is_no_progress(state, report)
 @pytest.mark.usefixtures("jobs")
 def test_the_commands_and_the_api_show_the_name_and_the_progress_and_nothing_else(app, command):
     assert "25 % UPLOADING; on web1" in command("jobs list")
-    assert "progress   75 % UPLOADING" in command("jobs show b")
-    assert "ann@" not in command("jobs list --json") + command("jobs show a")
-    with closing(QueueState(app)) as queues:
-        assert queues.get_progress("a") == JobProgress(JobState.RUNNING, 0.25, False, "UPLOADING")
+    assert "progress   75 % UPLOADING" in command("explain b")
+    assert "ann@" not in command("jobs list --json") + command("explain a")
+    with closing(Client(app)) as queues:
+        assert get_progress(queues, "a") == Progress(JobState.RUNNING, 0.25, False, "UPLOADING")
 
 
 def test_a_checkpoint_takes_precedence_and_an_earlier_attempt_is_ignored(app, redis, send, store):
@@ -102,7 +102,7 @@ def test_a_checkpoint_takes_precedence_and_an_earlier_attempt_is_ignored(app, re
         send("a", task_id=name)
         app.backend.store_result(name, {"percent": 10}, "UPLOADING")
     set_checkpoint(redis, "yielded", 0.5, yielded_ago=1)
-    listed = Jobs(app, store).list().jobs
+    listed = Client(app).list_jobs().jobs
     assert [(job.progress, job.custom_state) for job in listed] == [
         (0.5, "UPLOADING"),
         (None, None),
@@ -118,7 +118,7 @@ def test_the_number_of_reads_is_bounded(jobs, monkeypatch, command):
 def test_a_state_that_cannot_be_decoded_affects_only_its_job(app, jobs, redis, command):
     redis.client.set(app.backend.get_key_for_task("a"), "{")
     assert read(jobs) == {"a": "unknown", "b": 0.75}
-    assert "unknown: could not read the result backend" in command("jobs show a")
+    assert "unknown: could not read the result backend" in command("explain a")
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,7 @@ def test_a_missing_rollback_is_reported(doctor, send, log, make_worker, start_wo
     send("stock")
     log.wait(2)
     assert doctor() == {"consumers": "only stock workers consume jobs, and they cannot see 1 job"}
-    command("rollback jobs")
+    command("rollback --queue jobs")
     assert doctor(exit_code=0) == {}
 
 

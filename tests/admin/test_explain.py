@@ -8,10 +8,12 @@ import time
 
 import pytest
 
-from celery_strategies.admin import Jobs, collect_snapshot, explain_job
+from celery_strategies.admin import Client
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.explain import explain_job
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import LimitId, QueueOptions, QueueSpec, TaskLimit
-from celery_strategies.errors import StrategiesError
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.support.waiting import wait_until
@@ -45,7 +47,7 @@ def test_a_job_is_found_in_every_state(command, publish, store, fake_worker, red
     _, late, broken = (web1.fetch(slot) for slot in range(3))
     store.schedule(late.tag, time.time() + 600)
     store.dead_letter(broken.tag, "unknown task")
-    output = [command(f"explain {job}") for job in jobs]
+    output = [command(f"explain {job}").partition("\nid ")[0] for job in jobs]
     assert output[0].startswith("work in jobs has been running on web1 for 0.")
     assert output[1] == "work in jobs is scheduled to run in 10 min\n"
     assert output[2] == "work in jobs has failed with InvalidTaskError: unknown task\n"
@@ -86,7 +88,7 @@ def test_each_fetch_step_reports_what_blocks_the_job(reasons, publish, store, fa
     running = web1.fetch()
     publish("urgent", queue="alerts")
     publish("b")
-    command("pause jobs")
+    command("pause --queue jobs")
     found = reasons(publish("c", priority=6))
     assert list(found.items()) == [
         ("pause", "jobs is paused indefinitely"),
@@ -96,7 +98,7 @@ def test_each_fetch_step_reports_what_blocks_the_job(reasons, publish, store, fa
         ("slots", "all slots of web1 are busy"),
     ]
 
-    command("resume jobs")
+    command("resume --queue jobs")
     store.set_queue_options("jobs", QueueOptions(single_active=True))
     name = running.tag and "jobs runs one job at a time: work "
     assert reasons(publish("d"))["single active consumer"].startswith(name)
@@ -140,7 +142,7 @@ def test_tenants_ahead_of_the_job_are_reported(reasons, publish, store, fake_wor
         "position": "behind 1 job of whale",
     }
     assert reasons(minnow) == {"slots": "the job is next, and runs in the first free slot"}
-    command("pause jobs minnow")
+    command("pause --queue jobs --tenant minnow")
     assert reasons(minnow) == {"pause": "minnow in jobs is paused indefinitely"}
 
 
@@ -160,7 +162,7 @@ def test_the_tenants_that_hold_the_slots_are_named(reasons, publish, store, fake
         publish("a", tenant)
     web1 = fake_worker(slots=4)
     assert all(web1.fetch(slot) for slot in range(4))
-    command("limit jobs --to 4")
+    command("limit --queue jobs --to 4")
     found = reasons(publish("b", "minnow"))
     holders = "with jobs of whale (2), (no tenant) (1), minnow (1)"
     assert found["slots"] == f"all slots of web1 are busy {holders}"
@@ -209,7 +211,9 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
                     LimitId.for_tenant(queue, tenant), LimitRule(2)
                 ),
                 lambda queue=queue, tenant=tenant: store.set_weight(queue, tenant, 0.5),
-                lambda queue=queue, tenant=tenant: store.pause(queue, tenant, INDEFINITELY),
+                lambda queue=queue, tenant=tenant: store.pause(
+                    Target(queue=queue, tenant=tenant).pause_id, INDEFINITELY
+                ),
                 lambda queue=queue: store.override_limit(LimitId.for_queue(queue), LimitRule(3)),
             ]
         )()
@@ -227,7 +231,7 @@ def test_a_fetch_takes_the_job_that_is_explained_to_be_next(
             store.classify("web1", QueueSpec(queue))
         snapshot = collect_snapshot(app, store)
         explained = {
-            job: explain_job(store, snapshot, Jobs(app, store).show(job)).reasons for job in jobs
+            job: explain_job(store, snapshot, Client(app).get_job(job)).reasons for job in jobs
         }
         predicted = {
             job
@@ -255,7 +259,7 @@ def test_a_job_of_a_dead_worker_is_reported_as_recoverable_or_lost(
     store.ack_early(reservations[0].tag)
     web1.expire_lease()
     wait_until(lambda: "which is dead" in command(f"explain {jobs[0]}"), "the lease expires")
-    lost, back = (command(f"explain {job}") for job in jobs)
+    lost, back = (command(f"explain {job}").partition("\nid ")[0] for job in jobs)
     assert lost.startswith(
         "work in jobs was running on web1, which is dead. The job was acknowledged"
     )
@@ -270,5 +274,5 @@ def test_a_missing_job_is_a_one_line_error(command):
 
 def test_a_search_gives_up_after_its_timeout(app, store, publish):
     job = publish("a")
-    with pytest.raises(StrategiesError, match="the search timed out"):
-        Jobs(app, store).show(job, timeout=0)
+    with pytest.raises(TimeoutError):
+        Client(app).get_job(job, timeout=0)

@@ -6,7 +6,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from celery_strategies.admin import connect
+from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
 from celery_strategies.settings import LimitRule

@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from celery_strategies.admin import Control, check_jobs, collect_snapshot
+from celery_strategies.admin import Client, check_jobs
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.constants import BASELINE_INTERVAL_MS
 from celery_strategies.broker.models import QueueOptions, QueueSpec
@@ -71,12 +72,12 @@ def test_latency_leaves_out_the_jobs_that_could_not_run(
         publish_old(minutes, tenant)
     publish_old(60, "later", countdown=600)
     store.classify("test", QueueSpec("jobs"))
-    Control(app, store).pause("jobs", "paused")
+    Client(app).pause(queue="jobs", tenant="paused")
     queue = get_queue()
     assert (get_minutes(queue.latency), get_minutes(queue.tenants["acme"].latency)) == (10, 10)
     assert get_minutes(queue.tenants["capped"].latency) == 50
     assert queue.tenants["capped"].slot_wait == queue.tenants["paused"].latency == (0, False)
-    Control(app, store).pause("jobs")
+    Client(app).pause(queue="jobs")
     assert get_queue().latency == get_queue().tenants["capped"].latency == (0, False)
 
 
@@ -213,5 +214,5 @@ def test_a_queue_that_moves_or_is_paused_does_not_starve(
     if change == "fetch":
         redis.client.rpop("jobs")
     else:
-        Control(app, store).pause("jobs")
+        Client(app).pause(queue="jobs")
     assert list(check_jobs(collect_snapshot(app, store))) == []

@@ -47,15 +47,25 @@ def test_doctor_and_the_worker_say_what_they_cannot_check(restricted_worker, com
 def test_every_command_works_without_administrative_commands(restricted_worker, command):
     lines = [
         *("status", "tasks", "tenants", "limits", "explain waiting", "doctor", "repair"),
-        *("pause jobs", "resume jobs", "weight jobs acme 2", "limit jobs --to 1", "retention"),
-        *("jobs list", "jobs show waiting", "jobs errors", "jobs retry --force"),
-        *("jobs run-now --force", "jobs cancel waiting --force", "purge jobs --force"),
+        *(
+            "pause --queue jobs",
+            "resume --queue jobs",
+            "weight --queue jobs --tenant acme --to 2",
+            "limit --queue jobs --to 1",
+            "retention",
+        ),
+        *("jobs list", "explain waiting", "jobs errors", "jobs retry --force"),
+        *(
+            "jobs run-now --force",
+            "jobs cancel waiting --force",
+            "jobs delete --queue jobs --force",
+        ),
         *("audit-log", f"alive {restricted_worker.context.info.name}"),
     ]
     for line in lines:
         command(line)
     restricted_worker.stop()
-    command("rollback jobs")
+    command("rollback --queue jobs")
     others = {"rollback", "simulate", "exporter", "web"}
     assert {line.split()[0] for line in lines} | others == set(COMMANDS)
 

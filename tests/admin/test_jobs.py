@@ -10,8 +10,8 @@ from uuid import uuid4
 
 import pytest
 
-from celery_strategies.admin import Control, Jobs, JobSelector, JobState, collect_snapshot, connect
-from celery_strategies.admin.jobs.search import Search
+from celery_strategies.admin import Client, JobSelector, JobState
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import (
     Placement,
@@ -40,14 +40,14 @@ def publish(app):
 
 @pytest.fixture
 def jobs(app, store):
-    return Jobs(app, store)
+    return Client(app)
 
 
 @pytest.fixture
 def find(jobs):
     """Return the ids of the selected jobs, in the order of the list."""
     return lambda **conditions: " ".join(
-        job.id for job in jobs.list(JobSelector(**conditions), limit=None).jobs
+        job.id for job in jobs.list_jobs(JobSelector(**conditions), limit=None).jobs
     )
 
 
@@ -77,7 +77,7 @@ def every_state(app, store, publish, fake_worker, fail_next):
     publish("waiting", "other.task", tenant="acme")
     publish("paused", tenant="zed")
     store.classify("web1", QueueSpec("jobs"))
-    Control(app, store).pause("jobs", "zed")
+    Client(app).pause(queue="jobs", tenant="zed")
 
 
 def drain(worker):
@@ -129,10 +129,10 @@ def test_an_empty_or_invalid_condition_selects_nothing(conditions):
 
 def test_a_page_says_what_it_leaves_out(jobs, publish):
     publish("a b c")
-    pages = [jobs.list(offset=offset, limit=2) for offset in (0, 2)]
+    pages = [jobs.list_jobs(offset=offset, limit=2) for offset in (0, 2)]
     assert [(len(page.jobs), page.has_more) for page in pages] == [(2, True), (1, False)]
-    assert jobs.list(timeout=0).timed_out
-    assert jobs.list(JobSelector(older_than=0)).unknown_age == 3
+    assert jobs.list_jobs(timeout=0).timed_out
+    assert jobs.list_jobs(JobSelector(older_than=0)).unknown_age == 3
     assert jobs.delete(JobSelector(older_than=0)).skipped == {"age unknown": 3}
 
 
@@ -161,7 +161,7 @@ def test_no_verb_unpickles_a_job(app, jobs, fail_next, redis, monkeypatch):
     monkeypatch.setattr(pickle, "loads", None)
     selector = JobSelector(ids=["a"])
     fail_next()
-    assert jobs.show("a").task == "work"
+    assert jobs.get_job("a").task == "work"
     results = [jobs.retry(selector), jobs.run_now(selector), jobs.move(selector, "b", create=True)]
     assert [result.changed for result in results] == [1, 1, 1]
     assert json.loads(redis.client.lindex("b", 0))["body"] == body
@@ -222,7 +222,7 @@ def test_a_job_that_is_run_now_goes_before_the_backlog(jobs, store, publish, fak
     publish("backlog")
     publish("unfetched", countdown=600)
     assert jobs.run_now(JobSelector()).changed == 2
-    assert {job.eta_ms for job in jobs.list().jobs} == {None}
+    assert {job.eta_ms for job in jobs.list_jobs().jobs} == {None}
     assert drain(web1) == "unfetched scheduled backlog"
 
 
@@ -275,11 +275,11 @@ def test_a_job_that_celery_had_retried_joins_the_end_of_its_group(
 
 def test_the_jobs_of_a_resumed_task_are_waiting(app, store, publish, find, fake_worker):
     publish("a", sent_at=time.time() - 100)
-    Control(app, store).pause_task("work")
+    Client(app).pause(task="work")
     web1 = fake_worker()
     assert not web1.acquire(web1.fetch(), TaskLimit("pause of work", LimitRule()))
     assert find(states=["paused"]) == "a"
-    Control(app, store).resume_task("work")
+    Client(app).resume(task="work")
     queue = collect_snapshot(app, store).get_queue("jobs")
     assert (find(states=["waiting"]), queue.counts.waiting) == ("a", 1)
     assert round(queue.latency.seconds) >= 100
@@ -329,7 +329,7 @@ def test_a_moved_job_gets_a_priority_that_its_new_queue_has(app, jobs, publish, 
     publish("low", priority=8)
     publish("high", priority=2)
     jobs.move(JobSelector(), "other", create=True)
-    assert [(job.id, job.priority) for job in jobs.list().jobs] == [("high", 0), ("low", 6)]
+    assert [(job.id, job.priority) for job in jobs.list_jobs().jobs] == [("high", 0), ("low", 6)]
     assert drain(fake_worker("web1", "other")) == "high low"
 
 
@@ -349,16 +349,3 @@ def test_jobs_can_be_deleted_while_redis_is_full(jobs, publish, redis):
         assert jobs.delete(JobSelector()).changed == 1
     finally:
         redis.client.config_set("maxmemory", 0)
-
-
-def test_a_job_that_changes_its_state_during_the_search_is_found(app, send, monkeypatch):
-    send("moving", task_id="moving")
-    searches, iterate = [], Search.__iter__
-
-    def miss_once(self):
-        searches.append(self)
-        return iterate(self) if searches[1:] else iter(())
-
-    monkeypatch.setattr(Search, "__iter__", miss_once)
-    with connect(app) as store:
-        assert Jobs(app, store).show("moving").id == "moving"

@@ -7,10 +7,12 @@ import json
 
 import pytest
 
-from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot, iter_audit_log
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_LREM_DEPTH
 from celery_strategies.broker.models import QueueOptions, QueueSpec
+from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.broker.operations.browse import MAX_BATCH_BYTES, MessageReader
 from celery_strategies.broker.operations.queries import get_kombu_lists
 
@@ -60,11 +62,11 @@ def fetch(fake_worker):
 
 
 def list_numbers(jobs, queue="jobs"):
-    return [int(job.id) for job in jobs.list(JobSelector(queue=queue), limit=None).jobs]
+    return [int(job.id) for job in jobs.list_jobs(JobSelector(queue=queue), limit=None).jobs]
 
 
 def test_both_queues_keep_their_order_in_a_move(app, store, backlog, redis):
-    jobs = Jobs(app, store)
+    jobs = Client(app)
     assert jobs.move(UNWANTED, "other", create=True).changed == COUNT // 3
     assert list_numbers(jobs) == WANTED
     assert list_numbers(jobs, "other") == list(range(0, COUNT, 3))
@@ -74,7 +76,7 @@ def test_both_queues_keep_their_order_in_a_move(app, store, backlog, redis):
 
 
 def test_one_job_is_found_deep_in_a_list(app, store, backlog):
-    jobs = Jobs(app, store)
+    jobs = Client(app)
     assert jobs.delete(JobSelector(ids=["2000"])).changed == 1
     assert list_numbers(jobs) == [number for number in range(COUNT) if number != 2000]
 
@@ -82,7 +84,7 @@ def test_one_job_is_found_deep_in_a_list(app, store, backlog):
 @pytest.mark.slow
 def test_workers_fetch_in_order_during_a_delete(app, store, backlog, fetch):
     fetched = []
-    result = Jobs(app, store).delete(UNWANTED, on_progress=lambda _: fetched.extend(fetch(30)))
+    result = Client(app).delete(UNWANTED, on_progress=lambda _: fetched.extend(fetch(30)))
     fetched += fetch()
     assert fetched == sorted(fetched)
     assert [number for number in fetched if number % 3] == WANTED
@@ -93,7 +95,7 @@ def test_workers_fetch_in_order_during_a_delete(app, store, backlog, fetch):
 def test_a_killed_move_loses_and_doubles_nothing_and_can_be_repeated(
     app, store, backlog, fetch, monkeypatch
 ):
-    jobs = Jobs(app, store)
+    jobs = Client(app)
 
     def refuse(*_, **__):
         raise ConnectionLost
@@ -123,7 +125,7 @@ def test_ctrl_c_returns_the_scanned_jobs_to_where_stock_workers_see_them(app, st
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        Jobs(app, store).delete(UNWANTED, on_progress=interrupt)
+        Client(app).delete(UNWANTED, on_progress=interrupt)
     left = [get_number(raw) for raw in reversed(redis.client.lrange("jobs", 0, -1))]
     details = next(iter_audit_log(store)).details
     assert (left, details["changed"], details["interrupted"]) == (
@@ -159,16 +161,15 @@ def test_an_operation_changes_no_more_jobs_than_its_dry_run_has_counted(app, sto
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
     store.classify("test", QueueSpec("jobs"), batch_size=3)
-    Control(app, store).pause("jobs", "a")
+    Client(app).pause(queue="jobs", tenant="a")
     results = [
-        Jobs(app, store).delete(JobSelector(states=["paused"]), dry_run=each)
-        for each in (True, False)
+        Client(app).delete(JobSelector(states=["paused"]), dry_run=each) for each in (True, False)
     ]
     assert [result.changed for result in results] == [3, 3]
 
 
 def test_a_list_says_that_it_may_miss_jobs_while_another_operator_scans(app, store, redis):
     redis.client.lpush("jobs", *map(build_message, range(COUNT)))
-    jobs, flags = Jobs(app, store), []
-    jobs.delete(UNWANTED, on_progress=lambda _: flags.append(jobs.list().may_be_incomplete))
-    assert (flags[-1], jobs.list().may_be_incomplete) == (True, False)
+    jobs, flags = Client(app), []
+    jobs.delete(UNWANTED, on_progress=lambda _: flags.append(jobs.list_jobs().may_be_incomplete))
+    assert (flags[-1], jobs.list_jobs().may_be_incomplete) == (True, False)

@@ -10,12 +10,14 @@ from unittest.mock import patch
 
 import pytest
 
-from celery_strategies import JobProgress, JobState, QueueState
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot
+from celery_strategies import Client, JobState
+from celery_strategies.admin import JobSelector
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.snapshot import Latency
 from celery_strategies.broker.models import RaisedError
 from tests.admin.test_exporter import scrape
+from tests.support.client import Progress, cancel_job, get_progress
 from tests.support.progress import STATE, set_checkpoint
 
 pytestmark = pytest.mark.usefixtures("clock", "patient_backend")
@@ -23,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("clock", "patient_backend")
 
 @pytest.fixture
 def queues(app):
-    with closing(QueueState(app)) as queues:
+    with closing(Client(app)) as queues:
         yield queues
 
 
@@ -43,20 +45,20 @@ def every_state(clock, redis, send, store, fake_worker):
 
 @pytest.mark.usefixtures("every_state")
 def test_a_view_gets_the_progress_of_a_job_in_any_state(queues):
-    assert queues.get_progress("running") == JobProgress(JobState.RUNNING, 0.42)
-    assert queues.get_progress("yielded") == JobProgress(JobState.WAITING, 0.999, has_yielded=True)
+    assert get_progress(queues, "running") == Progress(JobState.RUNNING, 0.42)
+    assert get_progress(queues, "yielded") == Progress(JobState.WAITING, 0.999, has_yielded=True)
     names = ("failed", "scheduled", "running", "yielded", "new")
-    assert [queues.get_progress(name).percent for name in names] == [10, 29, 42, 99, None]
-    assert queues.get_progress("ended") is None
+    assert [get_progress(queues, name).progress for name in names] == [0.1, 0.29, 0.42, 0.999, None]
+    assert get_progress(queues, "ended") is None
 
 
 @pytest.mark.usefixtures("every_state")
 @pytest.mark.parametrize("name", ["running", "yielded"])
 def test_a_view_learns_that_a_job_was_cancelled(queues, name):
-    before = queues.get_progress(name)
-    assert queues.cancel(name)
+    before = get_progress(queues, name)
+    assert cancel_job(queues, name)
     assert not before.is_revoked
-    assert queues.get_progress(name) == (
+    assert get_progress(queues, name) == (
         before._replace(is_revoked=True) if name == "running" else None
     )
 
@@ -65,8 +67,8 @@ def test_a_view_gets_no_progress_of_another_tenant(app, queues, redis, send):
     app.conf.strategies_fair_share = True
     send("a", task_id="export", tenant="acme")
     set_checkpoint(redis, "export", 0.5)
-    assert queues.get_progress("export", queue="jobs", tenant="acme").percent == 50
-    assert queues.get_progress("export", queue="jobs", tenant="bolt") is None
+    assert get_progress(queues, "export", queue="jobs", tenant="acme").progress == 0.5
+    assert get_progress(queues, "export", queue="jobs", tenant="bolt") is None
 
 
 def test_a_job_that_resumes_during_the_search_keeps_its_progress(queues, redis, send, fake_worker):
@@ -80,7 +82,7 @@ def test_a_job_that_resumes_during_the_search_keeps_its_progress(queues, redis, 
         return jobs
 
     with patch.object(Search, "iter_running", resume_afterwards):
-        assert queues.get_progress("export") == JobProgress(JobState.RUNNING, 0.5)
+        assert get_progress(queues, "export") == Progress(JobState.RUNNING, 0.5)
 
 
 @pytest.mark.usefixtures("every_state")
@@ -95,7 +97,7 @@ def test_the_list_shows_progress_and_yields(command):
 
 @pytest.mark.usefixtures("every_state")
 def test_only_the_size_of_a_state_is_shown(command):
-    text, data = command("jobs show yielded"), command("jobs show yielded --json")
+    text, data = command("explain yielded"), command("explain yielded --json")
     assert "It yielded its slot 30.0 s ago at 99 %, and resumes from its checkpoint" in text
     assert f"progress   99 %\ncheckpoint {len(STATE)} bytes\n" in text
     expected = {"progress": 0.999, "has_yielded": True, "checkpoint_bytes": 16, "attempts": 1}
@@ -107,8 +109,8 @@ def test_only_the_size_of_a_state_is_shown(command):
 @pytest.mark.usefixtures("every_state")
 def test_explain_tells_the_progress(command):
     assert "It is 42 % done" in command("explain running")
-    assert command("explain failed").endswith("KeyError: no page\n")
-    assert json.loads(command("explain yielded --json"))["has_yielded"]
+    assert command("explain failed").splitlines()[0].endswith("KeyError: no page")
+    assert json.loads(command("explain yielded --json"))["job"]["has_yielded"]
 
 
 def test_a_job_that_has_yielded_or_is_running_has_not_expired(
@@ -130,7 +132,7 @@ def test_the_age_of_a_job_counts_from_its_yield(app, redis, send, store):
     send("a", task_id="export", sent_at=time.time() - 3600)
     set_checkpoint(redis, "export", 0.5, yielded_ago=2)
     assert collect_snapshot(app, store).queues["jobs"].latency.seconds == pytest.approx(2, abs=0.01)
-    assert not Jobs(app, store).list(JobSelector(older_than=60)).jobs
+    assert not Client(app).list_jobs(JobSelector(older_than=60)).jobs
 
 
 def test_jobs_that_have_yielded_do_not_hide_the_latency_of_those_behind_them(
@@ -154,7 +156,7 @@ def test_the_latency_behind_very_many_yielded_jobs_is_a_lower_bound(app, redis, 
 @pytest.mark.parametrize("value", [None, "x", {"progress": 0.5}, {"state": 1}])
 def test_a_malformed_checkpoint_is_not_shown(app, send, store, value):
     send("a", task_id="export", strategies_checkpoint=value)
-    assert Jobs(app, store).show("export").progress is None
+    assert Client(app).get_job("export").progress is None
 
 
 def test_yields_are_counted_but_are_no_attempts(app, redis, store, make_worker, command):

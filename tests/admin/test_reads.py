@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from celery_strategies.admin import Jobs, JobState, find_live_workers
+from celery_strategies.admin import Client, JobState
+from celery_strategies.admin.workers import find_live_workers
 from celery_strategies.broker import batching
 from celery_strategies.broker.models import LimitId, QueueOptions
 from celery_strategies.broker.operations.limits import get_limits
@@ -20,7 +21,7 @@ def test_a_list_has_running_jobs_and_then_the_next_ones(redis, app, send, store,
     for name in "abcd":
         send(name, task_id=name)
     fake_worker().fetch()
-    jobs = Jobs(app, store).list(limit=3).jobs
+    jobs = Client(app).list_jobs(limit=3).jobs
     assert [job.id for job in jobs] == ["a", "b", "c"]
     assert [job.state is JobState.RUNNING for job in jobs] == [True, False, False]
     assert redis.client.llen("jobs") == 3
@@ -36,6 +37,6 @@ def test_only_workers_with_a_lease_are_live(store, fake_worker):
 def test_an_override_cannot_raise_the_reported_concurrency_of_a_group(store, command):
     options = QueueOptions(tenant_header="fair_key", ordered=True)
     store.set_queue_options("jobs", options)
-    command("limit jobs acme --to 5")
+    command("limit --queue jobs --tenant acme --to 5")
     limit_id = LimitId.for_tenant("jobs", "acme")
     assert get_limits(store, [limit_id], options)[limit_id].rule.concurrency == 1

@@ -1,4 +1,4 @@
-"""``QueueState`` counts backlogs, finds jobs however they move, and tells positions."""
+"""``Client`` counts backlogs, finds jobs however they move, and tells positions."""
 
 from __future__ import annotations
 
@@ -14,16 +14,17 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 from kombu import Exchange, Queue
 
-from celery_strategies import Backlog, JobState, QueueState, StrategiesError, debounce, limit
-from celery_strategies.admin import Jobs, JobSelector, connect
+from celery_strategies import Backlog, Client, JobState, StrategiesError, debounce, limit
+from celery_strategies.admin import JobSelector
 from celery_strategies.broker.connection import RedisConnection
 from celery_strategies.broker.operations import browse, queries
+from tests.support.client import get_states
 from tests.support.waiting import sleep
 
 
 @pytest.fixture
 def queues(app):
-    with closing(QueueState(app)) as queues:
+    with closing(Client(app)) as queues:
         yield queues
 
 
@@ -67,10 +68,9 @@ def test_a_backlog_counts_every_waiting_state_in_one_round_trip(queues, every_st
 
 
 def test_a_backlog_is_empty_after_its_jobs_were_deleted(app, queues, every_state, redis):
-    with connect(app) as store:
-        Jobs(app, store).delete(
-            JobSelector(tenant="acme", states=["scheduled", "throttled", "paused", "waiting"])
-        )
+    Client(app).delete(
+        JobSelector(tenant="acme", states=["scheduled", "throttled", "paused", "waiting"])
+    )
     assert (queues.get_backlog("jobs", "acme").total, queues.get_backlog("jobs").total) == (0, 1)
     assert not redis.client.keys("*scheduled_counts")
 
@@ -114,28 +114,28 @@ def test_an_empty_name_does_not_stand_for_all_tenants(queues):
 def test_job_states_name_every_state(queues, every_state):
     ids = [state.value for state in JobState]
     expected = {**{each: JobState(each) for each in ids}, "new": JobState.WAITING, "gone": None}
-    assert queues.get_job_states([*ids, "new", "gone"]) == expected
-    assert queues.get_job_states([*expected, "other"], queue="jobs", tenant="acme") == {
+    assert get_states(queues, [*ids, "new", "gone"]) == expected
+    assert get_states(queues, [*expected, "other"], queue="jobs", tenant="acme") == {
         **expected,
         "other": None,
     }
-    assert queues.get_job_states([]) == {}
+    assert get_states(queues, []) == {}
 
 
 def test_a_named_queue_with_jobs_is_found_without_its_binding(app, queues, send, redis):
     send("a", task_id="a")
     redis.client.rename("jobs", "elsewhere")
-    assert queues.get_job_states(["a"], queue="elsewhere") == {"a": JobState.WAITING}
+    assert get_states(queues, ["a"], queue="elsewhere") == {"a": JobState.WAITING}
 
 
 def test_job_states_refuse_what_would_report_every_job_as_missing(queues, send):
     send("a", task_id="a")
     with pytest.raises(TypeError, match="list of ids"):
-        queues.get_job_states("a-task-id")
+        get_states(queues, "a-task-id")
     with pytest.raises(StrategiesError, match="unknown queue jbos"):
-        queues.get_job_states(["a"], queue="jbos")
+        get_states(queues, ["a"], queue="jbos")
     with pytest.raises(TimeoutError):
-        queues.get_job_states(["a"], timeout=0)
+        get_states(queues, ["a"], timeout=0)
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -171,8 +171,7 @@ def test_a_job_that_never_ends_is_never_missing(
             elif step == "wait":
                 clock.advance(0.2)
             else:
-                with connect(app) as store:
-                    Jobs(app, store).run_now(JobSelector(queue="jobs", states=["scheduled"]))
+                Client(app).run_now(JobSelector(queue="jobs", states=["scheduled"]))
 
     queues.get_backlog("jobs")
     connection = queues._stores[os.getpid()].connection
@@ -181,7 +180,7 @@ def test_a_job_that_never_ends_is_never_missing(
         connection, "pipeline", lambda *commands: (disturb(), pipeline(*commands))[1]
     )
     for _ in range(3):
-        states = queues.get_job_states(ids, queue="jobs", timeout=3600)
+        states = get_states(queues, ids, queue="jobs", timeout=3600)
         assert [task_id for task_id, state in states.items() if state is None] == []
 
 
@@ -195,9 +194,9 @@ def test_jobs_that_are_scheduled_behind_a_search_are_found(queues, make_worker, 
         worker.step()  # Schedules the jobs behind the first with it, except for the last.
 
     monkeypatch.setattr(browse.MessageReader, "scan_scheduled", scan_and_fetch)
-    states = queues.get_job_states(list("abcd"), queue="jobs")
+    states = get_states(queues, list("abcd"), queue="jobs")
     assert [state.value for state in states.values()] == [
-        "running",
+        "scheduled",
         "scheduled",
         "scheduled",
         "waiting",
@@ -212,11 +211,10 @@ def test_a_search_is_repeated_if_an_operator_moves_a_job_behind_it(app, queues, 
     def scan_and_move(reader, job_list):
         yield from scan_list(reader, job_list)
         if moves:
-            with connect(app) as store:
-                Jobs(app, store).move(JobSelector(queue="later"), moves.pop())
+            Client(app).move(JobSelector(queue="later"), moves.pop())
 
     monkeypatch.setattr(browse.MessageReader, "scan_list", scan_and_move)
-    assert queues.get_job_states(["moved"]) == {"moved": JobState.WAITING}
+    assert get_states(queues, ["moved"]) == {"moved": JobState.WAITING}
 
 
 def test_a_queue_that_only_a_producer_knows_is_found_among_many_keys(
@@ -224,20 +222,15 @@ def test_a_queue_that_only_a_producer_knows_is_found_among_many_keys(
 ):
     send("a", "elsewhere", task_id="a")
     del app.amqp.queues["elsewhere"]
-    scan_keys = queries.scan_keys
-    monkeypatch.setattr(
-        queries,
-        "scan_keys",
-        lambda store, pattern, seconds: scan_keys(store, pattern) if seconds > 60 else [],
-    )
-    assert queues.get_job_states(["a"], timeout=3600) == {"a": JobState.WAITING}
+    monkeypatch.setattr("celery_strategies.admin.collect.MAX_SCANNED_KEYS", 0)
+    assert get_states(queues, ["a"], timeout=3600) == {"a": JobState.WAITING}
 
 
 def test_a_search_of_a_known_queue_does_not_scan_all_keys(queues, send, monkeypatch):
     send("a", task_id="a")
     monkeypatch.delattr(queries, "scan_keys")
     assert queues.get_position("a", queue="jobs") == 1
-    assert queues.get_job_states(["gone"], queue="jobs") == {"gone": None}
+    assert get_states(queues, ["gone"], queue="jobs") == {"gone": None}
 
 
 def test_a_job_that_a_stock_worker_holds_is_found_whatever_its_routing_key(app, queues):
@@ -246,7 +239,7 @@ def test_a_job_that_a_stock_worker_holds_is_found_whatever_its_routing_key(app, 
     app.send_task("work", task_id="a", queue="feeds", routing_key="feed.import")
     with app.connection_for_read() as connection:
         assert feeds(connection.default_channel).get()
-        assert queues.get_job_states(["a"], queue="feeds") == {"a": JobState.RUNNING}
+        assert get_states(queues, ["a"], queue="feeds") == {"a": JobState.RUNNING}
 
 
 @pytest.mark.parametrize("interruption", [SoftTimeLimitExceeded, KeyboardInterrupt])
@@ -265,7 +258,7 @@ def test_an_interruption_reaches_the_caller_and_leaves_no_reply_behind(queues, s
 
 def test_a_search_leaves_only_keys_that_expire(queues, redis, send):
     send("a")
-    queues.get_job_states(["gone"], timeout=30)
+    get_states(queues, ["gone"], timeout=30)
     keys = redis.client.keys("strategies:*")
     assert sorted(keys) == ["strategies:lookup:gone", "strategies:lookups"]
     assert all(redis.client.pttl(key) <= 30_001 and redis.client.pttl(key) != -1 for key in keys)
@@ -302,7 +295,7 @@ def test_a_child_process_has_its_own_connection(queues, redis, monkeypatch):
     queues.get_backlog("jobs")
     assert redis.client.info()["total_connections_received"] == before
     with monkeypatch.context() as child:
-        child.setattr("celery_strategies.admin.state.os", type("Child", (), {"getpid": lambda: 0}))
+        child.setattr("celery_strategies.admin.client.os", type("Child", (), {"getpid": lambda: 0}))
         queues.get_backlog("jobs")
         queues.close()
     assert redis.client.info()["total_connections_received"] > before
@@ -321,5 +314,5 @@ def test_a_connection_that_redis_has_closed_is_replaced(app, queues, start_redis
 
 @pytest.mark.slow
 def test_queue_state_needs_no_package_of_the_dashboard():
-    code = "from celery_strategies import QueueState; import sys; print('flask' in sys.modules)"
+    code = "from celery_strategies import Client; import sys; print('flask' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"

@@ -6,8 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from celery_strategies import JobProgress, JobState, QueueState, checkpoint, last_checkpoint, limit
-from celery_strategies.admin import collect_snapshot
+from celery_strategies import Client, JobState, checkpoint, last_checkpoint, limit
+from celery_strategies.admin.collect import collect_snapshot
+from tests.support.client import Progress, get_progress
 from tests.support.waiting import sleep
 
 pytestmark = pytest.mark.usefixtures("patient_backend")
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("patient_backend")
 
 @pytest.fixture
 def queues(app):
-    with closing(QueueState(app)) as queues:
+    with closing(Client(app)) as queues:
         yield queues
 
 
@@ -48,7 +49,7 @@ def test_a_job_that_has_yielded_keeps_its_progress_and_waits_from_its_yield(
     worker.finish(0)
     worker.drain()
     clock.advance(3)
-    assert queues.get_progress("export") == JobProgress(JobState(state), 0.25, has_yielded=True)
+    assert get_progress(queues, "export") == Progress(JobState(state), 0.25, has_yielded=True)
     assert "It yielded its slot 3.0 s ago at 25 %, and resumes" in command("explain export")
     assert "1 yield" in command("tasks")
     queue = collect_snapshot(app, store).queues["jobs"]
@@ -56,11 +57,11 @@ def test_a_job_that_has_yielded_keeps_its_progress_and_waits_from_its_yield(
     assert waits == pytest.approx([3, 3], abs=0.05)
     worker.finish(0)
     worker.drain()
-    assert queues.get_progress("export") == JobProgress(JobState.RUNNING, 0.25)
+    assert get_progress(queues, "export") == Progress(JobState.RUNNING, 0.25)
     while worker.busy_slots:
         worker.finish(0)
     worker.drain()
-    assert queues.get_progress("export") is None
+    assert get_progress(queues, "export") is None
 
 
 def test_a_job_keeps_its_progress_while_it_waits_for_a_retry_and_after_it_has_failed(
@@ -74,7 +75,7 @@ def test_a_job_keeps_its_progress_while_it_waits_for_a_retry_and_after_it_has_fa
     worker = make_worker()
     task_id = export.delay().id
     worker.drain()
-    assert queues.get_progress(task_id) == JobProgress(JobState.SCHEDULED, 0.25)
+    assert get_progress(queues, task_id) == Progress(JobState.SCHEDULED, 0.25)
     clock.advance(200)
     worker.drain()
-    assert queues.get_progress(task_id) == JobProgress(JobState.FAILED, 0.5)
+    assert get_progress(queues, task_id) == Progress(JobState.FAILED, 0.5)

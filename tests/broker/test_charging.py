@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from celery_strategies.broker.models import TaskLimit
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet, build_message
 from tests.broker.test_order import CRM, HOUR_MS, occupy_crm
@@ -84,7 +85,7 @@ def test_arguments_do_not_change_the_tenant(fleet: Fleet, tenant, text):
     message = json.loads(build_message("job", tenant))
     message["body"] = message["headers"]["argsrepr"] = text
     fleet.client.lpush("jobs", json.dumps(message))
-    fleet.store.pause("jobs", tenant, 9e12)
+    fleet.store.pause(Target(queue="jobs", tenant=tenant).pause_id, 9e12)
     assert fleet.fetch() == "."
-    fleet.store.resume("jobs", tenant)
+    fleet.store.resume(Target(queue="jobs", tenant=tenant).pause_id)
     assert fleet.fetch() == "job"

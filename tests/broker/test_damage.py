@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from celery_strategies.admin import repair_indexes
+from celery_strategies.admin.repair import repair_store
 from celery_strategies.broker.connection import ResponseError
 from celery_strategies.broker.keys import PARAMETER, TEMPLATES
 from celery_strategies.broker.models import QueueSpec, RequeueReason, TaskLimit, WorkerInfo
@@ -104,7 +104,7 @@ def test_no_key_of_the_wrong_type_loses_or_repeats_a_job(fleet: Fleet, clock, na
         fleet.store.unregister("worker")
         heartbeat(fleet)
         fleet.store.reconcile_running()
-        repair_indexes(fleet.store)
+        repair_store(fleet.store, dry_run=False)
         fleet.retry_dead_letters()
         fleet.store.promote_scheduled(["jobs"])
         assert sorted(fleet.drain().split()) == ["a1", "a2", "a3", "b1", "b2", "latest"]

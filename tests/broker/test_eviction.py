@@ -7,6 +7,7 @@ import time
 import pytest
 
 from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.support.waiting import wait_until
@@ -48,10 +49,10 @@ def test_jobs_and_their_concurrency_limits_stay(fleet: Fleet, evict):
 
 def test_pauses_overrides_and_revokes_stay(fleet: Fleet, evict):
     store, until_ms = fleet.store, 1000 * (time.time() + 60)
-    store.pause("other", None, until_ms)
-    store.pause("jobs", "a", until_ms)
-    store.pause_tenant("b", until_ms)
-    store.pause_task("mail", until_ms)
+    store.pause(Target(queue="other").pause_id, until_ms)
+    store.pause(Target(queue="jobs", tenant="a").pause_id, until_ms)
+    store.pause(Target(tenant="b").pause_id, until_ms)
+    store.pause(Target(task="mail").pause_id, until_ms)
     store.override_limit(LimitId.for_tenant("jobs", "c"), LimitRule(0))
     store.override_limit(LimitId.for_tenant(None, "f"), LimitRule(0))
     store.add_revoked(["revoked"], 60, 100)
@@ -75,7 +76,7 @@ def test_the_latest_call_of_a_debounced_job_stays(fleet: Fleet, evict):
 
 
 def test_workers_clean_up_what_cannot_expire(fleet: Fleet, clock):
-    fleet.store.pause("jobs", "a", 1000 * (time.time() + 60))
+    fleet.store.pause(Target(queue="jobs", tenant="a").pause_id, 1000 * (time.time() + 60))
     fleet.store.add_revoked(["revoked"], 60, 100)
     fleet.debounce("first")
     fleet.debounce("latest")

@@ -12,6 +12,7 @@ import pytest
 from celery_strategies.broker.models import (
     LimitId,
 )
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
@@ -112,12 +113,12 @@ def test_a_tenant_runs_as_soon_as_its_rule_is_lifted(fleet: Fleet, rule: str) ->
     if rule == "limit":
         fleet.store.override_limit(LimitId.for_tenant("jobs", "a"), LimitRule(0))
     else:
-        fleet.store.pause("jobs", "a", 9e12)
+        fleet.store.pause(Target(queue="jobs", tenant="a").pause_id, 9e12)
     assert fleet.fetch(2) == "b1 ."
     if rule == "limit":
         fleet.store.override_limit(LimitId.for_tenant("jobs", "a"), None)
     else:
-        fleet.store.resume("jobs", "a")
+        fleet.store.resume(Target(queue="jobs", tenant="a").pause_id)
     assert fleet.fetch(3) == "a1 a2 ."
 
 
@@ -135,7 +136,7 @@ def test_tenants_run_as_soon_as_the_default_tenant_limit_is_raised(fleet: Fleet)
 def test_a_pause_ends_by_itself(fleet: Fleet, clock) -> None:
     fleet.store.set_queue_options("jobs", FAIR)
     fleet.publish("a*1 b*1")
-    fleet.store.pause("jobs", "a", clock.time() * 1000 + 1200)
+    fleet.store.pause(Target(queue="jobs", tenant="a").pause_id, clock.time() * 1000 + 1200)
     assert fleet.fetch(2) == "b1 ."
     while (wait := fleet.store.promote_scheduled(["jobs"])) is not None:
         assert wait <= 1200
@@ -145,11 +146,11 @@ def test_a_pause_ends_by_itself(fleet: Fleet, clock) -> None:
 
 def test_a_queue_can_be_paused(fleet: Fleet, clock) -> None:
     fleet.publish("a*2")
-    fleet.store.pause("jobs", None, 9e12)
+    fleet.store.pause(Target(queue="jobs").pause_id, 9e12)
     assert fleet.fetch() == "."
-    fleet.store.resume("jobs")
+    fleet.store.resume(Target(queue="jobs").pause_id)
     assert fleet.fetch() == "a1"
-    fleet.store.pause("jobs", None, clock.time() * 1000 - 1)  # Already expired.
+    fleet.store.pause(Target(queue="jobs").pause_id, clock.time() * 1000 - 1)  # Already expired.
     assert fleet.fetch() == "a2"
 
 

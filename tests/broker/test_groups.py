@@ -8,6 +8,7 @@ import pytest
 
 from celery_strategies.broker.constants import SEQUENCE_HEADER
 from celery_strategies.broker.models import QueueOptions, RequeueReason
+from celery_strategies.broker.models.ids import Target
 from tests.broker.fleet import Fleet, build_message
 
 GROUPS = QueueOptions(tenant_header="fair_key", ordered=True)
@@ -83,11 +84,11 @@ def test_an_operators_pause_outlasts_a_retry(groups: Fleet) -> None:
     groups.publish("a*2")
     slot = groups.slot()
     assert slot.fetch() == "a1"
-    groups.store.pause("jobs", "a", 9_999_999_999_999)
+    groups.store.pause(Target(queue="jobs", tenant="a").pause_id, 9_999_999_999_999)
     retry(groups, "a1 again", "a")
     slot.ack_retried()
     assert slot.fetch() is None
-    groups.store.resume("jobs", "a")
+    groups.store.resume(Target(queue="jobs", tenant="a").pause_id)
     assert slot.fetch() == "a1 again"
 
 

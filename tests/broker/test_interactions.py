@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.admin import Jobs, JobSelector
-from celery_strategies.admin.repair import repair_indexes
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.repair import repair_store
 from celery_strategies.broker.models import LimitId, RequeueReason, TaskLimit, WorkerInfo
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, KEYS, Fleet
 from tests.broker.test_groups import GROUPS
@@ -84,7 +85,7 @@ def test_many_blocked_groups_do_not_reverse_the_priorities_of_another(fleet: Fle
     fleet.store.set_queue_options("jobs", GROUPS)
     for number in range(101):
         fleet.publish(f"paused{number}*1")
-        fleet.store.pause("jobs", f"paused{number}", 9e12)
+        fleet.store.pause(Target(queue="jobs", tenant=f"paused{number}").pause_id, 9e12)
     fleet.publish("a*1")
     fleet.publish("a*1", priority=3)
     fleet.classify()
@@ -95,13 +96,13 @@ def test_many_blocked_groups_do_not_reverse_the_priorities_of_another(fleet: Fle
 def test_repair_restores_lost_wait_lists(fleet: Fleet, lost):
     fleet.store.set_queue_options("jobs", GROUPS)
     holder = occupy_crm(fleet)
-    fleet.store.pause("jobs", "b", 9e12)
+    fleet.store.pause(Target(queue="jobs", tenant="b").pause_id, 9e12)
     fleet.publish("a*2 b*1")
     assert fleet.slot().start(CRM) is None
     fleet.client.delete(*fleet.client.keys(f"*:{lost}:*"))
-    repair_indexes(fleet.store)
+    repair_store(fleet.store, dry_run=False)
     holder.ack()
-    fleet.store.resume("jobs", "b")
+    fleet.store.resume(Target(queue="jobs", tenant="b").pause_id)
     assert sorted(fleet.drain().split()) == ["a1", "a2", "b1"]
 
 
@@ -117,7 +118,7 @@ def test_repair_finds_the_subqueues_of_a_plain_queue_whose_options_were_lost(fle
     fleet.publish("a*2")
     assert fleet.slot().start(CRM) is None
     fleet.client.delete(KEYS.queues)
-    repair_indexes(fleet.store)
+    repair_store(fleet.store, dry_run=False)
     holder.ack()
     assert fleet.drain() == "a1 a2"
 
@@ -128,5 +129,5 @@ def test_purging_an_unblocked_tenant_unblocks_the_next(app, fleet: Fleet):
     fleet.publish("a*1 b*1")
     assert fleet.slot().start(CRM) is None
     holder.ack()
-    assert Jobs(app, fleet.store).delete(JobSelector(tenant="a")).changed == 1
+    assert Client(app).delete(JobSelector(tenant="a")).changed == 1
     assert fleet.drain() == "b1"

@@ -14,6 +14,7 @@ from celery_strategies.broker.models import (
     Retention,
     TaskLimit,
 )
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.publish import UniqueCall
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import KEYS, Fleet, Slot, build_message
@@ -70,9 +71,9 @@ def test_a_reset_by_an_operator_leaves_nothing(fleet: Fleet):
         fleet.store.override_limit(limit, LimitRule(3))
         assert fleet.client.ttl(KEYS.limit(limit)) == -1
         fleet.store.override_limit(limit, None)
-    fleet.store.pause("jobs", "b", 1000 * (time.time() + 200_000))
+    fleet.store.pause(Target(queue="jobs", tenant="b").pause_id, 1000 * (time.time() + 200_000))
     assert fleet.client.ttl(KEYS.limit(LimitId.for_tenant("jobs", "b"))) == -1
-    fleet.store.resume("jobs", "b")
+    fleet.store.resume(Target(queue="jobs", tenant="b").pause_id)
     assert not find_keys(fleet, "limit")
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from celery_strategies.broker.constants import INHERITED_HEADER
 from celery_strategies.broker.models import LimitId, SubqueueId, TaskLimit
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from celery_strategies.testing.clock import Clock
 from tests.broker.fleet import FAIR, KEYS, SETTLEMENTS, Fleet, Slot, build_message
@@ -185,7 +186,7 @@ def test_a_tenant_whose_weight_has_risen_does_not_wait_out_its_old_turn(fleet: F
 
 def test_no_slot_waits_for_a_tenant_that_cannot_run(fleet: Fleet):
     fleet.store.override_limit(LimitId.for_tenant("jobs", "limited"), LimitRule(1))
-    fleet.store.pause("jobs", "paused", 9e12)
+    fleet.store.pause(Target(queue="jobs", tenant="paused").pause_id, 9e12)
     fleet.publish("a*9 limited*9 paused*9")
     assert fleet.fetch(6) == "a1 limited1 a2 a3 a4 a5"
 
@@ -432,7 +433,7 @@ def test_a_lagging_job_that_cannot_start_holds_up_nobody(fleet, clock, contested
     overtake(fleet, clock, limit, slot)
     slot.ack()
     if obstacle == "pause":
-        fleet.store.pause("jobs", "a", 9e12)
+        fleet.store.pause(Target(queue="jobs", tenant="a").pause_id, 9e12)
     else:
         fleet.store.purge("jobs")
     fleet.publish("c*1")

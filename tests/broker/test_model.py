@@ -30,6 +30,7 @@ from celery_strategies.broker.models import (
     TaskLimit,
     UniqueTrailer,
 )
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import browse, queries
 from celery_strategies.broker.operations.browse import MessageReader, QueuedMessage
 from celery_strategies.broker.operations.editing import (
@@ -346,10 +347,10 @@ class RandomRun(LongJobSimulation):
         limit = self.model.limits[LimitId.for_selection(queue, tenant)]
         if limit.paused_until > self.model.now and self.chance(0.7):
             limit.paused_until = 0
-            self.store.resume(queue, tenant)
+            self.store.resume(Target(queue=queue, tenant=tenant).pause_id)
         else:
             limit.paused_until = self.model.now + self.random.choice(DELAYS_MS)
-            self.store.pause(queue, tenant, limit.paused_until)
+            self.store.pause(Target(queue=queue, tenant=tenant).pause_id, limit.paused_until)
         self.log("pause", queue, tenant, "until", limit.paused_until)
 
     def pause_or_resume_everywhere(self) -> None:
@@ -358,7 +359,7 @@ class RandomRun(LongJobSimulation):
         resumes = limit.paused_until > self.model.now and self.chance(0.7)
         limit.paused_until = 0 if resumes else self.model.now + self.random.choice(DELAYS_MS)
         self.store.loses_next_reply = self.chance(0.2)
-        self.store.pause_tenant(tenant, limit.paused_until)
+        self.store.pause(Target(tenant=tenant).pause_id, limit.paused_until)
         self.log("pause", tenant, "everywhere until", limit.paused_until)
 
     def change_options(self) -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import INDEFINITELY, LimitId, QueueOptions, Verdict, WorkerInfo
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from tests.broker.fleet import FAIR, Fleet
 
@@ -78,7 +79,7 @@ def test_resumable_jobs_yield_until_an_operators_rule_holds(fleet, queue, change
     fill(fleet)
     assert fleet.fetch(3) == "a1 a2 a3"
     if change == "pause":
-        fleet.store.pause(queue, "a", INDEFINITELY)
+        fleet.store.pause(Target(queue=queue, tenant="a").pause_id, INDEFINITELY)
     elif change == "deploy":
         fill(fleet, LimitRule(1))
     else:

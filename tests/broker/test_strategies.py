@@ -10,6 +10,7 @@ from kombu.utils.scheduling import round_robin_cycle
 from celery_strategies.broker.models import (
     QueueSpec,
 )
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, Fleet
@@ -160,7 +161,7 @@ def test_across_queues_no_lower_priority_overtakes_the_tenants_that_a_fetch_has_
     fleet.publish(" ".join(f"{name}*1" for name in [*paused, "u"]), "mail", 0)
     fleet.classify("mail")
     for name in paused:
-        fleet.store.pause("mail", name, 2e12)
+        fleet.store.pause(Target(queue="mail", tenant=name).pause_id, 2e12)
     fleet.publish("h*1", "hooks", 3)
     slot = fleet.slot("mail hooks")
     slot.priority_across_queues = True

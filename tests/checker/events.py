@@ -28,7 +28,7 @@ EventKind: TypeAlias = Literal[
     "publish", "stock", "pause", "fault", "stall", "launch", "stop", "died", "exit",
     # Recorded by the runner when an operation has changed a job. The text is the verb.
     "operation",
-    # A call of QueueState that has not found the job.
+    # A call of Client that has not found the job.
     "missing",
     # A call for which an earlier job stands, with the call's number as its attempt, and a run that raised Backoff.
     "merged", "backoff",

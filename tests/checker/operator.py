@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
-from celery_strategies.admin import Control, Jobs, JobSelector, JobState, connect
+from celery_strategies.admin import Client, JobSelector, JobState
 from tests.checker.events import Job
 from tests.checker.workload import PAUSE, Workload
 
@@ -23,9 +23,9 @@ class Operator:
         self._to_retry: list[Job] = []
 
     @contextmanager
-    def _connect(self) -> Iterator[Jobs]:
-        with connect(self.cluster.app) as store:
-            yield Jobs(self.cluster.app, store)
+    def _connect(self) -> Iterator[Client]:
+        with closing(Client(self.cluster.app)) as client:
+            yield client
 
     def _record(self, job: Job, changed: int) -> bool:
         for _ in range(changed):
@@ -72,13 +72,12 @@ class Operator:
         """Pause a task for a moment, while its jobs arrive."""
         workload = self.workload
         acks = workload.draw_job().acks
-        with connect(self.cluster.app) as store:
-            control = Control(self.cluster.app, store)
-            control.pause_task(f"pausable.{acks}")
-            since = time.time()
-            for _ in range(4):
-                workload.publish(workload.draw_job(task="pausable", acks=acks, operation="pause"))
-                workload.publish_mixed(1)
-            workload.sleep(PAUSE / 2)
-            self.cluster.journal.record("pause", since, text="task")
-            control.resume_task(f"pausable.{acks}")
+        control = Client(self.cluster.app)
+        control.pause(task=f"pausable.{acks}")
+        since = time.time()
+        for _ in range(4):
+            workload.publish(workload.draw_job(task="pausable", acks=acks, operation="pause"))
+            workload.publish_mixed(1)
+        workload.sleep(PAUSE / 2)
+        self.cluster.journal.record("pause", since, text="task")
+        control.resume(task=f"pausable.{acks}")

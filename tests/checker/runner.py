@@ -9,7 +9,9 @@ from typing import Any
 
 from celery import states
 
-from celery_strategies.admin import Jobs, JobSelector, Snapshot, Usage, collect_snapshot, connect
+from celery_strategies.admin import Client, JobSelector, Snapshot, Usage
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 from celery_strategies.broker.operations.browse import FailedMessage
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import Configuration
@@ -160,14 +162,11 @@ def _record_final_state(workload: Workload) -> None:
     for job_id in workload.forged:
         if cluster.backend.client.exists(f"celery-task-meta-{job_id}"):
             journal.record("forbidden", job=job_id, text="stored a result")
-    with connect(cluster.app) as store:
-        for job in Jobs(cluster.app, store).list(JobSelector(states=["failed"]), limit=None).jobs:
-            letter = job.stored
-            assert isinstance(letter, FailedMessage)
-            kind: EventKind = "failed" if letter.error else "dead_letter"
-            journal.record(
-                kind, letter.order[0] / 1000, job=job.id, text=letter.error or letter.reason
-            )
+    for job in Client(cluster.app).list_jobs(JobSelector(states=["failed"]), limit=None).jobs:
+        letter = job.stored
+        assert isinstance(letter, FailedMessage)
+        kind: EventKind = "failed" if letter.error else "dead_letter"
+        journal.record(kind, letter.order[0] / 1000, job=job.id, text=letter.error or letter.reason)
     for queue in _take_snapshot(cluster).queues.values():
         for tenant, usage in (queue.usage_counters.tenants or {None: Usage()}).items():
             figures = {"tenant": tenant, "starts": usage.starts, "slot_seconds": usage.slot_seconds}

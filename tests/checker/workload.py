@@ -17,12 +17,12 @@ from celery import chord, states
 from celery.canvas import Signature
 from redis import RedisError
 
-from celery_strategies import QueueState, StrategiesError
-from celery_strategies.admin import Control, connect
+from celery_strategies import Client, StrategiesError
 from tests.checker.cluster import Cluster
 from tests.checker.configuration import JOBS, LEDGER, MAX_STEPS, QUEUES, WEIGHTS, Acks
 from tests.checker.events import Job
 from tests.checker.messages import build_signature, offer
+from tests.support.client import get_states
 
 #: In seconds.
 POLL_INTERVAL, PUBLISH_INTERVAL, PAUSE, TIMEOUT = 0.04, 0.4, 1, 90
@@ -100,9 +100,9 @@ class Workload:
         since, task_ids = time.time(), list(self.jobs)[-20:]
         with (
             suppress(StrategiesError, TimeoutError),
-            closing(QueueState(self.cluster.app)) as queues,
+            closing(Client(self.cluster.app)) as queues,
         ):
-            for task_id, state in queues.get_job_states(task_ids, timeout=1).items():
+            for task_id, state in get_states(queues, task_ids, timeout=1).items():
                 if state is None and task_id not in self._missing:
                     self._missing.add(task_id)
                     self.cluster.journal.record("missing", since, job=task_id)
@@ -158,23 +158,19 @@ class Workload:
         everywhere = (
             "whale" if self.config.sharing in ("jobs", "time") and self.rng.random() < 0.5 else None
         )
-        with connect(self.cluster.app) as store:
-            control = Control(self.cluster.app, store)
-            if everywhere:
-                control.pause_tenant(everywhere)
-            else:
-                control.pause(JOBS, tenant)
-            since = time.time()
-            for _ in range(8):
-                queue = self.rng.choice(QUEUES) if everywhere else JOBS
-                self.publish(self.draw_job(queue=queue, tenant=everywhere or tenant))
-            self.sleep(PAUSE)
-            text = f"{everywhere} everywhere" if everywhere else tenant or ""
-            self.cluster.journal.record("pause", since, text=text)
-            if everywhere:
-                control.resume_tenant(everywhere)
-            else:
-                control.resume(JOBS, tenant)
+        control = Client(self.cluster.app)
+        target: dict[str, Any] = {"tenant": everywhere} if everywhere else {"queue": JOBS}
+        if tenant:
+            target["tenant"] = tenant
+        control.pause(**target)
+        since = time.time()
+        for _ in range(8):
+            queue = self.rng.choice(QUEUES) if everywhere else JOBS
+            self.publish(self.draw_job(queue=queue, tenant=everywhere or tenant))
+        self.sleep(PAUSE)
+        text = f"{everywhere} everywhere" if everywhere else tenant or ""
+        self.cluster.journal.record("pause", since, text=text)
+        control.resume(**target)
 
     def draw_job(self, **fields: Any) -> Job:
         """Return a short job that succeeds, with random values for the fields that are not given."""

@@ -9,8 +9,7 @@ from unittest.mock import Mock
 import pytest
 from celery import chord, signals
 
-from celery_strategies import QueueState, StrategiesError, debounce, unique
-from celery_strategies.admin import iter_audit_log
+from celery_strategies import Client, JobSelector, debounce, unique
 from celery_strategies.admin.jobs import cancel
 from celery_strategies.broker.constants import MAX_LREM_DEPTH
 from celery_strategies.broker.models import (
@@ -21,8 +20,10 @@ from celery_strategies.broker.models import (
     RaisedError,
     with_checkpoint,
 )
+from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.cluster.control import REVOKE_RETENTION
 from tests.support import signing
+from tests.support.client import cancel_job
 
 FAIR = QueueOptions(tenant_header="fair_key")
 RUNS_ON = "stop at the next checkpoint. A job that never calls checkpoint() runs on to its end"
@@ -54,7 +55,7 @@ def start(send, fake_worker):
 
 @pytest.fixture
 def queues(app):
-    queues = QueueState(app)
+    queues = Client(app)
     yield queues
     queues.close()
 
@@ -92,7 +93,7 @@ def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store, 
     [entry] = iter_audit_log(store)
     assert (entry.action, entry.details) == ("cancel jobs", {"task": "work", "changed": 2})
     assert "revoked: stops at its next checkpoint" in command("jobs list runs")
-    assert "It is revoked" in command("jobs show runs")
+    assert "It is revoked" in command("explain runs")
     assert "not cancelled: failed gone." in command("jobs cancel failed gone runs -f", 1)
 
 
@@ -196,8 +197,7 @@ def test_no_running_job_is_reported_as_cancelled_unless_redis_keeps_its_revoke(
     start("a")
     store.add_revoked(["x", "y"], 10**6, 2)
     assert "1 job skipped: Redis has too many revokes" in command("jobs cancel a -f", 1)
-    with pytest.raises(StrategiesError, match="a was not cancelled: Redis has too many"):
-        queues.cancel("a")
+    assert not cancel_job(queues, "a")
     assert get_revoked() == ["x", "y"]
 
 
@@ -227,11 +227,11 @@ def test_a_waiting_job_is_gone_at_once_and_blocks_nothing(
         placement = Placement.FRONT if place == "scheduled" else Placement.KEEP_POSITION
         store.schedule(worker.fetch().tag, time.time() + 600, placement)
     if place == "paused":
-        command("pause jobs")
-    assert queues.cancel("a", tenant="acme")
-    assert (queues.get_progress("a"), app.backend.get_state("a")) == (None, "REVOKED")
+        command("pause --queue jobs")
+    assert cancel_job(queues, "a", tenant="acme")
+    assert (queues.get_job("a"), app.backend.get_state("a")) == (None, "REVOKED")
     if place == "paused":
-        command("resume jobs")
+        command("resume --queue jobs")
     assert json.loads(worker.fetch().message)["headers"]["id"] == "b"
 
 
@@ -241,7 +241,7 @@ def test_a_cancel_deep_in_a_list_leaves_the_rest_to_stock_workers(redis, send, s
     send("a", task_id="a", tenant="acme")
     send("y", tenant="acme")
     last, _, *others = redis.client.lrange("jobs", 0, -1)
-    assert queues.cancel("a")
+    assert cancel_job(queues, "a")
     assert redis.client.lrange("jobs", 0, -1) == [last, *others]
 
 
@@ -266,8 +266,8 @@ def test_a_job_that_moves_before_its_removal_is_followed_and_announced_once(
     with redis.client.pubsub() as events:
         events.psubscribe("*celeryev*")
         assert events.get_message(timeout=10)
-        assert queues.cancel("a", queue="jobs")
-        assert (queues.get_progress("a"), received) == (None, [("work", "a")])
+        assert cancel_job(queues, "a", queue="jobs")
+        assert (queues.get_job("a"), received) == (None, [("work", "a")])
         assert events.get_message(timeout=10)["channel"].endswith("task.revoked")
 
 
@@ -275,7 +275,7 @@ def test_a_chain_and_its_chord_end_without_a_worker(app, queues):
     add = app.tasks["add"]
     steps = add.s(1, 1).set(task_id="a") | add.s(1).set(task_id="b")
     chord([steps, add.s(1, 1).set(task_id="c")], add.s(1).set(task_id="body"))()
-    assert all(map(queues.cancel, "ac"))
+    assert all(cancel_job(queues, name) for name in "ac")
     states = [app.backend.get_state(name) for name in ("a", "b", "body")]
     assert states == ["REVOKED", "REVOKED", "FAILURE"]
 
@@ -284,8 +284,8 @@ def test_a_job_stays_if_its_state_cannot_be_stored(app, send, queues, monkeypatc
     send("a", task_id="a")
     monkeypatch.setattr(app.backend, "store_result", Mock(side_effect=RuntimeError))
     with pytest.raises(RuntimeError):
-        queues.cancel("a")
-    assert queues.get_progress("a").is_revoked
+        cancel_job(queues, "a")
+    assert queues.get_job("a").is_revoked
 
 
 def test_only_a_verified_message_gets_an_outcome(app, send, command, queues):
@@ -297,7 +297,7 @@ def test_only_a_verified_message_gets_an_outcome(app, send, command, queues):
         "1 job skipped: only revoked, because this app cannot read the body",
     ]
     assert [app.backend.get_state(name) for name in "ab"] == ["REVOKED", "PENDING"]
-    assert queues.get_progress("b").is_revoked
+    assert queues.get_job("b").is_revoked
 
 
 @pytest.mark.parametrize("decorator", [unique(), debounce(60)], ids=["unique", "debounce"])
@@ -307,7 +307,7 @@ def test_a_waiting_job_leaves_no_key(app, redis, queues, decorator):
     def sync(): ...
 
     [job_id] = {sync.delay().id, sync.delay().id}
-    assert queues.cancel(job_id)
+    assert cancel_job(queues, job_id)
     assert redis.client.keys("*unique*") + redis.client.keys("*generation*") == []
 
 
@@ -317,7 +317,7 @@ def test_a_cancelled_running_job_absorbs_no_call(app, store, queues, fake_worker
     def sync(): ...
 
     first, reservation = sync.delay().id, fake_worker().fetch()
-    assert queues.cancel(first)
+    assert cancel_job(queues, first)
     second = sync.delay().id
     store.ack(reservation.tag)
     assert first != second == sync.delay().id
@@ -329,7 +329,7 @@ def test_the_retry_of_a_cancelled_job_does_not_run_after_the_revoke_has_expired(
     @app.task(name="flaky", shared=False, bind=True, ignore_result=False)
     def flaky(self):
         if not self.request.retries:
-            assert queues.cancel(self.request.id)
+            assert cancel_job(queues, self.request.id)
             retry = self.retry(countdown=0, throw=False)
             redis.client.delete("strategies:revoked")
             raise retry
@@ -346,13 +346,13 @@ def test_an_application_cancels_only_the_jobs_of_the_given_tenant(
     store.keep_failed(start("failed", tenant="acme").tag, RaisedError("KeyError", "", ""))
     start("runs", "threads", tenant="acme")
     send("waits", task_id="waits", tenant="acme")
-    assert not any(queues.cancel(name, tenant="bolt") for name in ("runs", "waits"))
-    assert not any(queues.cancel(name) for name in ("failed", "gone"))
+    assert not any(cancel_job(queues, name, tenant="bolt") for name in ("runs", "waits"))
+    assert not any(cancel_job(queues, name) for name in ("failed", "gone"))
     assert get_revoked() == []
-    assert queues.cancel("waits", queue="jobs", tenant="acme")
-    assert (queues.get_progress("waits"), queues.get_progress("runs").is_revoked) == (None, False)
-    with pytest.raises(StrategiesError, match="cancelled, but not terminated: the threads pool"):
-        queues.cancel("runs", terminate=True)
+    assert cancel_job(queues, "waits", queue="jobs", tenant="acme")
+    assert (queues.get_job("waits"), queues.get_job("runs").is_revoked) == (None, False)
+    result = queues.cancel(JobSelector(ids=["runs"]), terminate=True)
+    assert result.not_terminated == {"the threads pool cannot terminate a job": 1}
     assert get_revoked() == ["runs", "waits"]
 
 

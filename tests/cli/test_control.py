@@ -19,20 +19,20 @@ def get_queued_names(redis, queue: str = "jobs") -> list[str]:
 
 
 def test_a_paused_queue_runs_nothing_until_it_is_resumed(command, send, make_worker, log):
-    command("pause jobs")
+    command("pause --queue jobs")
     worker = make_worker("jobs,alerts")
     send("a b")
     send("c", "alerts")
     worker.drain()
     assert log.read() == ["c"]
-    command("resume jobs")
+    command("resume --queue jobs")
     worker.drain()
     assert log.read() == ["c", "a", "b"]
 
 
 def test_a_timed_pause_expires(clock, command, send, make_worker, log):
     worker = make_worker(strategies_fair_share=True)
-    command("pause jobs acme --for 3s")
+    command("pause --queue jobs --tenant acme --for 3s")
     send("a", tenant="acme")
     send("b", tenant="zed")
     worker.run_for(clock, 2.9)
@@ -61,10 +61,12 @@ def test_purge_deletes_queued_jobs_after_confirmation(command, send, store, fake
     web1 = fake_worker()
     running, scheduled = web1.fetch(0), web1.fetch(1)
     store.schedule(scheduled.tag, time.time() + 60)
-    assert "Delete 3 jobs in jobs? This cannot be undone." in command("purge jobs", exit_code=1)
-    assert command("purge jobs -f") == "3 jobs deleted\n"
+    assert "Delete 3 jobs? This cannot be undone." in command(
+        "jobs delete --queue jobs", exit_code=1
+    )
+    assert command("jobs delete --queue jobs -f") == "3 jobs deleted\n"
     assert web1.fetch(0).tag == running.tag  # The slot still holds its job.
-    assert command("purge jobs -f") == "0 jobs deleted\n"
+    assert command("jobs delete --queue jobs -f") == "0 jobs deleted\n"
 
 
 def test_purging_a_tenant_keeps_the_jobs_of_other_tenants(command, send, store, fake_worker):
@@ -75,7 +77,7 @@ def test_purging_a_tenant_keeps_the_jobs_of_other_tenants(command, send, store, 
     store.schedule(web1.fetch(0).tag, time.time() + 60)
     send("d", tenant="acme")
     send("e", tenant="zed")
-    assert command("purge jobs acme -f") == "4 jobs deleted\n"
+    assert command("jobs delete --queue jobs --tenant acme -f") == "4 jobs deleted\n"
     assert json.loads(command("status --json"))["queues"]["jobs"]["waiting"] == 1
     assert b'"zed"' in web1.fetch(0).message
 
@@ -90,11 +92,11 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
     send("c", tenant="zed")
     web1 = fake_worker("web1")
     assert web1.fetch()
-    output = command("rollback jobs", exit_code=1)
+    output = command("rollback --queue jobs", exit_code=1)
     assert output.startswith("Error: jobs still has consumers: stop web1 first")
     web1.expire_lease()
     wait_until(lambda: "dead" in command("status").splitlines()[-1], "the lease expires")
-    command("rollback jobs")
+    command("rollback --queue jobs")
     assert sorted(get_queued_names(redis)) == ["a", "b", "c"]
     assert get_queued_names(redis)[0] == "a"
     assert redis.client.info("memory").get("number_of_libraries", 0) == 0
@@ -103,18 +105,18 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
 @pytest.mark.parametrize(
     ("line", "output"),
     [
-        ("pause jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
-        ("tenants jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
+        ("pause --queue jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
+        ("tenants --queue jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
         ("jobs list -Q jbos", "Error: unknown queue jbos; did you mean jobs?\n"),
         ("pause --task wrk", "Error: unknown task wrk; did you mean work?\n"),
         (
-            "pause jobs acme",
+            "pause --queue jobs --tenant acme",
             "Error: jobs has no tenants: set strategies_fair_share and restart its workers\n",
         ),
-        ("limit --name wrk --to 3", "Error: unknown task limit wrk; did you mean work?\n"),
-        ("limit --name crm[acme] --to 3", "Error: unknown task limit crm[acme]; available: work\n"),
+        ("limit --task wrk --to 3", "Error: unknown task limit wrk; did you mean work?\n"),
+        ("limit --task crm[acme] --to 3", "Error: unknown task limit crm[acme]; available: work\n"),
         (
-            "limit jobs --to 0",
+            "limit --queue jobs --to 0",
             "Error: limit: to = 0: must be an integer of at least 1, or a percentage up to 100 such as '75%'\n",
         ),
     ],
@@ -128,15 +130,18 @@ def test_an_unknown_name_is_rejected(app, command, line, output):
     ("line", "output"),
     [
         ("puase jobs", "unknown command puase; did you mean pause?"),
-        ("pause jobs --for 10", "'10' is not a duration such as 30s, 10m, 2h or 1d"),
-        ("pause jobs ''", "must not be empty"),
-        ("weight jobs acme 0", "To stop a tenant, use `pause`"),
-        ("weight jobs acme", "specify either a weight or --reset"),
-        ("limit jobs acme --to many", "'many' is neither an integer nor a percentage such as 75%"),
-        ("limit jobs acme", "specify either a limit (--to, --rate) or --reset"),
+        ("pause --queue jobs --for 10", "'10' is not a duration such as 30s, 10m, 2h or 1d"),
+        ("pause --queue jobs --tenant ''", "must not be empty"),
+        ("weight --queue jobs --tenant acme --to 0", "To stop a tenant, use `pause`"),
+        ("weight --queue jobs --tenant acme", "specify either a weight or --reset"),
+        (
+            "limit --queue jobs --tenant acme --to many",
+            "'many' is neither an integer nor a percentage such as 75%",
+        ),
+        ("limit --queue jobs --tenant acme", "specify either a limit (--to, --rate) or --reset"),
         (
             "limit --to 5",
-            "specify either a queue, a tenant with --tenant, or a task limit with --name",
+            "specify a queue, a tenant, both, or else a task",
         ),
     ],
 )
@@ -148,7 +153,7 @@ def test_a_possibly_mistyped_tenant_gets_a_note(command, send, store, fake_worke
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     send("a b", tenant="acme")
     fake_worker().fetch()
-    output = command("pause jobs acne")
+    output = command("pause --queue jobs --tenant acne")
     assert output.splitlines() == [
         "Note: acne has no queued or running jobs in jobs; did you mean acme?",
         "tenant acne in jobs is paused indefinitely",
@@ -162,4 +167,4 @@ def test_purging_a_tenant_reads_the_headers_of_scheduled_jobs_as_a_fetch_does(
     for header in (1, True):  # Only the number names a tenant.
         send("a", headers={"fair_key": header})
         store.schedule(fake_worker().fetch(0).tag, time.time() + 60)
-    assert command("purge jobs 1 -f").endswith("\n1 job deleted\n")
+    assert command("jobs delete --queue jobs --tenant 1 -f") == "1 job deleted\n"

@@ -31,14 +31,29 @@ def test_a_noisy_tenant_can_be_found_and_stopped(fair_share, command, send, make
     assert re.search(
         rf"^{worker.name} .* 2 of 2 busy  prefork  priority  jobs$", output, re.MULTILINE
     )
-    assert re.search(r"^whale +2 +0 +0 +2 +[\d.]+ m?s +1$", command("tenants jobs"), re.MULTILINE)
+    assert re.search(
+        r"^whale +2 +0 +0 +2 +[\d.]+ m?s +1$", command("tenants --queue jobs"), re.MULTILINE
+    )
 
-    assert command("pause jobs whale") == "tenant whale in jobs is paused indefinitely\n"
-    assert command("purge jobs whale --force") == "2 jobs deleted\n"
-    assert command("resume jobs whale") == "tenant whale in jobs resumed\n"
-    assert command("weight jobs whale 0.5") == "whale has weight 0.5 in jobs\n"
-    assert command("limit jobs whale --to 1") == "whale in jobs: limited to concurrency 1\n"
-    assert re.search(r"^whale +0 +0 +0 +2 +0.0 s +0.5 +1$", command("tenants jobs"), re.MULTILINE)
+    assert (
+        command("pause --queue jobs --tenant whale")
+        == "tenant whale in jobs is paused indefinitely\n"
+    )
+    assert (
+        command("jobs delete --queue jobs --tenant whale --state paused -f") == "2 jobs deleted\n"
+    )
+    assert command("resume --queue jobs --tenant whale") == "tenant whale in jobs resumed\n"
+    assert (
+        command("weight --queue jobs --tenant whale --to 0.5")
+        == "tenant whale in jobs has weight 0.5\n"
+    )
+    assert (
+        command("limit --queue jobs --tenant whale --to 1")
+        == "tenant whale in jobs: limited to concurrency 1\n"
+    )
+    assert re.search(
+        r"^whale +0 +0 +0 +2 +0.0 s +0.5 +1$", command("tenants --queue jobs"), re.MULTILINE
+    )
 
 
 def test_explain_reports_a_rate_limit(app, command, make_worker):
@@ -74,7 +89,7 @@ def test_stock_workers_take_over_after_a_rollback(
     worker.die()
     clock.advance(60)
     assert ": dead" in command("status")
-    assert command("rollback jobs").endswith("Stock workers can now see all jobs of jobs\n")
+    assert command("rollback --queue jobs").endswith("Stock workers can now see all jobs of jobs\n")
     start_worker("jobs", stock=True, slots=2)
     assert sorted(log.wait(4)) == ["a", "a", "b", "c"]
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from celery_strategies.admin import Control
+from celery_strategies.admin import Client
 from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError
 from celery_strategies.settings import LimitRule
 
@@ -56,10 +56,10 @@ def test_failed_jobs_are_listed_grouped_and_shown(command, failed):
     assert [(row[0], row.endswith("KeyError: no b")) for row in rows] == [("b", True)]
     assert hint == "More jobs match: -n 0 prints all."
     assert command("jobs errors").splitlines()[1].split()[:3] == ["2", "KeyError", "work"]
-    shown = command("jobs show a")
+    shown = command("explain a")
     assert shown.startswith("work in jobs has failed with KeyError: no a\n")
     assert shown.endswith("Traceback\n  line ?[2J\n")
-    job = json.loads(command("jobs show a --json"))
+    job = json.loads(command("explain a --json"))["job"]
     assert (job["worker"], job["attempts"], job["failure"]["has_run"]) == ("web1", 1, True)
     assert len(json.loads(command("jobs list --json -n 0"))["jobs"]) == 2
 
@@ -72,7 +72,13 @@ def test_a_change_needs_confirmation(command, failed, get_audit_log):
     with patch("click.confirm"):
         assert command("jobs retry a") == "1 job retried\n"
     result = json.loads(command("jobs delete -f --json"))
-    assert result == {"changed": 2, "skipped": {}, "unchanged_ids": [], "dry_run": False}
+    assert result == {
+        "changed": 2,
+        "skipped": {},
+        "unchanged_ids": [],
+        "warnings": {},
+        "dry_run": False,
+    }
 
 
 def test_a_given_job_that_is_not_changed_is_an_error(command, failed):
@@ -105,28 +111,28 @@ def test_a_lower_retention_needs_confirmation(command, failed):
 def test_every_change_is_in_the_audit_log(app, store, command, failed, get_audit_log):
     store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
     for line in (
-        "pause jobs",
-        "resume jobs",
-        "weight jobs acme 3",
-        "limit jobs --rate 10/m",
+        "pause --queue jobs",
+        "resume --queue jobs",
+        "weight --queue jobs --tenant acme --to 3",
+        "limit --queue jobs --rate 10/m",
         "jobs retry a -f",
     ):
         command(line)
-    Control(app, store).resume_task("work")
+    Client(app).resume(task="work")
     app.control.purge()
     log = get_audit_log()
     assert log[0][0] == "pause"
     assert log[1:] == [
         ("resume", {"queue": "jobs"}),
         ("set weight", {"queue": "jobs", "tenant": "acme", "weight": 3}),
-        ("set limit", {"queue": "jobs", "rate": "10/m", "burst": 1}),
+        ("set limit", {"queue": "jobs", "rate": "10/m"}),
         ("retry jobs", {"ids": ["a"], "changed": 1}),
         ("resume", {"task": "work"}),
         ("purge", {"queue": "jobs", "changed": 1}),
     ]
     oldest = command("audit-log").splitlines()[-1]
     assert f" {getpass.getuser()}@" in oldest
-    assert oldest.split()[4:] == ["command", "pause", "queue=jobs,", "paused", "indefinitely"]
+    assert oldest.split()[4:] == ["command", "pause", "queue=jobs"]
 
 
 def test_a_paused_tenant_comes_first_even_without_jobs(command, send, store):
@@ -135,23 +141,17 @@ def test_a_paused_tenant_comes_first_even_without_jobs(command, send, store):
     for number in range(30):
         send("a", tenant=f"t{number}")
     store.classify("test", QueueSpec("jobs"))
-    command("pause jobs idle")
+    command("pause --queue jobs --tenant idle")
     assert "paused tenants: idle" in command("status")
     for row in (command("tenants").splitlines()[2], command("limits").splitlines()[1]):
         assert row.startswith("idle ")
         assert row.endswith("paused indefinitely")
-    command("resume jobs idle")
+    command("resume --queue jobs --tenant idle")
     assert "idle" not in command("tenants -n 0")
 
 
-@pytest.mark.parametrize("line", ["pause jobs work", "pause work", "purge jobs work -f"])
-def test_a_task_is_not_taken_for_a_tenant_or_a_queue(command, store, line):
-    store.set_queue_options("jobs", QueueOptions(tenant_header="fair_key"))
-    assert "For a task, use `pause --task work`" in command(line, exit_code=1)
-
-
 def test_resuming_what_is_not_paused_says_so(command):
-    assert command("resume jobs") == "queue jobs was not paused\n"
+    assert command("resume --queue jobs") == "queue jobs was not paused\n"
 
 
 def test_a_job_that_will_be_discarded_is_not_reported_as_due(command, send, store, fake_worker):

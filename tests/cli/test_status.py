@@ -48,9 +48,9 @@ def test_ready_counts_the_jobs_that_more_slots_could_start(
     store.schedule(first.tag, 0)
     assert status()["ready"] == 5
 
-    command("pause jobs acme")
+    command("pause --queue jobs --tenant acme")
     assert status()["ready"] == 3
-    command("pause jobs")
+    command("pause --queue jobs")
     assert status()["ready"] == 0
 
 
@@ -61,7 +61,7 @@ def test_locks_standby_workers_and_pauses_are_shown(command, send, store, fake_w
     fake_worker("web2")
     output = command("status")
     assert "locked by web1; standby: web2" in output
-    command("pause jobs --for 10m")
+    command("pause --queue jobs --for 10m")
     assert "paused until 2" in command("status")
 
 
@@ -90,7 +90,7 @@ def test_a_pause_moves_waiting_and_throttled_jobs_to_paused(
     web1.acquire(web1.fetch(), TaskLimit("crm", LimitRule(0)))
     send("d", tenant="zed")  # Not yet classified.
     assert get_counts() == [3, 1, 0]
-    command("pause jobs acme")
+    command("pause --queue jobs --tenant acme")
     assert get_counts() == [2, 0, 2]
-    command("pause jobs")
+    command("pause --queue jobs")
     assert get_counts() == [0, 0, 4]

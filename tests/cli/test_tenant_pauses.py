@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from celery_strategies.admin import connect, iter_audit_log
+from celery_strategies.admin.connection import connect
+from celery_strategies.broker.operations.audit import iter_audit_log
 from tests.broker.fleet import KEYS
 
 
@@ -54,10 +55,12 @@ def test_an_ended_pause_leaves_nothing_for_fetches_to_check(
 def test_a_pause_in_one_queue_is_independent(worker, command, send, log):
     send("a1", tenant="acme")
     send("a2", "alerts", tenant="acme")
-    command("pause jobs acme")
+    command("pause --queue jobs --tenant acme")
     assert "was not paused, but has a separate pause in jobs" in command("resume --tenant acme")
     command("pause --tenant acme")
-    assert "End that pause first, with `resume --tenant acme`" in command("resume jobs acme", 1)
+    assert "End that pause first, with `resume --tenant acme`" in command(
+        "resume --queue jobs --tenant acme", 1
+    )
     assert "resumed, but has a separate pause in jobs" in command("resume --tenant acme")
     worker.drain()
     assert log.read() == ["a2"]
@@ -84,32 +87,31 @@ def test_operators_see_the_pause(app, worker, command, send):
 
 def test_remote_control_pauses_and_resumes(app, worker, clock, send, log):
     send("a1", tenant="7")
-    assert "ok" in worker.control("pause_tenant", tenant=7, seconds=2)
+    assert "ok" in worker.control("pause", tenant=7, seconds=2)
     worker.run_for(clock, 1.9)
     assert log.read() == []
     worker.run_for(clock, 0.2)
     assert log.read() == ["a1"]
-    worker.control("pause_tenant", tenant="7")
+    worker.control("pause", tenant="7")
     send("a2", tenant="7")
     worker.run_for(clock, 5)
     assert log.read() == ["a1"]
-    worker.control("resume_tenant", tenant="7")
+    worker.control("resume", tenant="7")
     worker.drain()
     assert log.read() == ["a1", "a2"]
-    assert "must not be empty" in worker.control("pause_tenant", tenant="")["error"]
-    assert "positive number" in worker.control("pause_tenant", tenant="7", seconds="1h")["error"]
+    assert "must not be empty" in worker.control("pause", tenant="")["error"]
+    assert "positive number" in worker.control("pause", tenant="7", seconds="1h")["error"]
     with connect(app) as store:
         actions = sorted(entry.action for entry in iter_audit_log(store))
-    assert actions == ["pause_tenant", "pause_tenant", "resume_tenant"]
+    assert actions == ["pause", "pause", "resume"]
 
 
 @pytest.mark.parametrize(
     ("line", "exit_code", "message"),
     [
-        ("pause jobs --tenant acme", 2, "specify either a queue"),
-        ("resume --task work --tenant acme", 2, "specify either a queue"),
+        ("pause --queue jobs --task work", 2, "specify a queue"),
+        ("resume --task work --tenant acme", 2, "specify a queue"),
         ("pause --tenant ''", 2, "must not be empty"),
-        ("pause --tenant work", 1, "work is a task, not a tenant"),
     ],
 )
 def test_an_unclear_target_is_refused(command, line, exit_code, message):

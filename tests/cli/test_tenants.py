@@ -20,9 +20,9 @@ def test_tenants_are_sorted_by_backlog_and_show_their_overrides(command, send, s
     send("d e f g", tenant="zed")
     web1 = fake_worker()
     web1.acquire(web1.fetch(), TaskLimit("crm", LimitRule(0)))
-    command("limit jobs acme --to 4")
-    command("weight jobs zed 3")
-    command("pause jobs zed")
+    command("limit --queue jobs --tenant acme --to 4")
+    command("weight --queue jobs --tenant zed --to 3")
+    command("pause --queue jobs --tenant zed")
     header, titles, *rows = command("tenants").splitlines()
     assert header == "jobs: 2 tenants"
     assert titles.split() == [
@@ -41,9 +41,9 @@ def test_tenants_are_sorted_by_backlog_and_show_their_overrides(command, send, s
     ]
     assert rows[0].endswith("paused indefinitely")
 
-    command("limit jobs acme --reset")
-    command("weight jobs zed --reset")
-    found = json.loads(command("tenants jobs --json"))["jobs"]
+    command("limit --queue jobs --tenant acme --reset")
+    command("weight --queue jobs --tenant zed --reset")
+    found = json.loads(command("tenants --queue jobs --json"))["jobs"]
     assert [(tenant["weight"], tenant["limit"]["concurrency"]) for tenant in found] == [
         (1, 7),
         (2, 7),
@@ -79,9 +79,9 @@ def test_a_tenant_that_crowds_out_others_is_named_with_the_remedy(
         "mail: 0 tenants",
         "",
         "whale holds 4 of 4 slots in jobs, while minnow has waited 5.0 s",
-        "  -> celery strategies limit jobs whale --to 75%",
+        "  -> celery strategies limit --queue jobs --tenant whale --to 75%",
     ]
-    assert command("tenants mail") == "mail: 0 tenants\n"
+    assert command("tenants --queue mail") == "mail: 0 tenants\n"
 
 
 def test_a_hint_is_printed_without_fair_share(command):

@@ -14,17 +14,16 @@ import pytest
 from celery import chord
 from prometheus_client import CollectorRegistry
 
-from celery_strategies import QueueState, Tenant
+from celery_strategies import Client, Tenant
 from celery_strategies.admin import (
-    Jobs,
     JobSelector,
     JobState,
     Usage,
     UsageByTenant,
-    collect_snapshot,
     collect_usage_history,
-    connect,
 )
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import QueueSpec, WorkerInfo
 from celery_strategies.broker.operations.limits import get_overrides
@@ -38,6 +37,7 @@ from celery_strategies.settings import Settings
 from celery_strategies.web import create_app
 from tests.broker.fleet import FAIR
 from tests.cluster.project import add_tasks
+from tests.support.client import get_states
 from tests.support.waiting import wait_until
 
 
@@ -99,8 +99,7 @@ def get_findings(command, exit_code=1):
 
 
 def list_jobs(app, **conditions):
-    with connect(app) as store:
-        return Jobs(app, store).list(JobSelector(**conditions), limit=None).jobs
+    return Client(app).list_jobs(JobSelector(**conditions), limit=None).jobs
 
 
 def test_queue_state_covers_all_partitions_of_a_queue(app, map_queues, store, send):
@@ -110,10 +109,10 @@ def test_queue_state_covers_all_partitions_of_a_queue(app, map_queues, store, se
         send("x", tenant="acme", task_id=task_id)
     send("r", "reports", task_id="report")
     register(store("a"), "worker@a")
-    with closing(QueueState(app)) as queues:
+    with closing(Client(app)) as queues:
         assert queues.get_backlog("jobs").total == queues.get_backlog("jobs", "acme").total == 40
-        assert set(queues.get_job_states([*ids, "report"]).values()) == {JobState.WAITING}
-        assert queues.get_job_states(["gone"]) == {"gone": None}
+        assert set(get_states(queues, [*ids, "report"]).values()) == {JobState.WAITING}
+        assert get_states(queues, ["gone"]) == {"gone": None}
         assert queues.get_position("report") == 1
 
 
@@ -133,7 +132,7 @@ def test_figures_are_totals_and_each_partition_has_its_own(
     assert sum(waiting) == 38
     assert status["partitions"]["b"]["workers"] == ["worker@b"]
     assert re.search(r"\nc +127.0.0.1:\d+ +1 +0 +0 +reports", command("status"))
-    assert re.search(r"acme +38 +0 +0 +2", command("tenants jobs"))
+    assert re.search(r"acme +38 +0 +0 +2", command("tenants --queue jobs"))
     assert "alive" in command("alive worker@b")
     assert "(partition c) is waiting" in command("explain report")
     assert len(list_jobs(app)) == 41
@@ -175,12 +174,12 @@ def test_a_percentage_of_a_spread_queue_is_a_share_of_each_partition(
     send(" ".join("x" * 40), tenant="acme")
     for name in "ab":
         register(store(name), name)
-    command("limit jobs --to 50%")
+    command("limit --queue jobs --to 50%")
     for name in "ab":
         fetched = [store(name).fetch(name, slot, [QueueSpec("jobs")]) for slot in range(2)]
         assert list(map(bool, fetched)) == [True, False]
     assert "2 (50%)" in command("limits")
-    assert "spread over" in command("limit jobs --to 50% --rate 1/s", 1)
+    assert "spread over" in command("limit --queue jobs --to 50% --rate 1/s", 1)
 
 
 def test_doctor_reports_limits_and_pauses_that_do_not_span_the_partitions(
@@ -252,19 +251,19 @@ def test_changes_apply_in_every_partition(app, map_queues, store, send, command)
     def fetch():
         return [store(name).fetch(name, 0, [QueueSpec("jobs")]) for name in "ab"]
 
-    for target in ("jobs", "jobs acme", "--tenant acme"):
+    for target in ("-Q jobs", "-Q jobs --tenant acme", "--tenant acme"):
         command(f"pause {target}")
         assert fetch() == [None, None]
         command(f"resume {target}")
     command("pause --task work")
     assert [each.paused_tasks for each in fetch()] == [[b"work"]] * 2
-    command("weight jobs acme 3")
+    command("weight --queue jobs --tenant acme --to 3")
     assert all(each.weight == 3 for each in map(partition_tenant(app), "ab"))
-    assert "spread over the partitions a, b" in command("limit jobs --to 1", 1)
-    command("limit reports --to 1")
+    assert "spread over the partitions a, b" in command("limit --queue jobs --to 1", 1)
+    command("limit --queue reports --to 1")
     assert "reports" in command("limits")
-    assert "only the default partition" in command("rollback reports", 1)
-    assert command("purge jobs -f") == "38 jobs deleted\n"
+    assert "only the default partition" in command("rollback --queue reports", 1)
+    assert command("jobs delete --queue jobs -f") == "38 jobs deleted\n"
     assert len(json.loads(command("audit-log --json"))["entries"]) == 10
 
 
@@ -273,7 +272,7 @@ def test_a_cancel_reaches_every_partition(app, map_queues, store, send, command)
     send("a", task_id="a")
     assert command("jobs cancel a -f") == "1 job cancelled\n"
     assert all(store(name).is_revoked("a") for name in "abc")
-    assert "not found" in command("jobs show a", 1)
+    assert "not found" in command("explain a", 1)
     assert app.backend.get_state("a") == "REVOKED"
 
 
@@ -305,7 +304,7 @@ def test_doctor_names_missing_workers_shared_shards_and_missing_pauses(
     for name in "ab":
         register(store(name), name)
     assert get_findings(command, 0) == {}
-    command("pause jobs")
+    command("pause --queue jobs")
 
     map_queues(jobs=["a", "b", "main"])
     findings = get_findings(command)
@@ -358,9 +357,9 @@ def test_a_queue_that_was_resumed_elsewhere_returns_to_its_partition_unpaused(
     map_queues, store, send, command
 ):
     map_queues(jobs="a")
-    command("pause jobs")
+    command("pause --queue jobs")
     map_queues(jobs="b")
-    command("resume jobs")
+    command("resume --queue jobs")
     map_queues(jobs="a")
     send("first")
     register(store("a"), "worker")
@@ -449,8 +448,7 @@ def test_a_move_skips_the_jobs_of_other_partitions(cluster, app, map_queues, com
     ids = [once.delay(f"{n}").id for n in range(12)]
     in_a = sum(job.partition == "a" for job in list_jobs(app))
     for dry_run in (True, False):
-        with connect(app) as store:
-            result = Jobs(app, store).move(JobSelector(queue="jobs"), "urgent", dry_run=dry_run)
+        result = Client(app).move(JobSelector(queue="jobs"), "urgent", dry_run=dry_run)
         assert (result.changed, result.skipped) == (
             in_a,
             {"in another partition than urgent": 12 - in_a},
@@ -474,8 +472,8 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     assert any(each.startswith("partition a is unreachable") for each in get_findings(command))
     assert "alive" in command("alive worker@b")
     assert "unreachable" in command("alive worker@a", 1)
-    assert "unreachable" in command("pause jobs", 1)
-    command("pause reports")
+    assert "unreachable" in command("pause --queue jobs", 1)
+    command("pause --queue reports")
     assert "unreachable" in command("jobs list", 1)
     assert "paused" in command("jobs list --queue reports")
     assert get_metric(app, "partition_up", partition="a") == 0

@@ -116,10 +116,12 @@ def test_each_partition_of_a_spread_queue_shares_by_weight(
     asyncio.run(publish(*signatures))
     for partition in PARTITIONS:
         assert 450 < cluster.get_primary(partition).client.llen(f"{{{partition}}}:jobs") < 750
-    command("pause jobs")
+    command("pause --queue jobs")
     workers = [start("jobs", "--partition", partition, pool="solo") for partition in PARTITIONS]
-    wait_until(lambda: "not yet classified" not in command("tenants jobs"), "all are classified")
-    command("resume jobs")
+    wait_until(
+        lambda: "not yet classified" not in command("tenants --queue jobs"), "all are classified"
+    )
+    command("resume --queue jobs")
     entries = [entry.split() for entry in log.wait(1800, 60)]
     for worker in workers:
         tenants = [tenant for tenant, name in entries if name == worker.name]

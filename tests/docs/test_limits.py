@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from celery_strategies.admin import collect_snapshot, connect
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 from tests.support.waiting import wait_until
 from tests.support.worker import ROOT, project_environment
 

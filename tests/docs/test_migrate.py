@@ -5,7 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from celery_strategies.admin import collect_snapshot, connect
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 from tests.support.waiting import wait_until
 from tests.support.worker import project_environment
 
@@ -36,7 +37,9 @@ def test_rolling_migration_and_rollback_lose_no_jobs(app, redis, send, start_wor
 
     assert new.end() == 0
     send("left")
-    command = f"{sys.executable} -m celery -A tests.support.project strategies rollback jobs"
+    command = (
+        f"{sys.executable} -m celery -A tests.support.project strategies rollback --queue jobs"
+    )
     output = subprocess.run(
         command.split(),
         env=project_environment(redis.url, app.conf.changes),

@@ -60,7 +60,7 @@ def test_inline_and_reference_commands_run(app, start_worker, send, log, command
     assert len(lines) > 10
     last = {line for line in lines if line.startswith("rollback")}
     for line in sorted(lines - last):
-        asks = line.startswith(("purge", "retention --", "jobs cancel"))
+        asks = line.startswith(("jobs delete", "retention --", "jobs cancel"))
         assert command(f"{line} --force" if asks else line)
     worker.end(signal.SIGQUIT)
     for line in last:

@@ -9,8 +9,7 @@ import signal
 import pytest
 from celery.exceptions import WorkerLostError
 
-from celery_strategies.admin import Jobs, JobSelector
-from celery_strategies.cluster.stores import open_partitions
+from celery_strategies.admin import Client, JobSelector
 from tests.faults.conftest import get_sidecar_pids, get_worker_keys, wait_until_done
 from tests.support.waiting import wait_until
 
@@ -72,8 +71,7 @@ def test_a_message_that_kills_its_processes_becomes_a_dead_letter_and_can_be_ret
     wait_until(lambda: get_dead_letter_reasons(redis), "the job is a dead letter")
     assert get_dead_letter_reasons(redis) == ["2 processes died while they ran it"]
     assert log.wait(3) == ["poison", "poison", "good"]
-    store = open_partitions(app.connection()).default
-    assert Jobs(app, store).retry(JobSelector(queue="jobs")).changed == 1
+    assert Client(app).retry(JobSelector(queue="jobs")).changed == 1
     assert log.wait(4)[3:] == ["poison"]
     wait_until_done(redis)
     assert not get_dead_letter_reasons(redis)
@@ -90,7 +88,7 @@ def test_malformed_messages_become_dead_letters_without_killing_a_slot(
     assert log.wait(1) == ["a"]
     assert "Process Slot" not in worker.log()
     selector = JobSelector(reason="not a Kombu message")
-    assert len(Jobs(app, open_partitions(app.connection()).default).list(selector).jobs) == 5
+    assert len(Client(app).list_jobs(selector).jobs) == 5
     assert len(get_dead_letter_reasons(redis)) == 5
 
 

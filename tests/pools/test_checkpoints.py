@@ -6,7 +6,7 @@ import pytest
 from celery import VERSION
 from celery.exceptions import TimeLimitExceeded
 
-from celery_strategies.admin import connect
+from celery_strategies.admin.connection import connect
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow

@@ -104,11 +104,11 @@ def test_a_thousand_async_tasks_run_concurrently_with_a_synchronous_one(
 ):
     project = start_project("asyncio", slots=1000)
     # Only the worker is timed. Publishing and reading 1,000 results takes the client longer.
-    command("pause jobs")
+    command("pause --queue jobs")
     blocking = project.send("blocking", 2)
     signature = app.signature(f"{PROJECT}.sleep", (1,))
     results = [signature.apply_async() for _ in range(1000)]
-    command("resume jobs")
+    command("resume --queue jobs")
     keys = [app.backend.get_key_for_task(result.id) for result in results]
     # Run serially, these tasks would take 1,000 s.
     wait_until(lambda: redis.client.exists(*keys) == 1000, "all results", timeout=20, interval=0.1)

@@ -14,7 +14,8 @@ from celery.backends.rpc import RPCBackend
 from kombu import Exchange, Queue
 
 from celery_strategies import ImproperlyConfigured, UniqueKeyError, debounce, publish, unique
-from celery_strategies.admin import Control, Jobs, JobSelector, collect_snapshot
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import FailureCause, RequeueReason, UniqueTrailer
 from celery_strategies.broker.publish import release_unique
@@ -37,7 +38,7 @@ def declare(app):
 
 @pytest.fixture
 def jobs(app, store):
-    return Jobs(app, store)
+    return Client(app)
 
 
 @pytest.fixture
@@ -202,7 +203,7 @@ def end_by_revoke(jobs, web1, redis, job_id):
 
 def end_by_rollback(jobs, web1, redis, job_id):
     jobs.store.unregister("web1")
-    Control(jobs.app, jobs.store).roll_back("jobs")
+    Client(jobs.app).roll_back("jobs")
 
 
 def end_by_lost_worker(jobs, web1, redis, job_id):
@@ -218,7 +219,7 @@ def end_by_dead_letter(jobs, web1, redis, job_id):
 
 def end_by_move_and_purge(jobs, web1, redis, job_id):
     jobs.move(JobSelector(), "other", create=True)
-    Control(jobs.app, jobs.store).purge("other")
+    Client(jobs.app).store.purge("other")
 
 
 ENDINGS = {
@@ -307,7 +308,7 @@ def test_debounced_calls_share_a_job_that_shows_the_last_arguments(
 ):
     sync = declare(debounce(timedelta(minutes=10), key=lambda account, *_: account))
     first, *others = (sync.delay("acme", region).id for region in ("eu", "us", "asia"))
-    [job] = jobs.list().jobs
+    [job] = jobs.list_jobs().jobs
     assert (job.id, job.state, job.arguments) == (first, "scheduled", "('acme', 'asia') {}")
     assert set(others) == {first}
     assert "in 10 min. It is debounced, and has the arguments of the last of 3 calls" in command(
@@ -328,7 +329,7 @@ def test_debounced_calls_share_a_job_that_shows_the_last_arguments(
 def test_a_rollback_hands_over_the_last_arguments(declare, jobs, redis):
     sync = declare(debounce(60, key=lambda *_: 1))
     first, _ = sync.delay("old").id, sync.delay("new")
-    Control(jobs.app, jobs.store).roll_back("jobs")
+    Client(jobs.app).roll_back("jobs")
     headers = json.loads(redis.client.lindex("jobs", 0))["headers"]
     assert (headers["id"], headers["root_id"], headers["argsrepr"]) == (first, first, "('new',)")
 
@@ -383,7 +384,7 @@ def test_stock_workers_get_a_call_that_came_after_its_job_was_left_to_them(
     jobs.run_now(JobSelector())
     sync.delay("new")
     if by_rollback:
-        Control(app, jobs.store).roll_back("jobs")
+        Client(app).roll_back("jobs")
     else:
         trailer = UniqueTrailer.from_envelope(json.loads(redis.client.lindex("jobs", 0)))
         with app.connection() as connection:

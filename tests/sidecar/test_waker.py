@@ -79,10 +79,10 @@ def test_a_queue_is_still_watched_after_a_job_that_a_limit_holds_back(start, occ
 
 def test_a_paused_queue_wakes_nobody_until_it_is_resumed(start, occupy, command):
     workers = [start() for _ in range(3)]
-    command("pause jobs")
+    command("pause --queue jobs")
     assert occupy(workers, 3) == [0, 0, 0]
     assert workers[0].calls == []
-    command("resume jobs")
+    command("resume --queue jobs")
     workers[0].run()
     assert sum(occupy(workers, 0)) == 3
 

@@ -17,7 +17,7 @@ from celery import Celery, current_app
 from celery.backends.redis import RedisBackend
 from kombu import Exchange, Queue
 
-from celery_strategies import QueueState, StrategiesError
+from celery_strategies import Client, StrategiesError
 from celery_strategies.testing import redirect, server
 from celery_strategies.testing.worker import open_worker
 from tests.support.waiting import wait_until
@@ -120,10 +120,10 @@ def test_a_test_inherits_nothing_from_the_previous_one(app, temporary):
 
 
 def test_queue_state_asks_the_server_of_the_moment(redis, temporary):
-    """An app creates its ``QueueState`` once, so tests with and without the fixture share it."""
+    """An app creates its ``Client`` once, so tests with and without the fixture share it."""
     with (
         Celery("shop", broker=redis.url, set_as_current=False) as app,
-        closing(QueueState(app)) as queues,
+        closing(Client(app)) as queues,
     ):
         app.send_task("work")
         assert queues.get_backlog("celery").total == 1

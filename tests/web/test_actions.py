@@ -8,8 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from celery_strategies.admin import Jobs, Retention, collect_snapshot, iter_audit_log
+from celery_strategies.admin import Client, Retention
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.jobs import cancel
+from celery_strategies.broker.operations.audit import iter_audit_log
 
 ACME = "queue=jobs&tenant=acme"
 
@@ -60,7 +62,7 @@ def test_a_limit_can_be_a_percentage(client, send_for_tenants):
 
 
 def test_the_audit_log_has_the_changes_of_all_interfaces(client, command):
-    command("pause jobs")
+    command("pause --queue jobs")
     client.post("control?action=resume&queue=jobs")
     assert re.search(
         "ann dashboard resume queue=jobs .* command pause queue=jobs", client.read("audit-log")
@@ -98,7 +100,7 @@ def test_purging_a_tenant_keeps_its_failed_jobs_and_other_tenants(
     purge = find_action(client, "tenant?queue=jobs&name=acme", "Purge")
     assert "3 jobs would be deleted" in client.read(purge)
     assert client.post(purge) == "3 jobs deleted"
-    left = [(job.tenant, job.state) for job in Jobs(app, store).list().jobs]
+    left = [(job.tenant, job.state) for job in Client(app).list_jobs().jobs]
     assert left == [("bolt", "waiting"), ("acme", "failed")]
 
 
@@ -147,7 +149,7 @@ def test_an_incomplete_selection_changes_nothing(client, app, store, send, path)
     send("a")
     client.post(path, 400)
     assert list(iter_audit_log(store)) == []
-    assert [job.state for job in Jobs(app, store).list().jobs] == ["waiting"]
+    assert [job.state for job in Client(app).list_jobs().jobs] == ["waiting"]
 
 
 def test_a_lower_retention_drops_failed_jobs_and_the_pages_say_so(

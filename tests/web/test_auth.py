@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from celery_strategies.admin import iter_audit_log
+from celery_strategies.broker.operations.audit import iter_audit_log
 from celery_strategies.web.sampler import Sampler
 from tests.support.waiting import wait_until
 

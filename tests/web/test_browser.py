@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-from celery_strategies.admin import Jobs
+from celery_strategies.admin import Client
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models.ids import Target
 from tests.support.waiting import wait_until
 
 READ_LEGEND = "return document.querySelector('#plot-slots .u-legend')?.textContent ?? ''"
@@ -49,7 +50,7 @@ def test_an_action_on_ticked_jobs_changes_only_those(page, app, store):
     page.wait_for_text("2 jobs would be deleted")
     page.click("Delete")
     page.wait_for_text("All matching.* 1.1 of 1.* 2 jobs deleted")
-    assert [job.id for job in Jobs(app, store).list().jobs] == ["second"]
+    assert [job.id for job in Client(app).list_jobs().jobs] == ["second"]
 
 
 def test_a_slow_change_shows_that_it_is_in_progress(page, send):
@@ -77,7 +78,7 @@ def test_filters_and_the_order_are_in_the_url(page, send_for_tenants):
 
 def test_a_job_is_found_by_its_id_and_shows_what_blocks_it(page, app, store, fake_worker):
     fake_worker()
-    store.pause("jobs", None, INDEFINITELY)
+    store.pause(Target(queue="jobs").pause_id, INDEFINITELY)
     job_id = app.tasks["work"].apply_async(("a",)).id
     page.open()
     page.fill("id", f" {job_id}\n")

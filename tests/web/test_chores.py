@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.collect import collect_snapshot
 from tests.support.waiting import wait_until
 
 #: test_actions.py tests the actions without a browser, and test_browser.py the dialogs.
@@ -38,7 +39,7 @@ def test_list_and_delete_the_jobs_of_one_task(page, app, store, send):
     page.wait_for_text("3 jobs would be deleted .* Task stamp")
     page.click("Delete")
     page.wait_for_text("No job matches.* 3 jobs deleted")
-    assert [job.task for job in Jobs(app, store).list().jobs] == ["work", "work"]
+    assert [job.task for job in Client(app).list_jobs().jobs] == ["work", "work"]
     assert page.clicks == 4
 
 
@@ -47,7 +48,7 @@ def test_run_a_scheduled_job_now(page, app, store, send, start_worker, log):
     send("soon", countdown=3600)
     send("later", "jobs", "late", countdown=7200)
     scheduled = JobSelector(states=["scheduled"])
-    wait_until(lambda: len(Jobs(app, store).list(scheduled).jobs) == 2, "the jobs are scheduled")
+    wait_until(lambda: len(Client(app).list_jobs(scheduled).jobs) == 2, "the jobs are scheduled")
     page.open()
     page.click("Jobs")
     page.click("Scheduled")
@@ -55,7 +56,7 @@ def test_run_a_scheduled_job_now(page, app, store, send, start_worker, log):
     page.click("Run now")
     page.wait_for_text("1 job made due")
     assert log.wait(1) == ["soon"]
-    assert [job.task for job in Jobs(app, store).list(scheduled).jobs] == ["late"]
+    assert [job.task for job in Client(app).list_jobs(scheduled).jobs] == ["late"]
     assert page.clicks == 4
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.admin import collect_snapshot
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.snapshot import Activity, Stats
 from celery_strategies.web.history import MAX_TENANTS, PERIODS, History, Point, Sample, Subject
 from celery_strategies.web.samples import SampleBuilder

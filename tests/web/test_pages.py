@@ -10,9 +10,11 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies import unique
-from celery_strategies.admin import Control, collect_snapshot, simulate_strategy
+from celery_strategies.admin import Client, simulate_strategy
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import LimitId, TaskLimit
+from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.stats import encode_stats_entry
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
@@ -35,7 +37,7 @@ def test_unknown_figures_are_not_shown_as_zero(client, redis):
 
 def test_waiting_is_the_figure_of_the_status_command(client, store, send_for_tenants, command):
     send_for_tenants({"acme": 2, "bolt": 3})
-    store.pause("jobs", "acme", INDEFINITELY)
+    store.pause(Target(queue="jobs", tenant="acme").pause_id, INDEFINITELY)
     assert json.loads(command("status --json"))["queues"]["jobs"]["waiting"] == 3
     assert "Waiting 3 " in client.read()
     assert client.read_rows("queues")[0].startswith("jobs no consumer 3 0 0 2 0 0 ")
@@ -46,7 +48,7 @@ def test_the_overview_shows_every_state_with_its_unit(client, store, send_for_te
     web1, limit = fake_worker(), TaskLimit("api", LimitRule(concurrency=1))
     assert [web1.acquire(web1.fetch(slot), limit) for slot in range(2)] == [True, False]
     send_for_tenants({"bolt": 3})
-    store.pause("jobs", "bolt", INDEFINITELY)
+    store.pause(Target(queue="jobs", tenant="bolt").pause_id, INDEFINITELY)
     figures = re.findall(r"(\w+) (\d+ jobs?) ", client.read())[:6]
     assert dict(figures) == {
         "Waiting": "2 jobs",
@@ -82,10 +84,10 @@ def test_the_overview_lists_what_needs_attention(
     send("a b")
     fail_next("KeyError")
     send_for_tenants({}, "reports")
-    control = Control(app, store)
-    control.pause("jobs")
-    control.pause("reports", "acme")
-    control.pause_task("late")
+    control = Client(app)
+    control.pause(queue="jobs")
+    control.pause(queue="reports", tenant="acme")
+    control.pause(task="late")
     fake_worker("web1").expire_lease()
     wait_until(lambda: "web1 has sent no heartbeat" in client.read())
     text = client.read()
@@ -132,7 +134,7 @@ def test_the_overview_counts_the_pauses_and_failures_that_it_leaves_out(
         fail_next(error)
     send_for_tenants({})
     for number in range(25):
-        store.pause("jobs", f"tenant{number}", INDEFINITELY)
+        store.pause(Target(queue="jobs", tenant=f"tenant{number}").pause_id, INDEFINITELY)
     assert re.search("2 more jobs with other errors.* 5 more pauses", client.read())
 
 
@@ -146,7 +148,7 @@ def test_the_page_of_a_queue_lists_only_its_tenants(client, send_for_tenants):
 
 def test_tables_sort_filter_and_page_with_paused_rows_first(client, store, send_for_tenants):
     send_for_tenants({f"t{number}": 1 for number in range(59)} | {"whale": 3})
-    store.pause("jobs", "idle", INDEFINITELY)
+    store.pause(Target(queue="jobs", tenant="idle").pause_id, INDEFINITELY)
     assert get_names(client.read_rows("queue?name=jobs"))[:2] == ["idle", "whale"]
     rows = client.read_rows("queue?name=jobs&tenants_sort=-tenant")
     assert get_names(rows)[:3] == ["idle", "whale", "t9"]
@@ -176,7 +178,7 @@ def test_every_column_has_a_cell_and_can_be_sorted(
     store.keep_failed(
         fake_worker().fetch().tag, ("E", "", ""), encode_stats_entry("failed", "work", 1)
     )
-    store.pause_task("late", INDEFINITELY)
+    store.pause(Target(task="late").pause_id, INDEFINITELY)
     for column in table:
         text = client.get(f"{path}?sort={column.name}").text
         assert 'aria-sort="ascending"' in text

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from celery_strategies.admin import collect_snapshot
 from celery_strategies.admin.checks.crowding import Crowding, Waiter
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.web import usage_history
 from celery_strategies.web.history import History

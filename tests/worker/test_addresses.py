@@ -130,7 +130,7 @@ def test_commands_use_the_first_server_that_responds(start_redis, redis, app, se
     down = start_redis(keep=False)
     down.stop()
     app.conf.broker_url = f"{down.url};{redis.url}"
-    assert command("purge jobs --force") == "1 job deleted\n"
+    assert command("jobs delete --queue jobs --force") == "1 job deleted\n"
 
 
 def test_events_go_to_the_write_url_and_jobs_come_from_the_read_url(

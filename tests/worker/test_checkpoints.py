@@ -31,7 +31,9 @@ from celery_strategies import (
     limit,
     unique,
 )
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost, RedisConnection
 from celery_strategies.broker.constants import CHECKPOINT_PROPERTY
 from celery_strategies.broker.models import JobStage
@@ -314,7 +316,7 @@ def test_a_job_yields_to_a_higher_priority_or_rank(
         assert log.read() == ["short"]
 
 
-@pytest.mark.parametrize("pause", ["--tenant b", "jobs"])
+@pytest.mark.parametrize("pause", ["--tenant b", "--queue jobs"])
 def test_no_job_yields_to_one_that_may_not_run(make_worker, define, send, command, pause):
     long, worker = define(), make_worker(**FAIR)
     long.apply_async(["a"], **of("a"))
@@ -335,7 +337,7 @@ def test_jobs_yield_within_their_slice_to_a_limit_or_pause_of_their_tenant(make_
     assert tick(worker) == []
     assert "ok" in worker.control("limit", tenant="a", to="50%")
     assert tick(worker) == [0]
-    worker.control("pause_tenant", tenant="a")
+    worker.control("pause", tenant="a")
     assert tick(worker) == [1]
 
 
@@ -706,8 +708,7 @@ def test_a_job_that_runs_again_has_its_last_state_even_if_that_was_not_saved_at_
     flaky.delay()
     worker.run_for(clock, 2)
     if how == "operator":
-        with connect(app) as store:
-            Jobs(app, store).retry(JobSelector(task="flaky"))
+        Client(app).retry(JobSelector(task="flaky"))
         worker.drain()
     assert seen == [None, {"step": 3}]
 

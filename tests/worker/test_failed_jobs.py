@@ -9,8 +9,11 @@ from threading import Event
 import pytest
 from celery import chord, group
 
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect, iter_audit_log
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.snapshot import INDEFINITELY
+from celery_strategies.broker.models.ids import Target
+from celery_strategies.broker.operations.audit import iter_audit_log
 from tests.support.project import LOG
 from tests.support.waiting import sleep, wait_until
 
@@ -20,8 +23,7 @@ FAILED = JobSelector(states=["failed"])
 
 @pytest.fixture
 def jobs(app):
-    with connect(app) as store:
-        yield Jobs(app, store)
+    return Client(app)
 
 
 @pytest.fixture
@@ -79,8 +81,10 @@ def test_every_kind_of_failure_is_kept_once(app, jobs, start_worker, pool):
     totals = wait_for_attempts(jobs, len(expected) + 6)
     assert (totals.succeeded, totals.failed, totals.retried) == (2, len(expected) + 2, 2)
     # Before Celery 5.7, a slot first records the failure of the rejected job.
-    wait_until(lambda: not jobs.list(JobSelector(task="secret*")).jobs, "the secrets are deleted")
-    kept = jobs.list(FAILED).jobs
+    wait_until(
+        lambda: not jobs.list_jobs(JobSelector(task="secret*")).jobs, "the secrets are deleted"
+    )
+    kept = jobs.list_jobs(FAILED).jobs
     assert sorted((job.task, (job.failure.error, job.attempts)) for job in kept) == sorted(
         expected.items()
     )
@@ -191,7 +195,7 @@ def test_a_retry_replaces_the_result_and_continues_a_chain_but_not_a_chord(
     assert wait_for_attempts(jobs, 6).attempts == 6
     states = [app.backend.get_state(result.id) for result in (last.parent, last, member, body)]
     assert (states, log.read()) == (["SUCCESS", "SUCCESS", "SUCCESS", "FAILURE"], ["1"])
-    assert jobs.list().jobs == []
+    assert jobs.list_jobs().jobs == []
 
 
 def test_a_retried_job_whose_worker_dies_runs_its_errback_again(
@@ -259,15 +263,15 @@ def test_a_paused_task_blocks_no_other_and_keeps_its_order(send, make_worker, lo
 
 def test_a_pause_neither_fails_an_unusual_job_nor_an_unknown_task(redis, jobs, make_worker, log):
     for task in ("work", "unreleased"):
-        jobs.store.pause_task(task, INDEFINITELY)
+        jobs.store.pause(Target(task=task).pause_id, INDEFINITELY)
         body = json.dumps({"task": task, "id": task, "args": ["a"]})  # Protocol 1, without kwargs.
         properties = {"delivery_info": {"exchange": "", "routing_key": "jobs"}}
         envelope = {"body": body, "content-type": "application/json", "properties": properties}
         redis.client.lpush("jobs", json.dumps(envelope))
     worker = make_worker(strategies_unknown_task_grace=0)
     worker.drain()
-    assert len(jobs.list(JobSelector(states=["paused"])).jobs) == 2
-    jobs.store.resume_task("work")
+    assert len(jobs.list_jobs(JobSelector(states=["paused"])).jobs) == 2
+    jobs.store.resume(Target(task="work").pause_id)
     worker.drain()
     assert log.read() == ["a"]
 

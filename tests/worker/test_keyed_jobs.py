@@ -11,7 +11,7 @@ import pytest
 from celery import chord
 
 from celery_strategies import unique
-from celery_strategies.admin import Jobs, JobSelector, connect
+from celery_strategies.admin import Client, JobSelector
 from tests.support.waiting import wait_until
 from tests.worker.keyed_project import register_tasks
 
@@ -156,11 +156,13 @@ def test_debounced_coroutines_do_not_overlap_in_the_asyncio_pool(
     tasks, start_worker, log, open_gate, command
 ):
     start_worker(project=PROJECT, pool="asyncio", slots=2)
-    command("pause jobs")  # On a busy machine, two calls may be further apart than the wait.
+    command(
+        "pause --queue jobs"
+    )  # On a busy machine, two calls may be further apart than the wait.
     first = tasks["draft"].delay("a")
     wait_until(lambda: "paused" in command("jobs list"), "the first wait is over")
     second = tasks["draft"].delay("b")
-    command("resume jobs")
+    command("resume --queue jobs")
     assert (log.wait(1), second.id) == (["b"], first.id)
     third = tasks["draft"].delay("c")
     wait_until(
@@ -309,8 +311,7 @@ def test_endless_backoff_ends_in_a_failure_and_suspends_a_task_without_limits(
     make_worker().run_for(clock, 3, interval=0.31)
     assert [first.state, second.state] == ["FAILURE"] * 2
     assert "".join(log.read()) == "aaaaabbbbb"  # Four back-offs of 0.3 s exceed max_backoff.
-    with connect(app) as store:
-        assert len(Jobs(app, store).list(JobSelector(error="Backoff")).jobs) == 2
+    assert len(Client(app).list_jobs(JobSelector(error="Backoff")).jobs) == 2
 
 
 @pytest.mark.slow

@@ -57,13 +57,13 @@ def test_a_limit_changes_while_jobs_wait(app, send, make_worker, log, command):
     worker.drain()
     assert re.search("^work +1 +1 +3$", command("limits"), re.MULTILINE)
     assert log.read() == ["a"]
-    command("limit --name work --to 3")
+    command("limit --task work --to 3")
     worker.drain()
     assert log.read() == ["a", "b", "c"]
-    assert "must be an integer of at least 1" in worker.control("limit", name="work", to=0)["error"]
+    assert "must be an integer of at least 1" in worker.control("limit", task="work", to=0)["error"]
     worker.control("limit", queue="jobs", rate="1/h")
     assert re.search("^jobs +1/h", command("limits"), re.MULTILINE)
-    worker.control("limit", name="work", to=4)
+    worker.control("limit", task="work", to=4)
     worker.drain()
     assert log.read() == ["a", "b", "c", "d"]  # The fourth job uses up the rate.
     last = app.tasks["work"].delay("e")

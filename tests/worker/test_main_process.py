@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_strategies.admin import connect
+from celery_strategies.admin.connection import connect
 from tests.support.waiting import wait_until
 
 #: A project with a custom bootstep that logs on a timer, like a liveness check.

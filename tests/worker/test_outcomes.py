@@ -7,7 +7,9 @@ import json
 import pytest
 from celery.exceptions import Reject
 
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
+from celery_strategies.admin import Client, JobSelector
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 
 
 class SoldOutError(Exception):
@@ -21,8 +23,7 @@ class UnpicklableError(SoldOutError):
 
 @pytest.fixture
 def list_jobs(app):
-    with connect(app) as store:
-        yield lambda: Jobs(app, store).list(JobSelector()).jobs
+    return lambda: Client(app).list_jobs(JobSelector()).jobs
 
 
 def get_activity(app, task):
@@ -128,7 +129,7 @@ def test_a_job_that_waits_for_a_retry_shows_its_last_error(
         (1, "TimeoutError: no reply")
     ]
     assert "attempt 1 raised TimeoutError: no reply" in command("jobs list")
-    assert "last error TimeoutError: no reply" in command(f"jobs show {task_id}")
+    assert "last error TimeoutError: no reply" in command(f"explain {task_id}")
 
 
 def test_each_retry_has_its_own_last_error(app, make_worker, list_jobs, clock):

@@ -7,8 +7,11 @@ import json
 import pytest
 
 from celery_strategies import ImproperlyConfigured, limit
-from celery_strategies.admin import Control, Jobs, collect_snapshot, connect, explain_job
-from celery_strategies.settings import LimitRule, load_settings
+from celery_strategies.admin import Client
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
+from celery_strategies.admin.explain import explain_job
+from celery_strategies.settings import load_settings
 
 EXPORTS = {"queues": {"exports": {"to": "75%"}}}
 
@@ -46,7 +49,7 @@ def test_a_limit_follows_added_and_cancelled_consumers(send, make_worker, log):
 
 def test_operators_see_the_percentage_and_its_value(app, command, send, make_worker):
     worker = make_worker("exports", slots=4)
-    assert "concurrency 75%" in command("limit exports --to 75%")
+    assert "concurrency 75%" in command("limit --queue exports --to 75%")
     send("e1 e2 e3", "exports", "work", 3600)
     send("e4", "exports", task_id="last")
     worker.drain()
@@ -54,7 +57,7 @@ def test_operators_see_the_percentage_and_its_value(app, command, send, make_wor
     [shown] = json.loads(command("limits --json"))
     assert (shown["concurrency"], shown["percent"]) == (3, 75)
     with connect(app) as store:
-        job = Jobs(app, store).show("last")
+        job = Client(app).get_job("last")
         [reason] = explain_job(store, collect_snapshot(app, store), job).reasons
     assert reason.message.startswith("exports is at its concurrency limit of 3 (75%)")
 
@@ -77,7 +80,7 @@ def test_a_percentage_does_not_hold_back_the_autoscaling_signal(app, send, make_
 def test_remote_control_sets_a_percentage(send, make_worker):
     worker = make_worker(slots=4)
     assert "ok" in worker.control("limit", queue="jobs", to="50%")
-    assert "must be an integer for a task" in worker.control("limit", name="work", to="5%")["error"]
+    assert "must be an integer for a task" in worker.control("limit", task="work", to="5%")["error"]
     send("a b c", "jobs", "work", 60)
     worker.drain()
     assert len(worker.busy_slots) == 2
@@ -89,8 +92,8 @@ def test_a_task_limit_cannot_be_a_percentage(app):
         limit(to="75%")
     with refusal:
         load_settings({"strategies_limits": {"tasks": {"work": {"to": "75%"}}}})
-    with connect(app) as store, refusal:
-        Control(app, store).set_task_limit("work", LimitRule(percent=75))
+    with refusal:
+        Client(app).set_limit(task="work", to="75%")
 
 
 @pytest.mark.parametrize("to", ["0%", "101%", "75", "75 %", "-5%", "%", "nan%", 0.75, True])
@@ -99,7 +102,7 @@ def test_an_invalid_percentage_is_refused(to):
         load_settings({"strategies_limits": {"queues": {"exports": {"to": to}}}})
 
 
-@pytest.mark.parametrize("rule", [LimitRule("75%"), LimitRule(percent=0), LimitRule(2, percent=5)])
+@pytest.mark.parametrize("rule", ["75", "0%", 0.75])
 def test_the_python_api_refuses_a_rule_that_would_be_ignored(app, rule):
-    with connect(app) as store, pytest.raises(ValueError, match="percent"):
-        Control(app, store).set_limit("jobs", None, rule)
+    with pytest.raises(ImproperlyConfigured, match="percent"):
+        Client(app).set_limit(queue="jobs", to=rule)

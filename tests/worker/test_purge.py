@@ -100,7 +100,7 @@ def test_a_queue_with_the_name_of_an_unused_priority_list_survives(
     send("other", "jobs:1")
     with app.connection() as connection:
         assert connection.default_channel.queue_purge("jobs") == 1
-    command("purge jobs --force")
+    command("jobs delete --queue jobs --force")
     assert get_jobs(redis) == ["jobs:1"]
 
 

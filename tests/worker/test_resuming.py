@@ -309,7 +309,13 @@ def test_two_jobs_under_a_lock_never_interleave(
 
 
 @pytest.mark.parametrize(
-    "line", ["jobs cancel a -f", "jobs delete a -f", "purge jobs -f", "rollback jobs"]
+    "line",
+    [
+        "jobs cancel a -f",
+        "jobs delete a -f",
+        "jobs delete --queue jobs -f",
+        "rollback --queue jobs",
+    ],
 )
 def test_the_lock_of_a_job_that_has_yielded_ends_with_the_job(locked, make_worker, command, line):
     worker = make_worker()
@@ -336,7 +342,7 @@ def test_a_reset_ends_the_backoff_of_a_job_that_keeps_its_lock(task, clock, make
     result, worker = long.delay(), make_worker()
     worker.run_for(clock, 3)
     assert result.state == "RETRY"
-    command("limit --name api --reset")
+    command("limit --task api --reset")
     worker.run_for(clock, 2)
     assert result.state == "SUCCESS"
 

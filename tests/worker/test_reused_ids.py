@@ -7,7 +7,7 @@ from datetime import datetime, timezone
 
 import pytest
 
-from celery_strategies.admin import Jobs, JobSelector, connect
+from celery_strategies.admin import Client, JobSelector
 
 
 @pytest.mark.parametrize("state", ["SUCCESS", "FAILURE"])
@@ -48,7 +48,6 @@ def test_a_lost_job_fails_unless_the_stored_result_may_be_its_own(
     lost.die()
     lost.context.store.unregister(lost.context.worker_id)
     make_worker().drain()
-    with connect(app) as store:
-        kept = Jobs(app, store).list(JobSelector(states=["failed"])).jobs
+    kept = Client(app).list_jobs(JobSelector(states=["failed"])).jobs
     assert errbacks == ["a"] * (owner == "earlier job")
     assert len(kept) == (owner != "lost job" or state == "FAILURE")

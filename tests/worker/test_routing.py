@@ -168,7 +168,7 @@ def test_every_feature_stays_within_the_key_prefix_that_an_acl_allows(
         "jobs,ledger,audit", "-E", "--consumer-priority=1", slots=2, project="tests.topics.project"
     )
     app.control.revoke("revoked", destination=[worker.name], reply=True, timeout=10)
-    command("pause jobs acme")
+    command("pause --queue jobs --tenant acme")
     send("limited limited", task="late", tenant="acme", priority=2)
     send("rated rated rated rated", task="rated")
     send("scheduled", countdown=0.2)
@@ -176,12 +176,12 @@ def test_every_feature_stays_within_the_key_prefix_that_an_acl_allows(
     send("crashed", task="die")
     app.send_task("no.such.task", ignore_result=True)
     add_handlers(app, redis.url).publish("news")
-    command("resume jobs acme")
+    command("resume --queue jobs --tenant acme")
     assert app.tasks["add"].delay(1, 2).get(20) == 3
     log.wait(14)
     for line in ("status", "limits", "repair"):
         command(line)
     assert worker.end() == 0
-    command("rollback jobs")
+    command("rollback --queue jobs")
     assert server.client.acl_log() == []
     assert [key for key in server.client.keys("*") if not key.startswith("p:")] == []

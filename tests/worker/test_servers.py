@@ -75,7 +75,7 @@ def test_fair_share_and_admin_commands_work(server, request, app, send, start_wo
     worker = start_worker()
     assert log.wait(4) == ["a1", "b1", "a2", "b2"]
 
-    command("pause jobs a")
+    command("pause --queue jobs --tenant a")
     send("a3", tenant="a", task_id="a3")
     assert app.tasks["add"].apply_async((1, 2), countdown=0.1).get(20) == 3
     assert "pause" in command("explain a3")
@@ -83,7 +83,7 @@ def test_fair_share_and_admin_commands_work(server, request, app, send, start_wo
 
     assert worker.end() == 0
     assert "ERROR" not in worker.log()
-    command("rollback jobs")
+    command("rollback --queue jobs")
     start_worker(stock=True, pool="solo")
     assert log.wait(5)[4:] == ["a3"]
 

@@ -7,8 +7,10 @@ import json
 import pytest
 
 from celery_strategies import ImproperlyConfigured
-from celery_strategies.admin import Jobs, JobSelector, collect_snapshot, connect
+from celery_strategies.admin import Client, JobSelector
 from celery_strategies.admin.checks.doctor import check_jobs
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.admin.merge import merge_partitions
 from celery_strategies.admin.snapshot import Partition
@@ -162,7 +164,7 @@ def test_stock_workers_see_a_retry_after_a_rollback(redis, ledger, make_worker, 
     ledger.book("a2 a3")
     assert ledger.run(worker) == "a2"
     worker.stop()
-    command("rollback jobs")
+    command("rollback --queue jobs")
     command("jobs retry --force")
     assert redis.client.llen("jobs") == 2
 
@@ -187,8 +189,7 @@ def test_deleting_a_whole_sequence_starts_none_of_its_jobs(app, ledger, make_wor
     worker = make_worker()
     ledger.book("a2 a3 a4")
     assert ledger.run(worker) == "a2"
-    with connect(app) as store:
-        Jobs(app, store).delete(JobSelector(queue="jobs"), on_progress=lambda _: worker.drain())
+    Client(app).delete(JobSelector(queue="jobs"), on_progress=lambda _: worker.drain())
     assert ledger.run(worker) == ""
 
 
@@ -216,12 +217,11 @@ def test_a_job_whose_arguments_must_not_be_kept_stops_its_sequence_without_them(
     [(_, letter)] = redis.client.xrange("strategies:{jobs}:dead")
     assert "hunter2" not in str(letter)
     assert not json.loads(letter["message"])["body"]
-    with connect(app) as store:
-        jobs, selector = Jobs(app, store), JobSelector(ids=["a2"])
-        assert jobs.show("a2").task == ("book" if how == "links" else "secret")
-        assert jobs.retry(selector).skipped == {"kept without arguments": 1}
-        assert ledger.run(worker) == ""
-        assert jobs.delete(selector).changed == 1
+    jobs, selector = Client(app), JobSelector(ids=["a2"])
+    assert jobs.get_job("a2").task == ("book" if how == "links" else "secret")
+    assert jobs.retry(selector).skipped == {"kept without arguments": 1}
+    assert ledger.run(worker) == ""
+    assert jobs.delete(selector).changed == 1
     assert ledger.run(worker) == "a3"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from celery_strategies.admin import Jobs, JobSelector, connect
+from celery_strategies.admin import Client, JobSelector
 from tests.support import signing
 
 ERRBACK = {"task": "work", "args": ["forged"], "kwargs": {}, "options": {}, "immutable": True}
@@ -57,13 +57,12 @@ def test_a_forged_message_is_kept_and_nothing_else(app, redis, make_worker, send
         redis.client.lpush("jobs", forge(task_id, *forgery))
     worker = make_worker()
     worker.drain()
-    with connect(app) as store:
-        jobs, failed = Jobs(app, store), JobSelector(states=["failed"])
-        assert not redis.client.exists("strategies:{jobs}:unreported")
-        send("honest", serializer="signed", ignore_result=True)
-        worker.drain()
-        assert log.read() == ["honest"]
-        assert {job.id for job in jobs.list(failed).jobs} == FORGERIES.keys()
+    jobs, failed = Client(app), JobSelector(states=["failed"])
+    assert not redis.client.exists("strategies:{jobs}:unreported")
+    send("honest", serializer="signed", ignore_result=True)
+    worker.drain()
+    assert log.read() == ["honest"]
+    assert {job.id for job in jobs.list_jobs(failed).jobs} == FORGERIES.keys()
     assert redis.client.keys("celery-task*") == []
 
 

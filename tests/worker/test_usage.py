@@ -9,7 +9,9 @@ import pytest
 from celery.exceptions import Reject
 
 from celery_strategies import Backoff, debounce, limit
-from celery_strategies.admin import collect_snapshot, collect_usage_history, connect
+from celery_strategies.admin import collect_usage_history
+from celery_strategies.admin.collect import collect_snapshot
+from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import REPORTS_PER_FOLD
 from celery_strategies.broker.usage import storage

@@ -93,11 +93,11 @@ class Crowding:
         # A terminal would show another name than the real one, or obey its control characters.
         if self.limit is None or not (self.queue + self.tenant).isprintable():
             return None
-        names = [self.limit_queue or "--tenant", self.tenant]
+        names = ["--queue", self.limit_queue] if self.limit_queue else []
         options = [word for name, value in self.limit.items() for word in (f"--{name}", value)]
-        is_like_option = self.limit_queue and any(name.startswith("-") for name in names)
-        arguments = [*options, "--", *names] if is_like_option else [*names, *options]
-        return shlex.join(["celery", "strategies", "limit", *arguments])
+        return shlex.join(
+            ["celery", "strategies", "limit", *names, "--tenant", self.tenant, *options]
+        )
 
     @property
     def hint(self) -> str:

@@ -61,7 +61,7 @@ def run_checks(app: Celery) -> Iterator[Finding]:
         with connect(app) as store:
             if store.partitions.map is None:
                 yield from _check_store(store)
-            snapshot = collect_snapshot(app, store)
+            snapshot = collect_snapshot(app, store, thorough=True)
             if store.partitions.map is None:
                 yield from _check_connections(store, snapshot.workers)
                 yield from _check_consumers(app, snapshot)
@@ -222,7 +222,7 @@ def _check_consumers(
         if name in stock_queues and queue.hidden_from_stock_workers:
             hidden = format_count(queue.hidden_from_stock_workers)
             message = f"only stock workers consume {name}, and they cannot see {hidden}"
-            yield Finding("consumers", message, f"celery strategies rollback {name}")
+            yield Finding("consumers", message, f"celery strategies rollback --queue {name}")
         elif name not in stock_queues and snapshot.count_ready_jobs(queue):
             yield Finding(
                 "consumers", f"no worker consumes {name}", f"start one with -Q {name}{options}"

@@ -6,7 +6,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from celery import Celery, signals
@@ -15,8 +15,10 @@ from celery.states import REVOKED
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.connection import import_task_names
-from celery_strategies.admin.jobs.operation import describe_selector
+from celery_strategies.admin.jobs.locate import locate_jobs
+from celery_strategies.admin.jobs.operation import ProgressCallback, describe_selector
 from celery_strategies.admin.jobs.search import DERIVED_ID_PREFIX, Search, StoreSearch
+from celery_strategies.admin.jobs.workflows import find_later_steps
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
 from celery_strategies.admin.snapshot import JobState
 from celery_strategies.broker.operations import audit, queries
@@ -60,24 +62,27 @@ class Cancellation:
             raise StrategiesError("cancel does not apply to jobs that have failed")
         self._app, self._store, self._actor = app, store, actor
         self._selector, self._terminate = selector, terminate
-        self._search = Search(app, store, replace(selector, states=states))
+        self._search = Search(app, store, selector.replace(states=states))
         self._workers = {each.id: each for part in self._search.parts for each in part.workers}
         self._skipped = Counter[str]()
         self._unreadable: set[str] = set()
 
-    def run(self, *, dry_run: bool) -> CancelResult:
+    def run(self, dry_run: bool, on_progress: ProgressCallback | None) -> CancelResult:
         """Find the jobs, and cancel or only count them."""
+        jobs, self._on_progress = self._select(self._find()), on_progress
         if not dry_run:
             import_task_names(self._app)  # For their backends and signal receivers.
-            return self.apply(self._find())
-        jobs = self._select(self._find())
+            return self.apply(jobs)
         running = [job for job in jobs if job.state is JobState.RUNNING]
         obstacles = {job.id: self._get_obstacle(job) for job in running if self._terminate}
         return self._get_result([job.id for job in jobs], running, obstacles)
 
-    def apply(self, jobs: Iterable[Job]) -> CancelResult:
+    def apply(self, jobs: Sequence[Job]) -> CancelResult:
         """Cancel jobs that a search has found. They may have moved or started since."""
-        jobs = self._select(jobs)
+        if self._selector.root_id:  # A job that runs to its end publishes the next steps.
+            self._store_revokes(
+                list({each for job in jobs for each in find_later_steps(self._app, job)})
+            )
         task_ids = [job.id for job in jobs]
         self._store_revokes(task_ids)
         details = describe_selector(self._selector)
@@ -97,12 +102,11 @@ class Cancellation:
     def _find(self) -> Iterable[Job]:
         """Return the selected jobs, one for each id. A second search finds those that have moved during the first."""
         search = self._search
-        jobs = {job.id: job for job in search}
-        if not jobs or set(jobs) != set(self._selector.ids or ()):
-            for part in search.parts:
-                jobs.update((job.id, job) for job in part.scan_queued(part.queues))
-            jobs.update((job.id, job) for job in search.iter_running())
-        return jobs.values()
+        if search.selector.ids:
+            return locate_jobs(self._app, self._store, search.selector, math.inf).values()
+        again = (part.scan_queued(part.queues) for part in search.parts)
+        jobs = {job.id: job for job in chain(search, *again)}
+        return (jobs | {job.id: job for job in search.iter_running()}).values()
 
     def _select(self, jobs: Iterable[Job]) -> list[Job]:
         """Return the jobs that a revoke can stop, and count the others."""
@@ -134,7 +138,9 @@ class Cancellation:
         """Return a new search for some jobs in each partition. Unlike a ``Search``, it scans no keys for queues."""
         if not task_ids:
             return []
-        selector = JobSelector(tenant=self._selector.tenant, ids=task_ids)
+        selector = JobSelector(ids=task_ids)
+        if self._selector.tenant:
+            selector = selector.replace(tenant=self._selector.tenant)
         return [
             StoreSearch(self._app, part.store, selector, math.inf) for part in self._search.parts
         ]
@@ -147,6 +153,8 @@ class Cancellation:
                 waiting = list(part.scan_queued(queues))
                 self._broadcast(job.id for job in waiting)
                 left -= {job.id for job in waiting if self._remove(job)} | self._unreadable
+                if self._on_progress:
+                    self._on_progress(len(jobs) - len(left))
                 # An operator may have moved a job to any of these.
                 queues.update(part.options)
 

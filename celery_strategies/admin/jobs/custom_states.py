@@ -8,6 +8,7 @@ needs the list of jobs most when something is broken.
 from __future__ import annotations
 
 import logging
+import math
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -46,9 +47,12 @@ class Report(NamedTuple):
 
     name: str | None = None
     progress: float | None = None
+    #: ``SUCCESS``, ``FAILURE`` or ``REVOKED`` if the job has ended, and the time of that as the backend has it.
+    outcome: str | None = None
+    date_done: object = None
 
 
-def add_custom_states(app: Celery, jobs: Sequence[Job], timeout: float | None = None) -> list[Job]:
+def add_custom_states(app: Celery, jobs: Sequence[Job], timeout: float = math.inf) -> list[Job]:
     """Return jobs with what the result backend says about those that are running or have yielded.
 
     For any other job, the backend has nothing, or the state of an attempt that has ended.
@@ -59,10 +63,7 @@ def add_custom_states(app: Celery, jobs: Sequence[Job], timeout: float | None = 
         timeout: Seconds to wait at most, if that is less than ``READ_TIMEOUT``.
     """
     started = [job.id for job in jobs if _is_under_way(job)]
-    if not started or not (app.backend_cls or app.conf.result_backend):
-        return list(jobs)
-    seconds = READ_TIMEOUT if timeout is None else min(timeout, READ_TIMEOUT)
-    reports = _read_reports(app, started, seconds)
+    reports = read_reports(app, started, timeout)
     return [_add_report(job, reports.get(job.id)) if _is_under_way(job) else job for job in jobs]
 
 
@@ -79,8 +80,10 @@ def _add_report(job: Job, report: Report | None) -> Job:
     return replace(job, custom_state=report.name, progress=progress)
 
 
-def _read_reports(app: Celery, task_ids: list[str], seconds: float) -> dict[str, Report]:
+def read_reports(app: Celery, task_ids: list[str], timeout: float = math.inf) -> dict[str, Report]:
     """Return the reports that could be read in time."""
+    if not task_ids or not (app.backend_cls or app.conf.result_backend):
+        return dict.fromkeys(task_ids, Report())
     for read in list(_overdue):
         if not read.is_alive():
             with suppress(ValueError):  # Another thread has removed it.
@@ -90,7 +93,7 @@ def _read_reports(app: Celery, task_ids: list[str], seconds: float) -> dict[str,
     read = _Read(app, task_ids)
     read.start()
     try:
-        read.join(seconds)
+        read.join(min(timeout, READ_TIMEOUT))
     finally:
         read.is_abandoned.set()
     if read.is_alive():
@@ -145,6 +148,8 @@ class _Read(Thread):
 def parse_report(meta: Mapping[str, Any]) -> Report:
     """Return what is shown of a backend's record of a job."""
     name, details = meta.get("status"), meta.get("result")
+    if name in states.READY_STATES:
+        return Report(outcome=name, date_done=meta.get("date_done"))
     if name in ENDED_STATES:
         return Report()
     is_custom = bool(name) and name not in states.ALL_STATES

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import TypeAlias
 
 from celery import Celery
@@ -66,11 +65,12 @@ class Operation:
             changeable = states - {JobState.RUNNING}
             names = ", ".join(state.value for state in JobState if state in changeable)
             raise StrategiesError(f"{name} applies only to jobs that are {names}")
-        self.search = Search(app, store, replace(selector, states=selected_states))
+        self.search = Search(app, store, selector.replace(states=selected_states))
         self._app, self._store, self._actor = app, store, actor
         self._action = f"{name} jobs"
         self._details = {**describe_selector(selector), **details}
         self._changed = 0
+        self.warnings = Counter[str]()
         self._unchanged_ids = set(selector.ids or ())
         #: Fingerprints by reason, because a job may be seen twice.
         self._skipped = defaultdict[str, set[str]](set)
@@ -108,7 +108,9 @@ class Operation:
         """Return the counts so far."""
         skipped = {**self._skipped, "age unknown": self.search.unknown_age}
         counts = {reason: len(jobs) for reason, jobs in skipped.items() if jobs}
-        return OperationResult(self._changed, counts, sorted(self._unchanged_ids))
+        return OperationResult(
+            self._changed, counts, sorted(self._unchanged_ids), dict(self.warnings)
+        )
 
     def _count_all(self, applies_to_all: bool) -> None:
         """Count the jobs that the edit function would change. Queued jobs are read only if their contents matter."""

@@ -20,12 +20,13 @@ from celery_strategies.admin.collect import (
     find_declared_queues,
     get_own_priorities,
     mark_blocked,
+    require_queue,
 )
 from celery_strategies.admin.messages import MessageSummary, summarize_message
 from celery_strategies.admin.models import Job, JobFailure, JobSelector
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, get_queued_state
 from celery_strategies.broker.connection import ConnectionLost
-from celery_strategies.broker.models import FailureCause, QueueOptions, QueueSpec, UniqueTrailer
+from celery_strategies.broker.models import FailureCause, QueueOptions, UniqueTrailer
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import (
     FailedMessage,
@@ -40,7 +41,7 @@ from celery_strategies.broker.operations.limits import get_overrides, get_paused
 from celery_strategies.broker.operations.queries import JobList
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.stores import PartitionStore
-from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.errors import StrategiesError
 from celery_strategies.settings import read_settings
 
 #: Subqueues whose lengths one pipeline reads.
@@ -78,7 +79,7 @@ class Search:
     def __init__(
         self, app: Celery, store: PartitionStore, selector: JobSelector, timeout: float = math.inf
     ) -> None:
-        self._app, self._store, self.selector = app, store, selector
+        self.selector = selector
         deadline = time.monotonic() + timeout
         self.parts: list[StoreSearch] = []
         for each in store.partitions.get_all():
@@ -90,22 +91,15 @@ class Search:
                     raise
         self.now_ms = self.parts[0].now_ms
         if selector.queue is not None:
-            self.require_queue(selector.queue)
+            require_queue(app, store, selector.queue)
+            names = {selector.queue}
+        else:
+            names = find_declared_queues(app, store, thorough=timeout == math.inf)
+            for part in self.parts:
+                names.update(part.options, *(worker.info.queues for worker in part.workers))
         for part in self.parts:
-            part.queues = sorted(self.known_queues) if selector.queue is None else [selector.queue]
+            part.queues = sorted(names)
         self._was_rearranging = self._is_rearranging()
-
-    @cached_property
-    def known_queues(self) -> set[str]:
-        """The names of all queues."""
-        return find_declared_queues(self._app, self._store) | self._get_used_queues()
-
-    def _get_used_queues(self) -> set[str]:
-        """Return the queues that are known without a scan of all keys: the app's, and those of workers."""
-        names = set(self._app.amqp.queues)
-        for part in self.parts:
-            names.update(part.options, *(worker.info.queues for worker in part.workers))
-        return names
 
     @property
     def examined(self) -> int:
@@ -116,16 +110,6 @@ class Search:
     def unknown_age(self) -> set[str]:
         """The fingerprints of the jobs that were left out only because their age is unknown."""
         return set[str]().union(*(part.unknown_age for part in self.parts))
-
-    def require_queue(self, name: str) -> None:
-        """Raise StrategiesError for an unknown queue."""
-        if name in self._get_used_queues():
-            return
-        # The scan for known_queues may end early in a large database. A queue that has jobs needs none.
-        spec = QueueSpec(name, get_own_priorities(self._app, self._store, name))
-        has_jobs = any(queries.find_used_queues(part.store, [spec]) for part in self.parts)
-        if not has_jobs and name not in self.known_queues:
-            raise StrategiesError(f"unknown queue {name}; {suggest_name(name, self.known_queues)}")
 
     def may_have_missed_jobs(self) -> bool:
         """Return whether jobs may have passed from a list that was not read yet to one that was."""
@@ -168,7 +152,6 @@ class StoreSearch:
     ) -> None:
         self._deadline = deadline
         self.app, self.store, self.selector = app, store, selector
-        self.reader = MessageReader(store)
         self.states = selector.get_states()
         self.now_ms = queries.get_time_ms(store)
         self.options = queries.get_queue_options(store)
@@ -179,6 +162,7 @@ class StoreSearch:
         self.examined = 0
         self.unknown_age: set[str] = set()
         self._fragments, self._plain_ids = _get_fragments(selector), _get_plain_ids(selector)
+        self.reader = MessageReader(store, max(self._fragments, key=len, default=b""))
         self._tenant_headers: dict[str, str | None] = {}
 
     def has_consumers(self, queue: str) -> bool:
@@ -199,9 +183,14 @@ class StoreSearch:
         for queue in queues:
             for scheduled in self.reader.scan_scheduled(queue):
                 yield from self.select(queue, scheduled)
-            for lists in chain(self.iter_kombu_lists(queue), self.iter_subqueues(queue)):
-                for batch in chain.from_iterable(map(self.reader.scan_list, lists)):
-                    yield from self.select(queue, batch)
+            yield from self.scan_lists(queue, self.iter_kombu_lists(queue))
+            yield from self.scan_lists(queue, self.iter_subqueues(queue))
+
+    def scan_lists(self, queue: str, groups: Iterable[list[JobList]]) -> Iterator[Job]:
+        """Yield the selected jobs of some lists, missing none that stays in its list."""
+        for job_list in chain.from_iterable(groups):
+            for batch in self.reader.scan_list(job_list):
+                yield from self.select(queue, batch)
 
     def find_running(self) -> list[Job]:
         """Return the selected running jobs."""
@@ -369,6 +358,7 @@ class StoreSearch:
         fields.update(_describe_checkpoint(summary, fields["state"]))
         return Job(
             id=summary.task_id or DERIVED_ID_PREFIX + get_fingerprint(message.raw)[:12],
+            root_id=str(summary.headers.get("root_id") or "") or summary.task_id,
             task=summary.task,
             queue=queue,
             tenant=summary.get_tenant(self.get_tenant_header(queue)),
@@ -425,11 +415,10 @@ def _describe_failure(message: FailedMessage) -> JobFailure:
 
 def _get_fragments(selector: JobSelector) -> list[bytes]:
     """Return texts that the message of every selected job contains."""
-    return [
-        max(PLAIN_TEXT.findall(name), key=len, default="").encode()
-        for name in (selector.task, selector.tenant)
-        if name
-    ]
+    ids = [selector.root_id, *(selector.ids or () if len(_get_plain_ids(selector)) == 1 else ())]
+    # A UUID object is stored without its hyphens.
+    names = [selector.task, selector.tenant, *(each.replace("-", " ") for each in ids if each)]
+    return [max(PLAIN_TEXT.findall(name), key=len, default="").encode() for name in names if name]
 
 
 def _get_plain_ids(selector: JobSelector) -> set[bytes]:

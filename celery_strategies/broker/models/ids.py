@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal, NamedTuple, TypeAlias, cast
 
 from celery_strategies.broker.constants import (
@@ -9,10 +10,7 @@ from celery_strategies.broker.constants import (
     ID_SEPARATOR,
     LAST_PRIORITY,
 )
-from celery_strategies.settings import (
-    ALL_TENANTS,
-    DEFAULT_PRIORITY_STEPS,
-)
+from celery_strategies.settings import ALL_TENANTS, DEFAULT_PRIORITY_STEPS, validate_name
 
 #: Every priority that Kombu supports, highest first.
 ALL_PRIORITIES = tuple(range(LAST_PRIORITY + 1))
@@ -141,3 +139,54 @@ class SubqueueId(NamedTuple):
         """Parse the result of :meth:`encode`."""
         tenant, _, limit = text.partition(ID_SEPARATOR)
         return cls(tenant or None, LimitId.parse(limit) if limit else None)
+
+
+class Target(NamedTuple):
+    """What a pause, a limit or a weight applies to: a queue, a tenant in one queue or in all, or a task."""
+
+    queue: str | None = None
+    #: For a limit, ``*`` stands for each tenant that has none of its own.
+    tenant: str | None = None
+    #: For a limit, the name of the task limit.
+    task: str | None = None
+
+    @classmethod
+    def parse(cls, names: Mapping[str, object]) -> Target:
+        """Raise ValueError for an invalid name, which None is: a missing tenant must not select the whole queue."""
+        if set(names) not in ({"queue"}, {"tenant"}, {"queue", "tenant"}, {"task"}):
+            raise ValueError("specify a queue, a tenant, both, or else a task")
+        return cls(**{kind: parse_name(kind, name) for kind, name in names.items()})
+
+    @property
+    def pause_id(self) -> LimitId:
+        """The limit that stores the target's pause."""
+        if self.task:
+            return LimitId.for_task_pause(self.task)
+        return LimitId.for_tenant(self.queue, self.tenant) if self.tenant else self.limit_id
+
+    @property
+    def limit_id(self) -> LimitId:
+        """The limit that stores the target's rule."""
+        if self.task:
+            return LimitId.for_task(self.task)
+        return LimitId.for_selection(self.queue, self.tenant)
+
+    def describe(self, *, is_limit: bool = False) -> str:
+        """Return the target's name for a message."""
+        if self.task:
+            return f"task limit {self.task}" if is_limit else f"task {self.task}"
+        queue = self.queue or "all queues"
+        if self.tenant == ALL_TENANTS and is_limit:
+            return f"each tenant in {queue}"
+        return f"tenant {self.tenant} in {queue}" if self.tenant else f"queue {queue}"
+
+
+def parse_name(kind: str, value: object) -> str:
+    """Return the name of a queue, a tenant or the like as messages have it, or raise ValueError."""
+    try:
+        # A foreign producer may have used a name that this package would not publish.
+        return (
+            value if type(value) is str and value.isprintable() and value else validate_name(value)
+        )
+    except ValueError as error:
+        raise ValueError(f"a {kind} {error}, got {value!r}") from None

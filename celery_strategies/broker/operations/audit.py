@@ -49,7 +49,7 @@ class AuditEntry:
         user: As in [`Actor`][celery_strategies.admin.Actor].
         interface: As in [`Actor`][celery_strategies.admin.Actor].
         action: Such as `pause` or `delete jobs`.
-        details: The target and the values, such as `queue`, `tenant`, `task` and `until_ms`. An operation on jobs has
+        details: The target and the values, such as `queue`, `tenant`, `task` and `seconds`. An operation on jobs has
             its selector, and then either `changed`, or `unfinished` if it is still running or its process was killed.
             `interrupted` marks one that an error or Ctrl-C has ended.
     """
@@ -80,14 +80,7 @@ def add_entry(
 
 
 def iter_audit_log(store: Store) -> Iterator[AuditEntry]:
-    """Iterate over the audit log, which keeps up to 10,000 changes and 10,000 revokes.
-
-    Args:
-        store: A connection from [`connect`][celery_strategies.admin.connect].
-
-    Yields:
-        The entries, newest first.
-    """
+    """Yield the entries, newest first."""
     streams = [_iter_stream(store, stream) for stream in STREAMS]
     yield from heapq.merge(*streams, key=lambda entry: entry.time_ms, reverse=True)
 

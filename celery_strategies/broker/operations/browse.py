@@ -95,10 +95,12 @@ class MessageReader:
 
     The size of a batch follows that of the messages read last. A message that stays in its place is read at least
     once, and more often only if another operator removes messages at the same time.
+
+    Redis leaves out the failed messages, and in a scan the scheduled ones, that lack the plain text *fragment*.
     """
 
-    def __init__(self, store: Store) -> None:
-        self.store = store
+    def __init__(self, store: Store, fragment: bytes = b"") -> None:
+        self.store, self._fragment = store, fragment
         self._execute = store.connection.execute
         self._batch_size = min(8, SCAN_BATCH_SIZE)
 
@@ -176,9 +178,10 @@ class MessageReader:
     def scan_scheduled(self, queue: str) -> Iterator[list[ScheduledMessage]]:
         """Yield batches of a queue's scheduled messages in any order, missing none that stays."""
         key, cursor = self.store.keys.scheduled(queue), b"0"
+        match = (b"MATCH", b"*%s*" % self._fragment)
         while True:
-            cursor, flat = self._execute("ZSCAN", key, cursor, "COUNT", self._batch_size)
-            self._adapt(flat[::2])
+            cursor, flat = self._execute("ZSCAN", key, cursor, *match, "COUNT", self._batch_size)
+            self._adapt(flat[::2] or [b""])
             yield [
                 ScheduledMessage(raw, priority, float(score), member)
                 for member, score in _pairs(flat)
@@ -220,11 +223,12 @@ class MessageReader:
         command, start, end = (
             ("XREVRANGE", last_id, "-") if newest_first else ("XRANGE", "-", last_id)
         )
-        key = self.store.keys.dead(queue)
-        while entries := self._execute(command, key, start, end, "COUNT", self._batch_size):
-            self._adapt([b"".join(fields) for _, fields in entries])
+        while reply := self.store.run_script(
+            "read_failed", queue, command, start, end, self._fragment
+        ):
+            last, entries = reply
             yield [_parse_dead_letter(queue, *entry) for entry in entries]
-            start = f"({entries[-1][0].decode()}"
+            start = f"({last.decode()}"
 
     def read_reserved(self, tags: Sequence[DeliveryTag]) -> Iterator[ReservedMessage]:
         """Yield the messages of those deliveries that are still reserved."""

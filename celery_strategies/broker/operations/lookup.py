@@ -6,15 +6,16 @@ has yet to read. Three rules prevent that:
 
 - The search reads the places in the order in which jobs pass through them: reserved, scheduled, Kombu's lists,
   subqueues, failed. A job that moves forward is found in one place or the other.
-- The only moves backward are out of a list, by a fetch or by ``_etas.lua``. Those scripts record the move.
+- The only moves backward are out of a list, by a fetch or by ``_etas.lua``. Those scripts record the move, and the
+  search is repeated for that job.
 - An operator can move jobs in any direction. The search is then repeated.
 """
 
 from __future__ import annotations
 
-import json
+import time
 from collections.abc import Collection, Iterable
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from celery_strategies.broker.store import Store
 
@@ -51,25 +52,12 @@ def count_backlog(
     return Backlog(*store.run_script("count_backlog", queue, digits, tenant, tenant_header))
 
 
-class Move(NamedTuple):
-    """Where a job has gone from its list."""
-
-    state: Literal["running", "scheduled"]
-    queue: str
-    tenant: str | None
-
-
 class MoveWatcher:
-    """Makes scripts record the moves of some jobs, from its creation on.
-
-    Args:
-        store: The server.
-        task_ids: The jobs.
-        seconds: For how long. After that time, :meth:`read_moves` returns None.
-    """
+    """Makes scripts record the moves of some jobs, for some seconds from its creation on."""
 
     def __init__(self, store: Store, task_ids: Collection[str], seconds: float) -> None:
         self._store, self._task_ids = store, list(task_ids)
+        self._deadline = time.monotonic() + seconds
         self._edits, self._moves = self._read(seconds)
 
     def _read(self, seconds: float) -> tuple[set[bytes], list[bytes]]:
@@ -82,14 +70,10 @@ class MoveWatcher:
             moves += values
         return edits, moves
 
-    def read_moves(self) -> dict[str, Move] | None:
-        """Return the last move of each job that has moved. Return None if some moves may not have been recorded."""
+    def find_moved(self) -> set[str]:
+        """Return the jobs that have moved, or all if some moves may not have been recorded."""
         edits, moves = self._read(0)
-        if len(edits | self._edits) > 1:  # Also if the key has expired, or Redis has lost it.
-            return None
-        return {
-            task_id: Move(state, queue, tenant or None)
-            for task_id, before, after in zip(self._task_ids, self._moves, moves, strict=True)
-            if after and after != before
-            for _, state, queue, tenant in [json.loads(after.decode(errors="replace"))]
-        }
+        # The mark also changes if its key has expired, or Redis has lost it.
+        is_unsure = len(edits | self._edits) > 1 or time.monotonic() >= self._deadline
+        changes = zip(self._task_ids, self._moves, moves, strict=True)
+        return {task_id for task_id, before, after in changes if is_unsure or before != after}

@@ -16,6 +16,7 @@ from celery_strategies.broker.batching import execute_batched, scan_keys
 from celery_strategies.broker.connection import Argument
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
+    INDEFINITELY,
     LimitId,
     QueueOptions,
     QueueSpec,
@@ -27,9 +28,7 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.store import Store
-
-#: Seconds to spend on scanning for Kombu's bindings, since the database may have millions of other keys.
-BINDING_SCAN_TIMEOUT = 0.25
+from celery_strategies.utils import is_number
 
 
 class WorkerRecord(NamedTuple):
@@ -127,6 +126,15 @@ def get_time_ms(store: Store) -> int:
     """Return the current time of the Redis server."""
     seconds, microseconds = store.connection.execute("TIME")
     return int(seconds) * 1000 + int(microseconds) // 1000
+
+
+def get_pause_end(store: Store, seconds: object) -> int:
+    """Return when a pause ends that begins now. Raise ValueError unless *seconds* is positive, or None for no end."""
+    if seconds is None:
+        return INDEFINITELY
+    if not is_number(seconds) or not seconds > 0:
+        raise ValueError(f"seconds = {seconds!r}: must be a positive number")
+    return round(min(INDEFINITELY, get_time_ms(store) + 1000 * seconds))
 
 
 def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
@@ -255,7 +263,7 @@ def get_queue_options(store: Store) -> dict[str, QueueOptions]:
     return {name.decode(): QueueOptions.parse(options) for name, options in stored}
 
 
-def get_bound_queues(store: Store, timeout: float = BINDING_SCAN_TIMEOUT) -> set[str]:
+def get_bound_queues(store: Store, timeout: float = math.inf) -> set[str]:
     """Return the queues in Kombu's binding tables, which include those that only producers have declared.
 
     The scan ends after *timeout* seconds, so the result may be incomplete.

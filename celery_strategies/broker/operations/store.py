@@ -30,21 +30,13 @@ class OperatorStore(Store):
         if self.run_script("set_queue_options", queue, options.encode()):
             self.unblock_tenants(queue)
 
-    def pause(self, queue: str, tenant: str | None, until_ms: float) -> None:
-        """Stop fetching a tenant's jobs, or with None all jobs of a queue, until a Unix time in milliseconds."""
-        self.run_script("pause", _get_pause_target(queue, tenant).encode(), until_ms, None)
+    def pause(self, limit: LimitId, until_ms: float) -> None:
+        """Stop starting the jobs of a queue, a tenant or a task, until a Unix time in milliseconds."""
+        self.run_script("pause", limit.encode(), until_ms, limit.paused_task)
 
-    def resume(self, queue: str, tenant: str | None = None) -> None:
-        """End the pause of a tenant, or with None of a queue."""
-        self.run_script("resume", _get_pause_target(queue, tenant).encode(), None)
-
-    def pause_task(self, task: str, until_ms: float) -> None:
-        """Stop starting a task's jobs, in all queues, until a Unix time in milliseconds."""
-        self.run_script("pause", LimitId.for_task_pause(task).encode(), until_ms, task)
-
-    def resume_task(self, task: str) -> None:
-        """End the pause of a task."""
-        self.run_script("resume", LimitId.for_task_pause(task).encode(), task)
+    def resume(self, limit: LimitId) -> None:
+        """End a pause or a back-off."""
+        self.run_script("resume", limit.encode(), limit.paused_task)
 
     def set_retention(self, retention: Retention, queues: Iterable[str]) -> None:
         """Change how many failed jobs each queue keeps, and drop the surplus of these queues now."""
@@ -134,8 +126,3 @@ def open_store(
     store = Broker(servers).open_store(timeout=timeout)
     store.connection.redirect_timeout = timeout
     return OperatorStore(store.connection, store.keys.names)
-
-
-def _get_pause_target(queue: str, tenant: str | None) -> LimitId:
-    """Return the limit that stores the pause of a tenant, or with None of a queue."""
-    return LimitId.for_queue(queue) if tenant is None else LimitId.for_tenant(queue, tenant)

@@ -57,10 +57,6 @@ class QueueOperations(BaseStore):
                 if limit.queue in (None, queue):
                     self.unblock_tenants(queue)
 
-    def pause_tenant(self, tenant: str, until_ms: float) -> None:
-        """Stop starting a tenant's jobs, in all queues, until a Unix time in milliseconds. 0 ends that pause."""
-        self.run_script("pause", LimitId.for_tenant(None, tenant).encode(), until_ms, None)
-
     def unblock_tenants(self, queue: str) -> None:
         """Re-evaluate every blocked subqueue of a queue, after a change of its options or the loss of a wait list."""
         for _ in self.unblock_tenants_in_batches(queue):

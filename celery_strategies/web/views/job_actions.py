@@ -13,7 +13,7 @@ from typing import NamedTuple
 from flask import Blueprint, Response, request
 
 from celery_strategies.admin import CancelResult, JobSelector, JobState, OperationResult
-from celery_strategies.admin.formatting import format_cancellation, format_count
+from celery_strategies.admin.formatting import format_count, format_result
 from celery_strategies.admin.snapshot import QUEUED_STATES
 from celery_strategies.web.context import get_dashboard, get_snapshot
 from celery_strategies.web.parameters import build_selector, get_filters
@@ -22,7 +22,7 @@ from celery_strategies.web.views.control import render_result
 
 
 class JobAction(NamedTuple):
-    """How the dashboard presents a method of :class:`~celery_strategies.admin.Jobs`."""
+    """How the dashboard presents a method of :class:`~celery_strategies.admin.Client`."""
 
     label: str
     #: As in "3 jobs retried".
@@ -86,13 +86,12 @@ def apply() -> Response:
     result = _run(verb, selector, dry_run=False)
     destination = f" to {request.args['to']}" if verb == "move" else ""
     lines = [f"{format_count(result.changed)} {JOB_ACTIONS[verb].participle}{destination}"]
-    lines += [f"{format_count(count)} skipped: {why}" for why, count in result.skipped.items()]
+    lines += format_result(result)
     missing = len(selector.ids or ()) - result.changed - sum(result.skipped.values())
     if missing > 0:
         lines.append(f"{format_count(missing, 'selected job')} gone or in another state")
-    is_complete = len(lines) == 1 and result.changed > 0
+    is_complete = result.changed > 0 and missing <= 0 and not (result.skipped or result.warnings)
     if isinstance(result, CancelResult):
-        lines += format_cancellation(result)
         is_complete = is_complete and not result.not_terminated
     return render_result(*lines, is_complete=is_complete)
 
@@ -113,14 +112,14 @@ def _parse_request() -> tuple[str, JobSelector]:
 
 def _run(verb: str, selector: JobSelector, *, dry_run: bool) -> OperationResult:
     """Call the verb's method."""
-    with get_dashboard().open_jobs() as jobs:
+    with get_dashboard().open_client() as client:
         if verb == "move":
-            return jobs.move(selector, request.args["to"], dry_run=dry_run)
+            return client.move(selector, request.args["to"], dry_run=dry_run)
         if verb == "retry":
-            return jobs.retry(selector, start_over="start_over" in request.form, dry_run=dry_run)
+            return client.retry(selector, start_over="start_over" in request.form, dry_run=dry_run)
         if verb == "cancel":
             # The dialog offers termination only if some job allows it.
             terminate = dry_run or "terminate" in request.form
-            return jobs.cancel(selector, terminate=terminate, dry_run=dry_run)
-        methods = {"run_now": jobs.run_now, "delete": jobs.delete}
+            return client.cancel(selector, terminate=terminate, dry_run=dry_run)
+        methods = {"run_now": client.run_now, "delete": client.delete}
         return methods[verb](selector, dry_run=dry_run)

@@ -12,9 +12,6 @@ from celery_strategies.admin import (
     JobSelector,
     JobState,
     Snapshot,
-    connect,
-    explain_job,
-    iter_audit_log,
 )
 from celery_strategies.admin.formatting import format_audit_details
 from celery_strategies.web.context import get_dashboard, get_snapshot
@@ -57,13 +54,20 @@ def show_job() -> Response:
     if not dashboard.search_lock.acquire(timeout=SEARCH_TIMEOUT):
         abort(503, "Other searches are in progress. This page tries again.")
     try:
-        with dashboard.open_jobs() as jobs:
-            queue = request.args.get("queue") or None
-            job = jobs.show(job_id, queue=queue, timeout=SEARCH_TIMEOUT)
-            explanation = explain_job(jobs.store, get_snapshot(), job)
+        with dashboard.open_client() as client:
+            explanation = client.explain(
+                job_id, queue=request.args.get("queue"), timeout=SEARCH_TIMEOUT
+            )
+    except TimeoutError:
+        abort(400, "The search timed out. `celery strategies explain` has no time limit.")
     finally:
         dashboard.search_lock.release()
-    return render("job.html", job=job, explanation=explanation)
+    get_snapshot()  # For the layout.
+    if explanation.job is None:
+        return render(
+            "error.html", title="Job ended", message=f"Job {job_id} {explanation.description}"
+        )
+    return render("job.html", job=explanation.job, explanation=explanation)
 
 
 @blueprint.get("/worker")
@@ -83,8 +87,8 @@ def show_worker() -> Response:
 def list_audit_log() -> Response:
     """List the changes that contain the text ``search``, newest first."""
     search, offset = request.args.get("search", "").strip().lower(), get_integer("offset")
-    with connect(get_dashboard().app) as store:
-        matches = (entry for entry in iter_audit_log(store) if search in _get_text(entry))
+    with get_dashboard().open_client() as client:
+        matches = (entry for entry in client.iter_audit_log() if search in _get_text(entry))
         entries = list(islice(matches, offset, offset + PAGE_SIZE + 1))
     has_more = len(entries) > PAGE_SIZE
     return render("audit_log.html", entries=entries[:PAGE_SIZE], offset=offset, has_more=has_more)
@@ -99,8 +103,10 @@ def _get_text(entry: AuditEntry) -> str:
 def _read_page(selector: JobSelector) -> JobPage:
     """Read the page of jobs that the URL's ``offset`` and ``search=long`` ask for."""
     timeout = SEARCH_TIMEOUT if request.args.get("search") == "long" else LIST_TIMEOUT
-    with get_dashboard().open_jobs() as jobs:
-        return jobs.list(selector, offset=get_integer("offset"), limit=PAGE_SIZE, timeout=timeout)
+    with get_dashboard().open_client() as client:
+        return client.list_jobs(
+            selector, offset=get_integer("offset"), limit=PAGE_SIZE, timeout=timeout
+        )
 
 
 def _count_by_state(snapshot: Snapshot, filters: Filters) -> dict[str, int] | None:

@@ -4,20 +4,18 @@
 -- client need not clean up, and any number can look for the same id.
 local call = require('commands').call
 local clock = require('clock')
-local ids = require('ids')
 local keys = require('keys')
 
 local lookups = {}
 
--- Record that a job has left its list, and is now in a `state`: 'running' or 'scheduled'.
-function lookups.note_move(message, queue, subqueue, state)
+-- Record that a job has left its list.
+function lookups.note_move(message)
   if this_call.is_anyone_looking == nil then
     this_call.is_anyone_looking = call('EXISTS', keys.lookups) == 1
   end
   local task_id = this_call.is_anyone_looking and require('messages').read_id(message)
   if task_id then
-    local move = cjson.encode({ clock.now_us, state, queue, (ids.parse_subqueue(subqueue)) })
-    call('SET', keys.lookup(task_id), move, 'XX', 'KEEPTTL')
+    call('SET', keys.lookup(task_id), clock.now_us, 'XX', 'KEEPTTL')
   end
 end
 

@@ -72,7 +72,7 @@ function etas.schedule_following(reservation, now_ms)
       message,
       eta_ms
     )
-    lookups.note_move(message, queue, subqueue, 'scheduled')
+    lookups.note_move(message)
     redis.call('LTRIM', list, 0, -2)
     subqueues.adjust_size(queue, subqueue and -1 or 0)
   end

@@ -53,7 +53,7 @@ local function describe_job(reservation, message)
   local paused_tasks, has_revokes = {}, 0
   if redis.call('EXISTS', keys.paused_tasks, keys.revoked, keys.lookups) > 0 then
     if message then
-      require('lookups').note_move(message, reservation.queue, reservation.subqueue, 'running')
+      require('lookups').note_move(message)
     end
     paused_tasks, has_revokes = call('ZRANGE', keys.paused_tasks, '0', '-1'), math.min(1, call('ZCARD', keys.revoked))
   end

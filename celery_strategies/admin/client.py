@@ -1,0 +1,659 @@
+"""The client through which application code, the commands and the dashboard read and change queues."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import wraps
+from itertools import islice
+from types import EllipsisType
+from typing import Any, TypeAlias, TypeVar, cast
+from uuid import UUID
+from weakref import WeakSet
+
+from celery import Celery
+
+from celery_strategies.admin.collect import (
+    collect_snapshot,
+    get_consumed_priorities,
+    get_own_priorities,
+    require_queue,
+)
+from celery_strategies.admin.connection import describe_errors, import_task_names, open_broker
+from celery_strategies.admin.explain import Explanation, explain_job, explain_outcome
+from celery_strategies.admin.formatting import format_pause
+from celery_strategies.admin.jobs.cancel import Cancellation
+from celery_strategies.admin.jobs.custom_states import add_custom_states
+from celery_strategies.admin.jobs.locate import count_jobs_ahead, locate_jobs
+from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
+from celery_strategies.admin.jobs.search import Search, StoreSearch
+from celery_strategies.admin.jobs.workflows import rejoin_chord
+from celery_strategies.admin.messages import rewrite_message
+from celery_strategies.admin.models import (
+    CancelResult,
+    Change,
+    FailureGroup,
+    Job,
+    JobPage,
+    JobSelector,
+    OperationResult,
+)
+from celery_strategies.admin.repair import repair_store
+from celery_strategies.admin.rollback import roll_back_queue, validate_rollback
+from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, Snapshot, Worker
+from celery_strategies.admin.targets import check_tenant, find_stores
+from celery_strategies.admin.workers import find_live_workers
+from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
+from celery_strategies.broker.models import LimitId, Retention, is_broadcast_queue
+from celery_strategies.broker.models.ids import Target, parse_name
+from celery_strategies.broker.operations import audit, queries
+from celery_strategies.broker.operations.audit import Actor, AuditEntry
+from celery_strategies.broker.operations.browse import FailedMessage, QueuedMessage, parse_envelope
+from celery_strategies.broker.operations.editing import Edit, StoredMessage
+from celery_strategies.broker.operations.limits import get_limits
+from celery_strategies.broker.operations.lookup import Backlog, count_backlog
+from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.cluster.routes import validate_override
+from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.errors import StrategiesError, truncate_line
+from celery_strategies.settings import parse_limit_rule, read_settings, validate_name
+
+Name: TypeAlias = str | int | UUID
+Method = TypeVar("Method", bound=Callable[..., object])
+
+ALL_JOBS = JobSelector()
+#: The default for the time that a search by id may take, in seconds.
+SEARCH_TIMEOUT = 10
+#: The pytest plugin closes these when it changes an app's broker.
+instances: WeakSet[Client] = WeakSet()
+
+
+def _connected(method: Method) -> Method:
+    """Make a method of the client raise StrategiesError for the errors of Redis."""
+
+    @wraps(method)
+    def call(client: Client, /, *args: object, **kwargs: object) -> object:
+        with describe_errors(client.app, client.store):
+            return method(client, *args, **kwargs)
+
+    return cast("Method", call)
+
+
+class Client:
+    """Reads and changes queues and jobs. It talks to Redis directly, and needs no running worker.
+
+    Create one next to your app, and share it between threads. It connects on first use, and again after a fork. Its
+    methods block, so call them with `asyncio.to_thread` in a coroutine. Times are in seconds.
+
+    Changes are in the audit log. They are made in small atomic steps, so an interrupted call can be repeated.
+    A pause or a limit has a *target*: `queue=`, `tenant=` for all queues, both of them, or else `task=`.
+
+    Args:
+        app: The Celery app, whose broker is used.
+        actor: Whom the audit log names. By default, the user of this process.
+
+    Raises:
+        StrategiesError: From each method, if Redis is unreachable or refuses a command, or a queue or task is unknown.
+        ValueError: From each method, for an invalid argument. `tenant=None` is one, and never means all tenants.
+        ImproperlyConfigured: From each method, if the broker is not a supported Redis.
+
+    Example:
+        ```python
+        client = Client(app)
+
+        if client.get_backlog("exports", tenant="acme").total > 1000:
+            client.pause(queue="exports", tenant="acme", seconds=600)
+        ```
+    """
+
+    def __init__(self, app: Celery, actor: Actor | None = None) -> None:
+        self.app, self.actor = app, actor or Actor.for_current_user()
+        #: By process id, because a child must not use its parent's connection.
+        self._stores: dict[int, PartitionStore] = {}
+        self._tenant_header = ""
+        instances.add(self)
+
+    @property
+    def store(self) -> PartitionStore:
+        """This process's connection. Not part of the public API."""
+        if (store := self._stores.get(os.getpid())) is None:
+            self._tenant_header = read_settings(self.app.conf)[0].tenant_header
+            new = open_broker(self.app)
+            new.connection.retry_stale = True
+            if (store := self._stores.setdefault(os.getpid(), new)) is not new:
+                new.close()  # Another thread was first.
+        return store
+
+    def close(self) -> None:
+        """Disconnect. The next call connects again."""
+        if store := self._stores.pop(os.getpid(), None):
+            store.partitions.close()
+
+    @_connected
+    def get_backlog(self, queue: str, tenant: Name | EllipsisType = ...) -> Backlog:
+        """Count the jobs that wait in a queue, in any state. This takes one round trip, however many there are.
+
+        On a cluster, it takes one for each partition of the queue.
+
+        Args:
+            queue: The queue name. A queue that does not exist has no jobs.
+            tenant: Count only the jobs of this tenant or group.
+
+        Returns:
+            The counts. Jobs that stock workers have prefetched are not in them.
+        """
+        name = None if tenant is ... else parse_name("tenant", tenant)
+        priorities = get_own_priorities(self.app, self.store, queue)
+        parts = [
+            count_backlog(each, queue, priorities, name, self._tenant_header)
+            for each in self.store.partitions.get_mapped(queue)
+        ]
+        return Backlog(*map(sum, zip(*parts, strict=True)))
+
+    @_connected
+    def get_snapshot(self, usage_period: float = 300) -> Snapshot:
+        """Read the state of all workers, queues, tenants and limits. Under load, counts can be slightly inconsistent.
+
+        Args:
+            usage_period: The seconds that the usage of queues and tenants covers, at most a day.
+        """
+        return collect_snapshot(self.app, self.store, usage_period)
+
+    @_connected
+    def find_workers(self, name: str) -> list[Worker]:
+        """Return the live workers with a name. This reads no queues, so it is cheap enough for probes.
+
+        Args:
+            name: The node name, such as `celery@host`.
+        """
+        return find_live_workers(self.store, name)
+
+    def iter_audit_log(self) -> Iterator[AuditEntry]:
+        """Yield the latest 10,000 changes and 10,000 revokes, newest first."""
+        with describe_errors(self.app, self.store):
+            yield from audit.iter_audit_log(self.store)
+
+    @_connected
+    def get_jobs(
+        self, task_ids: Iterable[str | UUID], *, timeout: float = SEARCH_TIMEOUT, **scope: Any
+    ) -> dict[str, Job]:
+        """Return those of some jobs that are still in the broker, by id. The others have ended, or are not published.
+
+        A job that exists throughout the call is always found, however it moves meanwhile, unless stock workers consume
+        its queue too. The call reads the waiting messages once, for any number of ids, until it has found them all.
+
+        Args:
+            task_ids: The ids of the jobs.
+            timeout: In seconds.
+            **scope: `queue` and `tenant`, which make the call faster. Pass the tenant if an id comes from a user.
+
+        Raises:
+            TimeoutError: The search has not finished in time, so nothing is known about the missing jobs.
+        """
+        if isinstance(task_ids, (str, bytes)):
+            raise TypeError("task_ids must be a list of ids, and not a single one")
+        selector, deadline = JobSelector(**scope), time.monotonic() + timeout
+        if not (ids := set(map(str, task_ids)) - {""}):
+            return {}
+        jobs = list(locate_jobs(self.app, self.store, selector.replace(ids=ids), timeout).values())
+        return {
+            job.id: job for job in add_custom_states(self.app, jobs, deadline - time.monotonic())
+        }
+
+    def get_job(self, task_id: str | UUID, **options: Any) -> Job | None:
+        """Return a job with its state and its progress, or None if `get_jobs` does not find it.
+
+        Args:
+            task_id: The id of the job.
+            **options: `queue`, `tenant` and `timeout`, as for `get_jobs`.
+        """
+        return self.get_jobs([task_id], **options).get(str(task_id))
+
+    @_connected
+    def get_position(self, task_id: str | UUID, **options: Any) -> int | None:
+        """Return a job's position among the queued jobs of its own tenant, from 1, or None if it is not queued.
+
+        The position is an estimate: a job with a higher priority, or one that comes due, may still go first, and one
+        that waits for a limit may be passed. On a cluster, only the jobs of the same partition count.
+
+        Args:
+            task_id: The id of the job.
+            **options: `queue`, `tenant` and `timeout`, as for `get_jobs`.
+        """
+        deadline = time.monotonic() + options.get("timeout", SEARCH_TIMEOUT)
+        job = self.get_job(task_id, **options)
+        if job is None or not isinstance(job.stored, QueuedMessage):
+            return None
+        selector = JobSelector(tenant=job.tenant) if job.tenant else ALL_JOBS
+        search = StoreSearch(self.app, self.store.partitions.get(job.partition), selector, deadline)
+        return 1 + count_jobs_ahead(search, job, job.stored)
+
+    @_connected
+    def explain(
+        self, task_id: str, *, queue: str | None = None, timeout: float = math.inf
+    ) -> Explanation:
+        """Tell an operator why a job is not running, or from the result backend how it has ended.
+
+        Args:
+            task_id: The id of the job.
+            queue: Search only this queue, which is faster.
+            timeout: Seconds after which to raise TimeoutError.
+
+        Raises:
+            JobNotFoundError: Neither the broker nor the result backend knows the id.
+        """
+        if job := self.get_job(task_id, timeout=timeout, **{"queue": queue} if queue else {}):
+            snapshot = self.get_snapshot()
+            if job.queue not in snapshot.queues:
+                snapshot = collect_snapshot(self.app, self.store, thorough=True)
+            return replace(explain_job(self.store, snapshot, job), job=job)
+        return explain_outcome(self.app, task_id)
+
+    @_connected
+    def list_jobs(
+        self,
+        selector: JobSelector = ALL_JOBS,
+        *,
+        offset: int = 0,
+        limit: int | None = 50,
+        timeout: float = math.inf,
+    ) -> JobPage:
+        """Return a page of jobs. The search ends as soon as the page is full.
+
+        Args:
+            selector: The jobs to list.
+            offset: The number of jobs to skip.
+            limit: The largest number of jobs to return, or None for all.
+            timeout: Seconds after which to return the jobs found so far.
+        """
+        search, jobs, timed_out = Search(self.app, self.store, selector, timeout), [], False
+        try:
+            for job in islice(search, offset, None if limit is None else offset + limit + 1):
+                jobs.append(job)  # noqa: PERF402  # A timeout must keep the jobs found so far.
+        except TimeoutError:
+            timed_out = True
+        return JobPage(
+            jobs=add_custom_states(self.app, jobs[:limit]),
+            has_more=limit is not None and len(jobs) > limit,
+            timed_out=timed_out,
+            may_be_incomplete=search.may_have_missed_jobs(),
+            examined=search.examined,
+            unknown_age=len(search.unknown_age),
+            now_ms=search.now_ms,
+        )
+
+    @_connected
+    def group_failures(self, selector: JobSelector = ALL_JOBS) -> Sequence[FailureGroup]:
+        """Return the selected failed jobs by exception class and task, the largest group first.
+
+        Args:
+            selector: The jobs to group. Its states are ignored.
+        """
+        counts = Counter[tuple[str, str | None]]()
+        latest: dict[tuple[str, str | None], Job] = {}
+        for job in Search(self.app, self.store, selector.replace(states=[JobState.FAILED])):
+            assert job.failure is not None
+            key = job.failure.error, job.task
+            counts[key] += 1
+            latest.setdefault(key, job)
+        return [FailureGroup(*key, count, latest[key]) for key, count in counts.most_common()]
+
+    @_connected
+    def retry(
+        self,
+        selector: JobSelector,
+        *,
+        start_over: bool = False,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Move failed jobs to the back of their queues, each for one more attempt under the same id.
+
+        Covers only the jobs that had failed when the call began. Skips those that a worker would discard as revoked
+        or expired, a worker's copies of broadcast jobs, and jobs that were kept without their arguments.
+
+        A chord that still waits for other members then waits for the job too. Otherwise, the result has a warning.
+
+        Args:
+            selector: The jobs to retry. Only failed jobs are considered.
+            start_over: Discard what a job has saved with `checkpoint()`. By default, the job resumes from there.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+
+        Raises:
+            StrategiesError: The selector excludes failed jobs.
+        """
+        operation = self._begin("retry", selector, {JobState.FAILED}, start_over=start_over or None)
+        now_ms = operation.search.now_ms
+
+        def retry(job: Job, message: StoredMessage) -> Edit | str:
+            if job.is_revoked or job.has_expired(now_ms):
+                return "revoked" if job.is_revoked else "expired"
+            if is_broadcast_queue(job.queue):
+                return "broadcast"
+            if isinstance(message, FailedMessage) and message.is_redacted:
+                return "kept without arguments"
+            if warning := rejoin_chord(self.app, job, dry_run=dry_run):
+                operation.warnings[warning] += 1
+            replacement = rewrite_message(
+                message.raw, sent_at=time.time(), clear_checkpoint=start_over, has_failed=True
+            )
+            return Edit(message, replacement, job.queue, job.priority or 0)
+
+        return operation.run(retry, dry_run, on_progress)
+
+    @_connected
+    def run_now(
+        self,
+        selector: JobSelector,
+        *,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Make jobs that wait for their ETA due now. Pauses and limits still apply to them.
+
+        Skips jobs that are revoked or expired, and those of task protocol 1, whose ETA is in the body.
+
+        Args:
+            selector: The jobs to run. Only those with an ETA in the future are considered.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+
+        Raises:
+            StrategiesError: The selector includes only running or failed jobs.
+        """
+        operation = self._begin("run now", selector, {JobState.SCHEDULED, *QUEUED_STATES})
+        now_ms = operation.search.now_ms
+
+        def run_now(job: Job, message: StoredMessage) -> Edit | str | None:
+            if (job.eta_ms or 0) <= now_ms:
+                return "already due" if selector.ids else None
+            if job.is_revoked or job.has_expired(now_ms):
+                return "revoked" if job.is_revoked else "expired"
+            if "eta" not in (parse_envelope(message.raw).get("headers") or ()):
+                return "ETA in the body"
+            return Edit(message, rewrite_message(message.raw, sent_at=time.time(), clear_eta=True))
+
+        return operation.run(run_now, dry_run, on_progress)
+
+    @_connected
+    def move(
+        self,
+        selector: JobSelector,
+        to: str,
+        *,
+        create: bool = False,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Move queued and scheduled jobs to the back of another queue, where their retries then go as well.
+
+        A job keeps its tenant and its ETA. It keeps its priority too, or gets the next higher one that the queue has.
+        On a cluster, a job stays in its partition. It is skipped unless *to* is mapped to that partition.
+
+        Args:
+            selector: The jobs to move. Failed and broadcast jobs are not considered, and running ones are skipped.
+            to: The name of the queue.
+            create: Accept a queue that neither the app nor the broker knows.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+
+        Raises:
+            StrategiesError: The queue is unknown or for broadcasts, or only failed jobs are selected.
+            ValueError: The queue's name is invalid.
+        """
+        operation = self._begin("move", selector, set(JobState) - {JobState.FAILED}, to=to)
+        search, configured = operation.search, self.app.amqp.queues.get(validate_name(to))
+        if not create:
+            require_queue(self.app, self.store, to)
+        if is_broadcast_queue(to) or (configured and is_broadcast(configured)):
+            raise StrategiesError(f"cannot move jobs to {to}, which is a broadcast queue")
+        if selector.queue == to:
+            raise StrategiesError(f"the jobs are already in {to}")
+        for part in search.parts:
+            part.queues = [
+                name for name in part.queues if name != to and not is_broadcast_queue(name)
+            ]
+        steps = get_consumed_priorities(self.app, to)
+
+        def move(job: Job, message: StoredMessage) -> Edit | str:
+            if not self.store.partitions.get(job.partition).is_mapped(to):
+                return f"in another partition than {to}"
+            priority = steps[max(0, bisect_right(steps, job.priority or 0) - 1)]
+            return Edit(message, rewrite_message(message.raw, queue=to), to, priority)
+
+        return operation.run(
+            move, dry_run, on_progress, applies_to_all=not self.store.partitions.map
+        )
+
+    @_connected
+    def cancel(
+        self,
+        selector: JobSelector,
+        *,
+        terminate: bool = False,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> CancelResult:
+        """Cancel jobs. They end as `REVOKED`, and the chords of which they are members fail.
+
+        A waiting job is removed, and `task_revoked` is sent here. A running job stops at its next `checkpoint()`, and
+        runs to its end if it has none. Unlike Celery's `revoke`, this needs neither a worker nor remote control.
+
+        Args:
+            selector: The jobs to cancel. Failed jobs are not considered, and those of task protocol 1 are skipped.
+            terminate: Also end running jobs by force, as `revoke(terminate=True)` does, and wait up to five seconds
+                for that. It needs remote control, and a pool other than `threads` and `solo`.
+            dry_run: Count the jobs, and change none.
+            on_progress: Called now and then with the number of jobs removed so far.
+
+        Raises:
+            StrategiesError: Only failed jobs are selected.
+        """
+        cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate=terminate)
+        return cancellation.run(dry_run, on_progress)
+
+    @_connected
+    def delete(
+        self,
+        selector: JobSelector,
+        *,
+        dry_run: bool = False,
+        on_progress: ProgressCallback | None = None,
+    ) -> OperationResult:
+        """Delete jobs. As with a purge, their results do not change, and their chains and chords are not told.
+
+        Args:
+            selector: The jobs to delete, which includes failed ones unless it names states. Running jobs are skipped.
+            dry_run: Count the jobs, and change nothing.
+            on_progress: Called now and then with the number of jobs changed so far.
+        """
+        operation = self._begin("delete", selector, set(JobState))
+        return operation.run(
+            lambda _, message: Edit(message), dry_run, on_progress, applies_to_all=True
+        )
+
+    @_connected
+    def pause(self, *, seconds: float | None = None, **names: Name) -> Change:
+        """Stop starting the jobs of a target. Running jobs continue, except the resumable ones of a paused tenant.
+
+        Args:
+            seconds: When to resume automatically. By default, never.
+            **names: The target. A tenant's pause in all queues is independent of those in single queues.
+        """
+        target, until_ms = Target.parse(names), queries.get_pause_end(self.store, seconds)
+        self.store.partitions.record()  # For resume(), in case the mapping changes.
+        for store in (stores := find_stores(self.app, self.store, target)):
+            store.pause(target.pause_id, until_ms)
+        self._audit("pause", **target._asdict(), seconds=seconds)
+        return Change(
+            f"{target.describe()} is {format_pause(until_ms)}", check_tenant(stores, target)
+        )
+
+    @_connected
+    def resume(self, **names: Name) -> Change:
+        """End the pause of a target, or the back-off of a whole task.
+
+        Args:
+            **names: The target, as it was paused. A tenant that is paused in all queues cannot be resumed in one.
+        """
+        queue, tenant, _ = target = Target.parse(names)
+        stores, now_ms = find_stores(self.app, self.store, target), queries.get_time_ms(self.store)
+        paused = set[str | None]()  # The queues in which the target is paused. None stands for all.
+        for store in stores:
+            others = (
+                [
+                    LimitId.for_tenant(each, tenant)
+                    for each in (None, *queries.get_queue_options(store))
+                ]
+                if tenant
+                else []
+            )
+            for limit_id, limit in get_limits(store, [target.pause_id, *others]).items():
+                if max(limit.paused_until_ms, limit.backoff_until_ms) > now_ms:
+                    paused.add(limit_id.queue)
+        if queue and None in paused:
+            raise StrategiesError(
+                f"{tenant} is paused in all queues, so it cannot be resumed in {queue} alone. "
+                f"End that pause first, with `resume --tenant {tenant}`"
+            )
+        for store in stores:
+            store.resume(target.pause_id)
+        self._audit("resume", **target._asdict())
+        result = "resumed" if queue in paused else "was not paused"
+        if not queue and (remaining := sorted(filter(None, paused))):
+            result += f", but has a separate pause in {', '.join(remaining)}"
+        return Change(f"{target.describe()} {result}")
+
+    @_connected
+    def set_limit(
+        self,
+        *,
+        to: int | str | None = None,
+        rate: str | None = None,
+        burst: int | None = None,
+        **names: Name,
+    ) -> Change:
+        """Override the limit of a target. Without `to` and `rate`, restore the one from the code or the settings.
+
+        Args:
+            to: The most jobs that run at once, or a share of the slots such as `"75%"`.
+            rate: The most starts, such as `"100/m"`.
+            burst: How many jobs the rate lets start at once.
+            **names: The target. The tenant `"*"` stands for each tenant without a limit of its own. `task` is the
+                name of a task limit, with its key if it has one, as in `proj.sync[acme]`.
+
+        Raises:
+            ImproperlyConfigured: The rule is invalid, or would apply separately in several partitions.
+        """
+        target, options, rule = Target.parse(names), {"to": to, "rate": rate, "burst": burst}, None
+        if (to, rate, burst) != (None, None, None):
+            rule = parse_limit_rule("limit", options, is_for_task=bool(target.task))
+        if rule and self.store.partitions.map:
+            import_task_names(self.app)  # The routes of the tasks decide.
+            validate_override(self.app, self.store.partitions.map, target.limit_id, rule)
+        for store in (stores := find_stores(self.app, self.store, target, is_limit=True)):
+            store.override_limit(target.limit_id, rule)
+        self._audit("set limit", **target._asdict(), **options, reset=rule is None or None)
+        parts = {"concurrency": to, "rate": rate, "burst": burst}
+        values = ", ".join(f"{label} {value}" for label, value in parts.items() if value)
+        result = f"limited to {values}" if rule else "reset to its default"
+        return Change(f"{target.describe(is_limit=True)}: {result}", check_tenant(stores, target))
+
+    @_connected
+    def set_weight(self, weight: float | None, **names: Name) -> Change:
+        """Override a tenant's fair-share weight in a queue, also for jobs that are already queued.
+
+        Args:
+            weight: The new weight. None restores the weight from the message headers.
+            **names: `queue` and `tenant`.
+        """
+        queue, tenant, _ = target = Target.parse(names)
+        if not (queue and tenant):
+            raise ValueError("only a tenant has a weight: specify the tenant and its queue")
+        if weight is not None and not MIN_WEIGHT <= weight <= MAX_WEIGHT:
+            raise ValueError(
+                f"the weight must be a number from {MIN_WEIGHT:f} to {MAX_WEIGHT:.0f}. To stop a tenant, use `pause`"
+            )
+        for store in (stores := find_stores(self.app, self.store, target)):
+            store.set_weight(queue, tenant, weight)
+        self._audit("set weight", **target._asdict(), weight=weight, reset=weight is None or None)
+        result = "its default weight" if weight is None else f"weight {weight:g}"
+        return Change(f"{target.describe()} has {result}", check_tenant(stores, target))
+
+    @_connected
+    def set_retention(self, retention: Retention) -> None:
+        """Change how many failed jobs are kept, and drop the surplus now.
+
+        Args:
+            retention: The new limits.
+
+        Raises:
+            ValueError: A limit is not an integer from 0 to 10**15.
+        """
+        for name, value in retention._asdict().items():
+            if name == "max_bytes" and value is None:
+                continue
+            if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 10**15:
+                raise ValueError(f"{name} = {value!r}: must be an integer from 0 to 10**15")
+        queues = self.get_snapshot().queues
+        for store in self.store.partitions.get_all():
+            store.set_retention(retention, queues)
+        self._audit("set retention", **retention._asdict())
+
+    @_connected
+    def roll_back(self, *queues: str) -> dict[str, int]:
+        """Move jobs back to Kombu's lists, where stock workers find them, and return their number for each queue.
+
+        The jobs of dead workers are recovered first. If no worker is left, the package's Redis Functions are deleted.
+
+        Args:
+            *queues: The queue names. By default, all queues.
+
+        Raises:
+            StrategiesError: A worker with `-P strategies` consumes one of the queues, and would undo the rollback. Or
+                a queue is not in the default partition of a cluster.
+        """
+        snapshot = collect_snapshot(self.app, self.store, thorough=True)
+        moved = dict.fromkeys(
+            queues or (each for each in snapshot.queues if not is_broadcast_queue(each)), 0
+        )
+        for queue in moved:
+            validate_rollback(snapshot, queue)
+        for queue in moved:
+            moved[queue], is_complete = roll_back_queue(self.store, snapshot, queue)
+            self._audit("rollback", queue=queue, changed=moved[queue])
+            if not is_complete:
+                raise StrategiesError(
+                    f"a worker has just started to consume {queue}: stop it first"
+                )
+        if not any(worker.is_alive for worker in snapshot.workers):
+            for store in self.store.partitions.get_all():
+                store.delete_functions()
+        return moved
+
+    @_connected
+    def repair(self) -> list[str]:
+        """Recover the jobs that became unreachable because keys were deleted. Return a line for each problem."""
+        problems = []
+        for store in self.store.partitions.get_all():
+            label = f"partition {store.partition}: " if store.partition else ""
+            problems += [label + problem for problem in repair_store(store, dry_run=False)]
+        if problems:
+            self._audit("repair", problems=truncate_line("; ".join(problems)))
+        return problems
+
+    def _begin(
+        self, name: str, selector: JobSelector, states: set[JobState], **details: object
+    ) -> Operation:
+        """Return an operation on the selected jobs in *states*. The audit log gets *name* and *details*."""
+        return Operation(self.app, self.store, self.actor, name, selector, states, **details)
+
+    def _audit(self, action: str, **details: object) -> None:
+        """Record a change in the audit log."""
+        audit.add_entry(self.store, self.actor, action, details)

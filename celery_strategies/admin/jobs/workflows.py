@@ -1,0 +1,70 @@
+"""What retrying or cancelling a job means for its chain and its chord. Only verified bodies are read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib.resources import files
+from typing import Any
+
+from celery import Celery
+from celery.backends.redis import RedisBackend
+from celery.states import SUCCESS
+
+from celery_strategies.admin.messages import summarize_message
+from celery_strategies.admin.models import Job
+from celery_strategies.broker.operations.browse import parse_envelope
+from celery_strategies.execution.failures import read_request
+
+
+def find_later_steps(app: Celery, job: Job) -> Iterator[str]:
+    """Yield the ids of the jobs that a job's success would lead to, as far as they have ids yet."""
+    verified = read_request(app, job.stored.raw)
+    pending = [verified[1].chain, verified[1].chord, verified[1].callbacks] if verified else []
+    while pending:
+        if isinstance(step := pending.pop(), list | tuple):
+            pending += step
+        elif isinstance(step, dict):
+            options = step.get("options") or {}
+            pending += options.get("chord"), options.get("link")
+            if step.get("subtask_type"):
+                pending += map(step["kwargs"].get, ("tasks", "header", "body"))
+            if options.get("task_id"):
+                yield str(options["task_id"])
+
+
+def rejoin_chord(app: Celery, job: Job, *, dry_run: bool) -> str | None:
+    """Make the chord of a failed job, if it has one, wait for the job again. Return a warning if it cannot."""
+    envelope = parse_envelope(job.stored.raw)
+    if envelope.get("content-type") == "application/x-python-serialize":  # Unpickling runs code.
+        is_member = summarize_message(envelope).headers.get("group")
+        return "pickled, so that a chord around it still fails" if is_member else None
+    if not (app.backend_cls or app.conf.result_backend) or not (
+        verified := read_request(app, job.stored.raw)
+    ):
+        return None
+    request = verified[1]
+    own = {**vars(request), "task_id": request.id, "group_id": request.group}
+    # If the member is a chain, the failure was counted for its last step.
+    for member in (own, *(step.get("options", {}) for step in request.chain or ())):
+        if member.get("chord") and member.get("group_id"):
+            if not isinstance(app.backend, RedisBackend):
+                return "in a chord that may still fail, because the result backend is not Redis"
+            if not _uncount(app.backend, member, dry_run):
+                return "in a chord that has ended, so the retry does not run its body"
+    return None
+
+
+def _uncount(backend: Any, member: dict[str, Any], dry_run: bool) -> bool:
+    """Remove a member's failure from its chord. Return False if the chord has ended."""
+    keys = [backend.get_key_for_group(member["group_id"], f".{each}") for each in "jstd"]
+    index = "+inf" if member.get("group_index") is None else member["group_index"]
+    client, task_id, failures = backend.client, member["task_id"], []
+    is_list = client.type(keys[0]) == b"list"
+    for entry in (
+        client.lrange(keys[0], 0, -1) if is_list else client.zrangebyscore(keys[0], index, index)
+    ):
+        _, counted_id, state, _ = backend.decode(entry)
+        if counted_id == task_id and state != SUCCESS and not dry_run:
+            failures.append(entry)
+    script = files(__package__).joinpath("uncount_member.lua").read_text()
+    return bool(client.eval(script, len(keys), *keys, f"{task_id}:{index}", *failures))

@@ -1,0 +1,52 @@
+"""Hand a queue back to stock workers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from celery_strategies.admin.snapshot import Snapshot
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.errors import StrategiesError
+
+
+def validate_rollback(snapshot: Snapshot, queue: str) -> None:
+    """Raise StrategiesError if a worker would undo a queue's rollback, or stock workers cannot reach its jobs."""
+    state = snapshot.get_queue(queue)
+    if names := ", ".join(worker.name for worker in state.consumers + state.standby):
+        raise StrategiesError(f"{queue} still has consumers: stop {names} first")
+    partitions = snapshot.partitions.values()
+    if any(
+        queue in (*each.queues, *each.left_behind)
+        for each in partitions
+        if each.name != DEFAULT_PARTITION
+    ):
+        raise StrategiesError(
+            f"stock workers read only the default partition: remove {queue} from the partitions, and drain "
+            "its former ones first, as `celery strategies doctor` says"
+        )
+
+
+def roll_back_queue(store: PartitionStore, snapshot: Snapshot, queue: str) -> tuple[int, bool]:
+    """Move a queue's jobs to Kombu's lists. Return their number, and False if a new worker has interrupted that."""
+    for worker in snapshot.workers:
+        if not worker.is_alive:
+            own = store.partitions.get(snapshot.get_partition_name(worker))
+            # No stock worker would report the worker's started jobs after their grace period.
+            has_jobs = any(job.queue == queue for job in worker.running_jobs)
+            own.unregister(worker.id, only_if_stale=not has_jobs)
+    options = replace(
+        snapshot.queues[queue].options,
+        tenant_header=None,
+        weight_header=None,
+        concurrency_header=None,
+        queue_limit=None,
+        tenant_limits={},
+        tenant_default_limit=None,
+        stop_at_failure=False,
+    )
+    store.set_queue_options(queue, options)
+    total = 0
+    while moved := store.rollback(queue):
+        total += moved
+    return total, moved is not None

@@ -1,0 +1,95 @@
+"""Check the names in a target. A snapshot, which is slow in a flood, is taken only for a name that seems mistyped."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from difflib import get_close_matches
+
+from celery import Celery
+
+from celery_strategies.admin.collect import collect_snapshot, get_own_priorities, require_queue
+from celery_strategies.admin.connection import import_task_names
+from celery_strategies.broker.connection import ConnectionLost
+from celery_strategies.broker.models import QueueSpec
+from celery_strategies.broker.models.ids import Target
+from celery_strategies.broker.operations import queries
+from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.cluster.stores import PartitionStore
+from celery_strategies.errors import StrategiesError, suggest_name
+from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
+from celery_strategies.settings import ALL_TENANTS, load_settings
+
+
+def find_stores(
+    app: Celery, store: PartitionStore, target: Target, *, is_limit: bool = False
+) -> list[PartitionStore]:
+    """Return the partitions in which to change a target. Raise StrategiesError if it does not exist."""
+    queue, tenant, task = target
+    if task:
+        (_require_task_limit if is_limit else _require_task)(app, store, task)
+    if queue is None:
+        return store.partitions.get_all()
+    require_queue(app, store, queue)
+    stores = store.partitions.get_mapped(queue)
+    spec = QueueSpec(queue, get_own_priorities(app, store, queue))
+    # A former partition may still have jobs of the queue, or a pause that would apply if the queue returns.
+    for each in set(store.partitions.get_all()).difference(stores):
+        with suppress(ConnectionLost):
+            if queue in queries.get_queue_options(each) or queries.find_used_queues(each, [spec]):
+                stores.append(each)
+    if tenant not in (None, ALL_TENANTS) and not _find_tenant_queues(stores, queue):
+        raise StrategiesError(
+            f"{queue} has no tenants: set strategies_fair_share and restart its workers"
+        )
+    return stores
+
+
+def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
+    """Return a warning if a target's tenant has no jobs."""
+    if (tenant := target.tenant) is None or tenant == ALL_TENANTS:
+        return None
+    queues = _find_tenant_queues(stores, target.queue)
+    known = {
+        job.tenant
+        for each in stores
+        for worker in queries.get_workers(each, 0)
+        for job in worker.reservations
+        if target.queue in (None, job.queue)
+    }
+    if tenant in known or any(count_backlog(*each, [0], tenant, "").total for each in queues):
+        return None
+    known.update(other.tenant for each in queues for other in queries.get_subqueue_index(*each))
+    matches = get_close_matches(tenant, filter(None, known - {tenant}), n=1)
+    hint = f"; did you mean {matches[0]}?" if matches else ""
+    return f"{tenant} has no queued or running jobs in {target.queue or 'any queue'}{hint}"
+
+
+def _find_tenant_queues(
+    stores: list[PartitionStore], queue: str | None
+) -> list[tuple[PartitionStore, str]]:
+    """Return the partitions and names of the queues that have tenants: of all, or of one."""
+    return [
+        (each, name)
+        for each in stores
+        for name, options in queries.get_queue_options(each).items()
+        if options.tenant_header and queue in (None, name)
+    ]
+
+
+def _require_task(app: Celery, store: PartitionStore, task: str) -> None:
+    """Raise StrategiesError unless the app or a worker knows a task, it has run, or it is paused."""
+    if task not in (known := import_task_names(app)):
+        known.update(filter(None, collect_snapshot(app, store).tasks))
+    if task not in known:
+        raise StrategiesError(f"unknown task {task}; {suggest_name(task, known)}")
+
+
+def _require_task_limit(app: Celery, store: PartitionStore, name: str) -> None:
+    """Raise StrategiesError unless a task of the app declares a limit, or it is in use."""
+    tasks, configured = import_task_names(app), load_settings(app.conf).limits
+    known = {each for task in tasks for each in get_limit_names(app.tasks[task], configured)}
+    if not any(matches_limit_name(name, each) for each in known):
+        limits = collect_snapshot(app, store).task_limits.values()
+        known.update(limit.name for limit in limits if not limit.id.paused_task)
+        if name not in known:
+            raise StrategiesError(f"unknown task limit {name}; {suggest_name(name, known)}")
