@@ -33,9 +33,7 @@ from celery_strategies.settings.loader import setup
 from celery_strategies.version import __version__
 
 if TYPE_CHECKING:
-    from celery_strategies.admin import Client, JobSelector
-    from celery_strategies.admin.snapshot import JobState
-    from celery_strategies.broker.operations.lookup import Backlog
+    from celery_strategies.admin import Backlog, Client, JobSelector, JobState
     from celery_strategies.consumer.mixin import StrategyConsumerMixin
     from celery_strategies.execution.backoff import Backoff
     from celery_strategies.execution.checkpoints import checkpoint, last_checkpoint
@@ -81,10 +79,7 @@ __all__ = (
 
 #: Names that most producers do not need, and their modules. They are imported on first use.
 _LAZY_IMPORTS = {
-    "Backlog": "celery_strategies.broker.operations.lookup",
-    "JobSelector": "celery_strategies.admin",
-    "JobState": "celery_strategies.admin.snapshot",
-    "Client": "celery_strategies.admin",
+    **dict.fromkeys(("Backlog", "Client", "JobSelector", "JobState"), "celery_strategies.admin"),
     "Backoff": "celery_strategies.execution.backoff",
     "StrategyConsumerMixin": "celery_strategies.consumer.mixin",
     "checkpoint": "celery_strategies.execution.checkpoints",

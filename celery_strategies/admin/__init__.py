@@ -24,12 +24,14 @@ from celery_strategies.admin.usage import collect_usage_history
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
+from celery_strategies.broker.operations.lookup import Backlog
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 from celery_strategies.simulation.strategy import simulate_strategy
 
 __all__ = [
     "Actor",
     "AuditEntry",
+    "Backlog",
     "CancelResult",
     "Change",
     "Client",

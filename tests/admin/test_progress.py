@@ -101,7 +101,7 @@ def test_only_the_size_of_a_state_is_shown(command):
     assert "It yielded its slot 30.0 s ago at 99 %, and resumes from its checkpoint" in text
     assert f"progress   99 %\ncheckpoint {len(STATE)} bytes\n" in text
     expected = {"progress": 0.999, "has_yielded": True, "checkpoint_bytes": 16, "attempts": 1}
-    assert json.loads(data).items() >= expected.items()
+    assert json.loads(data)["job"].items() >= expected.items()
     assert STATE.decode() not in text + data
     assert base64.b64encode(STATE).decode() not in text + data
 

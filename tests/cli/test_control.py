@@ -56,7 +56,7 @@ def test_a_limit_can_change_while_jobs_wait(command, send, store, fake_worker):
     assert not web1.fetch(0, ack=web1.fetch(0).tag)
 
 
-def test_purge_deletes_queued_jobs_after_confirmation(command, send, store, fake_worker):
+def test_delete_removes_queued_jobs_after_confirmation(command, send, store, fake_worker):
     send("a b c d")
     web1 = fake_worker()
     running, scheduled = web1.fetch(0), web1.fetch(1)
@@ -64,9 +64,9 @@ def test_purge_deletes_queued_jobs_after_confirmation(command, send, store, fake
     assert "Delete 3 jobs? This cannot be undone." in command(
         "jobs delete --queue jobs", exit_code=1
     )
-    assert command("jobs delete --queue jobs -f") == "3 jobs deleted\n"
+    assert command("jobs delete --queue jobs -f") == "3 jobs deleted\n1 job skipped: running\n"
     assert web1.fetch(0).tag == running.tag  # The slot still holds its job.
-    assert command("jobs delete --queue jobs -f") == "0 jobs deleted\n"
+    assert command("jobs delete --queue jobs -f") == "0 jobs deleted\n1 job skipped: running\n"
 
 
 def test_purging_a_tenant_keeps_the_jobs_of_other_tenants(command, send, store, fake_worker):
