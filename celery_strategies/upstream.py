@@ -140,8 +140,9 @@ def get_envelope(message: Any) -> dict[str, Any]:
 
 
 def get_registered_task(app: Celery, name: str) -> Any:
-    """Return a task of an app, or None, without finalizing the app."""
-    return vars(app)["_tasks"].get(name)
+    """Return a task of an app, or None. Decorated tasks exist once the app is finalized, as ``.delay()`` would do."""
+    is_lazy = vars(app)["autofinalize"] and not app.finalized
+    return (app.tasks if is_lazy else vars(app)["_tasks"]).get(name)
 
 
 def stores_results(backend: Any) -> bool:

@@ -17,7 +17,7 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
 
-from celery_strategies.broker.constants import SEQUENCE_HEADER
+from celery_strategies.broker.constants import AWAITED_HEADER, SEQUENCE_HEADER
 from celery_strategies.broker.models import (
     GENERATION_HEADER,
     FailureCause,
@@ -133,11 +133,12 @@ def free_unique_key(delivery: TaskDelivery, call: Call) -> Outcome | None:
     if trailer.mode == "debounce":
         headers = delivery.envelope["headers"]
         if isinstance(generation := headers.get(GENERATION_HEADER), int):
-            delivery.superseded_by = slot.call_with_retry(
+            later_id = slot.call_with_retry(
                 lambda store: store.start_generation(
                     trailer.key, generation, str(headers.get("id"))
                 )
             )
+            delivery.superseded_by = None if headers.get(AWAITED_HEADER) else later_id
         # The message is that of the last call. Retries must go to where the job was published or moved to.
         delivery_info = delivery.envelope["properties"]["delivery_info"]
         delivery_info.update(exchange="", routing_key=delivery.reservation.queue)

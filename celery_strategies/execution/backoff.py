@@ -22,6 +22,8 @@ from celery_strategies.utils import is_number
 MAX_DELAY = 86_400
 #: In seconds. Keeps a job from calling an API in a tight loop.
 MIN_DELAY = 0.1
+#: In seconds, for a response without ``Retry-After``.
+DEFAULT_DELAY = 60
 
 #: Seconds after a job's first ``Backoff`` from which another one fails the job.
 DEFAULT_MAX_BACKOFF = 3600
@@ -40,7 +42,7 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
 
     Args:
         delay: Seconds, a `timedelta`, an aware `datetime`, or the value of an HTTP `Retry-After` header. At least 0.1 s
-            are used.
+            are used. None means 60 s.
         limit: The `name` of the one limit to suspend.
 
     Raises:
@@ -49,11 +51,11 @@ class Backoff(Exception):  # noqa: N818  # Named like Celery's Retry, Ignore and
     Example:
         ```python
         if response.status_code == 429:
-            raise Backoff(response.headers.get("Retry-After", 60))
+            raise Backoff(response.headers.get("Retry-After"))
         ```
     """
 
-    def __init__(self, delay: Delay, limit: str | None = None) -> None:
+    def __init__(self, delay: Delay | None = None, limit: str | None = None) -> None:
         #: In seconds.
         self.delay = _parse_delay(delay)
         self.limit = limit
@@ -91,7 +93,7 @@ def _add_retry_base(cls: type) -> type[Backoff]:
 
 def _parse_delay(delay: object) -> float:
     """Convert a delay to seconds from now. A time in the past gives ``MIN_DELAY``."""
-    value = delay
+    value = DEFAULT_DELAY if delay is None else delay
     if isinstance(value, str):
         with suppress(ValueError):
             value = float(value)

@@ -22,7 +22,12 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.json import dumps
 
 from celery_strategies import patches, upstream
-from celery_strategies.broker.constants import DUE_AT_PROPERTY, SENT_AT_PROPERTY, UNRESOLVED_HEADER
+from celery_strategies.broker.constants import (
+    AWAITED_HEADER,
+    DUE_AT_PROPERTY,
+    SENT_AT_PROPERTY,
+    UNRESOLVED_HEADER,
+)
 from celery_strategies.broker.models import GENERATION_HEADER, UniqueMode, UniqueTrailer
 from celery_strategies.broker.publish import (
     Batch,
@@ -194,12 +199,11 @@ class _Publisher:
     ) -> None:
         self._app, self._task, self._declaration, self._options = app, task, declaration, options
         self._kind: Literal["call", "step", "retry"] = "call"
+        # A signature has ``reply_to`` once it is frozen, after which others may wait for its id.
+        self._is_awaited = any(map(options.get, ("reply_to", "group_id", "chord", "chain", "link")))
         if options.get("retries"):
             self._kind = "retry"
-        # A signature has ``reply_to`` once it is frozen, after which others may wait for its id.
-        elif any(
-            map(options.get, ("reply_to", "group_id", "chord", "chain", "link", "link_error"))
-        ):
+        elif self._is_awaited or options.get("link_error"):
             self._kind = "step"
         elif task.ignore_result and options.get("ignore_result") is False:
             self._kind = "step"  # An equal job would store no result for this caller.
@@ -318,10 +322,12 @@ class _Publisher:
         if self._is_debounced:
             delay_ms, placeholder = self._declaration.wait_ms, f"id{self._token}"
             envelope["properties"][DUE_AT_PROPERTY] = round(now + delay_ms / 1000, 3)
-            envelope["headers"][GENERATION_HEADER] = f"generation{self._token}"
             for section, name in ID_FIELDS:
                 if str(envelope[section].get(name)) == task_id:
                     envelope[section][name] = placeholder
+        if self._declaration.mode == "debounce" and self._kind != "retry":
+            envelope["headers"][GENERATION_HEADER] = f"generation{self._token}"
+            envelope["headers"][AWAITED_HEADER] = self._is_awaited
         return UniqueCall(
             message=dumps(envelope),
             key=hashlib.sha256(identity.encode()).hexdigest()[:32],

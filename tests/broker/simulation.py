@@ -168,7 +168,9 @@ class Simulation:
         self.store.loses_next_reply = not job.is_retry and self.random.random() < 0.2
         job_id = self.store.run_script("publish_unique", *call.get_arguments())[0].decode()
         if holder and not job.is_retry and holder.name.rstrip("r") not in model.revoked:
-            assert job_id == holder.name.rstrip("r"), f"{job} is a duplicate of {holder}"
+            assert job_id.rstrip("r") == holder.name.rstrip("r"), (
+                f"{job} is a duplicate of {holder}"
+            )
             job = holder
         else:
             assert job_id == call.id, f"{job} was dropped for {job_id}"
@@ -402,6 +404,8 @@ class Simulation:
             state.backoff_until, self.model.now + delay_ms + 1
         )  # The script rounds up.
         job.throttled_by = limit
+        if job.trailer and job.trailer.mode == "start" and not job.saved_state:
+            self.model.get_holders().setdefault(job.trailer.key, job)
         self.model.requeue_front(job)
 
     def _admit_suspect(self, worker: Worker, delivery: Delivery) -> bool:
@@ -690,7 +694,7 @@ class Simulation:
         )
         assert snapshot.running == dict(running), f"running {snapshot.running}, not {running}"
         holders = {key: job.name.rstrip("r") for key, job in self.model.get_holders().items()}
-        assert snapshot.holders == holders, (
+        assert {key: name.rstrip("r") for key, name in snapshot.holders.items()} == holders, (
             f"the keys are held by {snapshot.holders}, not {holders}"
         )
         self._read_default_rules(snapshot)

@@ -27,7 +27,7 @@ def test_a_delay_can_be_any_form_of_retry_after():
     assert [Backoff(delay).delay for delay in (0, "Wed, 21 Oct 2015 07:28:00 GMT")] == [0.1, 0.1]
 
 
-@pytest.mark.parametrize("delay", [None, -1, "soon", float("nan"), True])
+@pytest.mark.parametrize("delay", [-1, "soon", float("nan"), True])
 def test_an_invalid_delay_is_refused(delay):
     with pytest.raises(ValueError, match=f"delay = {delay!r}: must be a number of seconds"):
         Backoff(delay)
@@ -46,3 +46,7 @@ def test_an_eager_task_fails_with_the_exception(app):
         "api",
         False,
     )
+
+
+def test_a_missing_header_gives_the_default_delay():
+    assert Backoff(None).delay == Backoff().delay == 60

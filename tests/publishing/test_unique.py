@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from celery import chain, chord, group
+from celery import Celery, chain, chord, group
 from celery.backends.rpc import RPCBackend
 from kombu import Exchange, Queue
 
@@ -453,3 +453,11 @@ def test_a_debounced_job_keeps_all_its_keys_under_the_key_prefix(app, declare, r
     assert sync.delay(1).id == sync.delay(1).id
     assert redis.client.zcard("app:strategies:{jobs}:scheduled") == 1
     assert all(key.startswith("app:") for key in redis.client.keys("*"))
+
+
+def test_send_task_finds_a_task_of_an_app_that_is_not_finalized(redis):
+    def sync(): ...
+
+    with Celery(broker=redis.url, set_as_current=False) as app:
+        app.task(name="sync", shared=False, ignore_result=True)(unique()(sync))
+        assert app.send_task("sync").id == app.send_task("sync").id

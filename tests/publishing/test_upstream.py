@@ -81,11 +81,3 @@ def test_a_received_message_keeps_its_envelope(make_app):
         channel = connection.default_channel
         envelope = {"body": "", "properties": {"delivery_tag": "tag"}, "unique": "trailer"}
         assert upstream.get_envelope(channel.message_to_python(envelope))["unique"] == "trailer"
-
-
-def test_a_task_is_looked_up_without_finalizing_its_app(make_app):
-    app = make_app()
-    assert upstream.get_registered_task(app, "celery.chord_unlock") is None
-    assert not app.finalized
-    app.finalize()
-    assert upstream.get_registered_task(app, "celery.chord_unlock") is not None

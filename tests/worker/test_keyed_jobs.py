@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from celery import chord
 
-from celery_strategies import unique
+from celery_strategies import Backoff, checkpoint, debounce, unique
 from celery_strategies.admin import Client, JobSelector
 from tests.support.waiting import wait_until
 from tests.worker.keyed_project import register_tasks
@@ -342,3 +342,50 @@ def test_costs_use_up_a_rate_and_a_large_job_keeps_its_turn(clock, tasks, make_w
     # The burst and the tolerance of 0.1 s give 30, and each step adds 10. The job after the large one waits until
     # that one's excess and its own cost have accrued.
     assert started == [6, 6, 7, 7, 7, 7, 7, 7, 8, 10, 12, 14]
+
+
+@pytest.mark.parametrize("obstacle", [None, "state", "expiry"])
+def test_a_job_that_backs_off_stands_for_later_calls_if_it_will_start_over(
+    app, make_worker, obstacle
+):
+    @app.task(shared=False, resumable=obstacle == "state")
+    @unique()
+    def sync():
+        checkpoint(1)
+        raise Backoff
+
+    first = sync.apply_async(expires=30 if obstacle == "expiry" else None)
+    make_worker().drain()
+    assert (sync.delay().id == first.id) == (obstacle is None)
+
+
+@pytest.mark.parametrize(
+    ("calls", "delay", "expected"),
+    [
+        ("plain link_error", 0, [1]),
+        ("plain link", 0, [1]),
+        ("plain link plain", 0, [1, 2]),
+        ("link_error plain", 3, [1]),
+        ("link plain", 3, [1, 0]),
+    ],
+)
+def test_a_debounced_job_runs_after_a_newer_one_only_if_others_wait_for_it(
+    app, make_worker, clock, calls, delay, expected
+):
+    saved = []
+
+    @app.task(shared=False)
+    @debounce(2, key=lambda number: "document")
+    def save(number):
+        saved.append(number)
+
+    worker = make_worker()
+    for number, kind in enumerate(calls.split()):
+        save.apply_async(
+            [number], **{} if kind == "plain" else {kind: app.tasks["work"].si("next")}
+        )
+    for seconds in (delay, 3):
+        clock.advance(seconds)
+        worker.context.store.promote_scheduled(["jobs"])
+        worker.drain()
+    assert saved == expected

@@ -25,6 +25,7 @@ if task ~= '' then
   call('ZADD', keys.paused_tasks, 'GT', until_ms, task)
 end
 if reservations.get_message(reservation) and not settlement.suspend(reservation, message) then
+  require('unique').retake(reservation, message)
   settlement.throttle_first(reservation, message, ARGV[FIRST_LIMIT_ARGUMENT])
 end
 stats.record(reservation.queue, stats_entry)

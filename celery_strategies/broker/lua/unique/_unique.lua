@@ -8,7 +8,6 @@
 --   awaits_result      set if the running job's id had no result when it started; see await_result.lua
 --   calls              how many later calls the job stands for
 --   due_at, deadline   when a debounced job may start, and the latest such time (ms on the producers' clocks)
---   generation         of a debounced job; see _generations.lua
 --   pending            the message of a debounced job's latest call, until it replaces the queued one
 -- A queue's `unique_keys` lists its keys by their expiry, or as RESERVED while a slot holds the job. A hash with a
 -- pending message has no expiry in Redis, so that it cannot be evicted. maintain_queues.lua deletes it instead.
@@ -151,6 +150,21 @@ function unique.on_settled(reservation)
     unique.delete(key) -- A stock worker has restored the message, so its place is unknown.
   elseif key then
     unique.set_queued(key, reservation.queue)
+  end
+end
+
+-- Let a job that is unique until its start take its key again, because it will start over. A job that may resume or
+-- expire cannot stand for a later call.
+function unique.retake(reservation, message)
+  local key, token = (unique.get_trailer(message) or ''):match('^(%x+) (%x+) start$')
+  local _, quote = message:find('"' .. constants.CHECKPOINT_PROPERTY .. '": {"state": "', 1, true)
+  local has_state = quote and message:sub(quote + 1, quote + 1) ~= '"'
+  if key and not has_state and call('EXISTS', keys.unique(key)) == 0 then
+    local messages = require('messages')
+    if type(messages.get_headers(message).expires) ~= 'string' then
+      call('HSET', keys.unique(key), 'token', token, 'id', messages.read_id(message) or '')
+      unique.set_queued(key, reservation.queue)
+    end
   end
 end
 

@@ -66,13 +66,17 @@ local function is_held()
   return not (expires_early or list and has_left_list())
 end
 
--- Return the message with its trailer. A debounced message has placeholders for its task id and its generation.
+-- Return the message with its trailer. A debounced message has placeholders for its task id and its generation,
+-- which is new for every call.
 local function build_message(message_token, task_id)
   if request.id_placeholder then
     message = message:gsub('"' .. request.id_placeholder .. '"', function()
       return cjson.encode(task_id)
     end)
-    message = message:gsub('"generation' .. request.token .. '"', call('HGET', hash, 'generation') or '0')
+  end
+  if request.mode == 'debounce' and request.kind ~= 'retry' then
+    message = message:gsub('"generation' .. request.token .. '"', ('%.0f'):format(generations.advance(key)))
+    generations.add_job(key, message_token, request.delay_ms)
   end
   local trailer = key .. ' ' .. message_token .. ' ' .. request.mode
   return message:sub(1, -2) .. ', "' .. constants.TRAILER_FIELD .. '": "' .. trailer .. '"}'
@@ -113,11 +117,8 @@ if is_taken and request.kind == 'call' then
 end
 
 if request.mode == 'debounce' and request.kind == 'call' then
-  local generation = generations.advance(key)
-  generations.add_job(key, request.token, request.delay_ms)
   take_key()
   local due_at = request.now_ms + request.delay_ms
-  call('HSET', hash, 'generation', generation)
   call('HSET', hash, 'due_at', due_at, 'deadline', request.max_wait_ms and request.now_ms + request.max_wait_ms or '')
   local first = build_message(request.token, request.id)
   local tenant = require('messages').read_headers(first, queues.get_options(queue) or {})
