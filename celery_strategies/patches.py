@@ -6,15 +6,16 @@ Registered through extension points:
 
 * by installation alone: the command ``strategies`` and that choice of ``-P`` (``celery_strategies_plugins``);
 * on import: the pool alias, the URL schemes and a ``worker_init`` receiver (:func:`install`);
-* in ``celery worker``, for an app that uses the package: four options (:func:`add_worker_options`);
-* in our workers, receivers of ``task_failure`` and ``worker_shutting_down``; in a stock worker with unique tasks, one
-  of ``task_received``.
+* in ``celery worker``, for an app that uses the package: five options (:func:`add_worker_options`);
+* in our workers, receivers of ``task_failure`` and ``worker_shutting_down``; in a stock worker with unique tasks or
+  tenants, receivers of ``task_received``.
 
 Overridden on single objects, which other apps do not see:
 
 * a worker's app and result backends (``execution/overrides.py``, ``worker/pools/offload.py``), and its tasks
   (``execution/tasks.py``, ``execution/coroutines.py``);
 * the worker, its consumer, and the handlers of its remote control (``worker/boot.py``, ``worker/slots.py``);
+* a stock worker's request (``worker/recorder.py``);
 * a producer and its channel, during one publish (``upstream.py``).
 
 A forked child also resets inherited state (:func:`reset_after_fork`). The mocks in ``testing/`` last for one test.
@@ -124,6 +125,10 @@ WORKER_OPTIONS: dict[str, dict[str, Any]] = {
         "type": int,
         "help": "Stay on standby while a worker with a higher priority consumes the queue. "
         "Overrides strategies_consumer_priority.",
+    },
+    "without-fair-share": {
+        "is_flag": True,
+        "help": "Do not sort jobs by tenant, which would hide them from the queue's stock workers.",
     },
     "partition": {
         "metavar": "NAME",

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter
+from contextlib import suppress
+from typing import TextIO
+
 import click
 from celery.utils.nodenames import default_nodename, host_format
 from click.core import ParameterSource
@@ -17,6 +22,7 @@ from celery_strategies.admin.formatting import (
     format_duration,
     format_fraction,
 )
+from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
     CLIContext,
     format_example,
@@ -92,6 +98,32 @@ def repair(client: Client) -> None:
         click.echo("Nothing to repair.")
 
 
+@click.command(epilog=format_example("record jobs.csv --seconds 3600"))
+@click.argument("file", type=click.File("x", encoding="utf-8"))
+@click.option(
+    "--seconds", type=click.FloatRange(min=0), default=math.inf, help="Stop after this time."
+)
+@click.pass_obj
+def record(context: CLIContext, file: TextIO, seconds: float) -> None:
+    """Write the jobs that stock workers finish to a new FILE for simulate, until Ctrl-C.
+
+    Producers and workers must call celery_strategies.setup(). The file has times, tenants and queues, but no arguments.
+    """
+    counts = Counter[str | None]()
+    click.echo("Recording. Press Ctrl-C to stop.", err=True)
+    with suppress(KeyboardInterrupt):
+        counts.update(record_jobs(context.app, file, seconds))
+    if not counts:
+        raise StrategiesError(
+            "No job was recorded. Were the stock workers restarted after adding setup()?"
+        )
+    tenants = format_count(len(counts.keys() - {None}), "tenant")
+    click.echo(
+        f"Recorded {format_count(counts.total())} of {tenants}, {counts[None]:,} without a tenant.",
+        err=True,
+    )
+
+
 @click.command(epilog=format_example("simulate alerts=2 reports=1 --strategy max_len"))
 @click.argument("backlog", nargs=-1, required=True, metavar="QUEUE=JOBS... | FILE")
 @click.option("--strategy", metavar="NAME", help="Strategy to use instead of the configured one.")
@@ -113,8 +145,8 @@ def simulate(
 ) -> None:
     """Show the order in which a worker would fetch jobs, or how long tenants would wait. Does not need Redis.
 
-    With --slots, FILE is a CSV log of your jobs, with the columns submit_s, tenant, run_s and optionally weight and
-    queue. It is replayed as on stock Celery, and with fair share and the strategy.
+    With --slots, FILE is a log from record, or any CSV file with the columns submit_s, tenant, run_s and optionally
+    weight and queue. It is replayed as on stock Celery, and with fair share and the strategy.
     """
     settings = load_settings(context.app.conf, strategy, ranks)
     if slots is not None:
@@ -131,20 +163,28 @@ def _print_replay(path: str, slots: int, settings: Settings, max_rows: int) -> N
     """Print the waits of a log's tenants, with and without fair share."""
     with show_progress("Replaying"):
         rows = compare_disciplines(read_log(path), slots, settings)
+    kind = settings.fair_share_by
+    columns = {"recorded": "recorded", "fifo": "stock Celery", kind: f"fair share by {kind}"}
+    columns = {name: title for name, title in columns.items() if name in rows[0].waits}
     click.echo(f"Time until a job starts (p50 / p95), on {format_count(slots, 'slot')}:")
     print_table(
-        ("tenant", "jobs", "of run time", "FIFO (stock)", "fair share", "fair share by time"),
+        ("tenant", "jobs", "of run time", *columns.values(), ""),
         [
             (
                 row.name,
                 row.jobs,
                 format_fraction(row.share),
-                *(" / ".join(map(format_duration, waits)) for waits in row.waits.values()),
+                *(" / ".join(map(format_duration, row.waits[name])) for name in columns),
+                row.get_effect(kind),
             )
             for row in rows
         ],
         max_rows,
     )
+    for effect, verb in (("gains", "gain"), ("pays", "pay")):
+        names = [row.name for row in rows if row.is_tenant and row.get_effect(kind) == effect]
+        examples = f", such as {', '.join(names[:3])}" if names else ""
+        print_line(f"{format_count(len(names), 'tenant')} would {verb}{examples}.")
 
 
 def _print_fetches(backlog: tuple[str, ...], settings: Settings) -> None:

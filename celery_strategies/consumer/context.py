@@ -18,6 +18,7 @@ from kombu.utils.compat import detect_environment
 from celery_strategies.broker.connect import REPLY_TIMEOUT, Broker, split_failover_list
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo
+from celery_strategies.broker.store import Store
 from celery_strategies.ipc.control_log import AddQueue, RemoveQueue
 from celery_strategies.ipc.credentials import CredentialRelay
 from celery_strategies.ipc.shared import SharedState, WorkerConfig
@@ -206,9 +207,20 @@ class WorkerContext(SlotContext):
                 store.unregister(self.worker_id, stages=self.table.get_all_stages(self.worker_id))
                 with suppress(*REDIS_ERRORS):
                     UsageReporter(self).finish(store)
+                    self._log_stranded_jobs(store)
         except REDIS_ERRORS as error:
             logger.warning(
                 "Cannot unregister this worker: %s. Other workers will requeue its jobs", error
+            )
+
+    def _log_stranded_jobs(self, store: Store) -> None:
+        """Name the queues whose jobs no worker can see, now that this one has left."""
+        counts = ((queue.name, store.count_stranded(queue.name)) for queue in self.queues)
+        if stranded := ", ".join(f"{name} ({count:,})" for name, count in counts if count):
+            logger.warning(
+                "Stock workers cannot see the jobs that this worker leaves in %s. They wait for the next worker with "
+                "-P strategies, or for `celery strategies rollback`",
+                stranded,
             )
 
     def _mark_stopped(self) -> None:

@@ -151,6 +151,7 @@ class Settings:
         group_key_header: Header that holds the group.
         strict: Whether producers raise on invalid values instead of logging them.
         placement: Not a setting. A starting worker derives it from its queues and the broker.
+        without_fair_share: Not a setting, but a worker's option.
     """
 
     strategy: Strategy | CustomStrategy = "priority"
@@ -183,6 +184,7 @@ class Settings:
     group_key_header: str = "group_key"
     strict: bool = False
     placement: WorkerPlacement = field(default_factory=WorkerPlacement)
+    without_fair_share: bool = False
 
     @property
     def tenant_header(self) -> str:

@@ -36,6 +36,8 @@ class LoggedJob(NamedTuple):
     run_time: float
     weight: float = 1
     queue: str = "celery"
+    #: The seconds for which the job has really waited, if the log says so.
+    wait: float | None = None
 
 
 class Waits(NamedTuple):
@@ -99,6 +101,7 @@ def _parse_row(row: Mapping[str, str | None], location: str) -> LoggedJob:
         parse("run_s", 0, 1e10),
         parse("weight", MIN_WEIGHT, MAX_WEIGHT, default="1"),
         row.get("queue") or "celery",
+        parse("wait_s", 0, 1e10) if row.get("wait_s") else None,
     )
 
 
@@ -162,7 +165,16 @@ class ReplayRow(NamedTuple):
     jobs: int
     #: The fraction of all run time.
     share: float
-    waits: dict[Discipline, Waits]
+    #: For each discipline, and under ``recorded`` those in the log, if it has any.
+    waits: dict[str, Waits]
+    is_tenant: bool
+
+    def get_effect(self, discipline: Discipline) -> Literal["gains", "pays", ""]:
+        """Compare the median and the p95 together with stock Celery's. Less than a tenth, or 0.1 s, is no change."""
+        before, after = sum(self.waits["fifo"]), sum(self.waits[discipline])
+        if math.isclose(before, after, rel_tol=0.1, abs_tol=0.1):
+            return ""
+        return "gains" if after < before else "pays"
 
 
 def compare_disciplines(
@@ -175,7 +187,11 @@ def compare_disciplines(
         run time. A light tenant uses less than an equal part of all run time.
     """
     kinds: tuple[Discipline, ...] = ("fifo", "jobs", "time")
-    waits = {kind: replay_log(jobs, slots, kind, settings) for kind in kinds}
+    waits: dict[str, list[float]] = {
+        kind: replay_log(jobs, slots, kind, settings) for kind in kinds
+    }
+    if len(recorded := [job.wait for job in jobs if job.wait is not None]) == len(jobs):
+        waits["recorded"] = recorded
     totals, light = sum_run_times(jobs), find_light_tenants(jobs)
     numbers: dict[str, list[int]] = {tenant: [] for tenant in totals}
     for number, job in enumerate(jobs):
@@ -185,8 +201,8 @@ def compare_disciplines(
     def build_row(name: str, tenants: Iterable[str]) -> ReplayRow:
         own = [number for tenant in tenants for number in numbers[tenant]]
         share = sum(jobs[number].run_time for number in own) / all_run_time
-        summaries = {kind: Waits.summarize(waits[kind][each] for each in own) for kind in kinds}
-        return ReplayRow(name, len(own), share, summaries)
+        summaries = {kind: Waits.summarize(waits[kind][each] for each in own) for kind in waits}
+        return ReplayRow(name, len(own), share, summaries, name not in groups)
 
     groups = {"(all tenants)": set(totals)}
     if light and (heavy := totals.keys() - light):

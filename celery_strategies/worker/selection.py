@@ -6,6 +6,8 @@ replace the function in a later receiver of ``worker_init``.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from celery import concurrency, signals
 from celery.concurrency.base import BasePool
 from celery.utils.log import get_logger
@@ -15,6 +17,7 @@ from celery_strategies.cluster.placement import validate_stock_worker
 from celery_strategies.errors import ImproperlyConfigured, invalid_setting
 from celery_strategies.publishing import unique
 from celery_strategies.settings import POOLS, Settings, load_settings
+from celery_strategies.worker.recorder import Recorder
 
 logger = get_logger(__name__)
 
@@ -22,7 +25,7 @@ GREEN_POOLS = ("gevent", "eventlet")
 
 
 def configure_worker(worker: WorkController) -> None:
-    """Install our pool in a worker that asks for it. A stock worker only frees unique keys.
+    """Install our pool in a worker that asks for it. A stock worker only frees unique keys, and can be recorded.
 
     Celery only logs what a ``worker_init`` receiver raises. An invalid configuration therefore installs a pool that
     ends the worker with the error.
@@ -38,9 +41,13 @@ def configure_worker(worker: WorkController) -> None:
         if _uses_strategies(worker, settings):
             from celery_strategies.worker.boot import install_pool
 
+            if worker.options.get("strategies_without_fair_share"):
+                settings = replace(settings, without_fair_share=True)
             install_pool(worker, settings)
         else:
             validate_stock_worker(settings)
+            if settings.fair_share:
+                signals.task_received.connect(Recorder(worker.app, settings).watch, weak=False)
             if unique.has_unique_tasks():
                 signals.task_received.connect(unique.release_on_stock_worker)
     except ImproperlyConfigured as error:

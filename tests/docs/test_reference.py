@@ -96,7 +96,7 @@ def test_every_log_message_is_documented() -> None:
 def test_every_worker_option_is_documented() -> None:
     add_worker_options()
     assert [option for option, _ in read_table("commands.md")] == [
-        f"`{option.opts[0]} {option.metavar}`"
+        f"`{option.opts[0]} {option.metavar}`" if option.metavar else f"`{option.opts[0]}`"
         for option in worker.params
         if getattr(option, "help_group", None) == OPTION_GROUP
     ]

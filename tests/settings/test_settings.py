@@ -280,7 +280,8 @@ def test_priority_steps_include_those_of_stock_producers() -> None:
 
 
 def test_each_setting_has_a_validator() -> None:
-    assert set(vars(Settings())) == {*VALIDATORS, "placement"}  # A worker derives that one.
+    of_worker = {"placement", "without_fair_share"}
+    assert set(vars(Settings())) == {*VALIDATORS, *of_worker}
 
 
 @pytest.mark.parametrize("name", ["fair_share", "event_fair_share", "group_mode", "group_key"])

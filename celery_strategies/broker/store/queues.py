@@ -91,6 +91,15 @@ class QueueOperations(BaseStore):
         # The scripts report a key of the wrong type.
         return sum(int(count or 0) for count in counts if not isinstance(count, ResponseError))
 
+    def count_stranded(self, queue: str) -> int:
+        """Return how many jobs of a queue stock workers cannot see, or 0 if one of our workers consumes it."""
+        execute, keys = self.connection.execute, self.keys
+        if execute("EXISTS", keys.consumers(queue)):
+            return 0
+        return int(execute("HGET", keys.state(queue), "size") or 0) + execute(
+            "ZCARD", keys.scheduled(queue)
+        )
+
     def refresh_reservations_in_batches(self, worker_id: str) -> Iterator[int]:
         """Run ``refresh_reservations.lua`` for a worker, yielding the number of corrections in each batch."""
         return self._run_with_cursor("refresh_reservations", worker_id)

@@ -29,7 +29,8 @@ if message and keeps_position and reservation.ordered then
 elseif message then
   scheduled.add(reservation, message, due_ms, placement == models.Placement.KOMBU_LIST)
 end
-if placement == models.Placement.FRONT then
+-- Stock workers get their part of the jobs in Kombu's list.
+if placement == models.Placement.FRONT and (reservation.subqueue or not require('stock').is_working()) then
   require('etas').schedule_following(reservation, due_ms - delay_ms)
 end
 settlement.release(reservation, false)

@@ -138,11 +138,12 @@ function classifier.classify(queue, priority, options, batch_size)
 end
 
 -- Put a message that has come due before its tenant's backlog. If its order matters, or with `for_kombu`, put it at the
--- back of Kombu's list instead.
+-- back of Kombu's list instead. So too if stock workers need it: see _stock.lua.
 function classifier.enqueue_due(queue, priority, message, for_kombu)
   local options = queues.get_options(queue) or {}
   local tenant, weight, _, envelope = messages.read_headers(message, options)
-  if for_kombu or queues.keeps_order(options, tenant) then
+  local size = not options.tenant_header and tonumber(call('HGET', keys.state(queue), 'size'))
+  if for_kombu or size and require('stock').needs_backlog(queue, size) or queues.keeps_order(options, tenant) then
     subqueues.push_to_kombu(queue, priority, message)
   else
     subqueues.push(queue, priority, tenant, message, { due = true, weight = weight })

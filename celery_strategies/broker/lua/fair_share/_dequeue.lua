@@ -260,6 +260,8 @@ function dequeue.pop(worker_id, tag, queue, priorities, lists, options)
   local has_new = list_count > 0
   if has_new and options.tenant_header then
     classify_new(queue, priorities, lists, options, list_count)
+  elseif has_new and require('stock').is_prefetch_full(queue) then
+    has_new = false
   elseif not next(options) then
     queues.drop_options_if_unused(queue)
   end

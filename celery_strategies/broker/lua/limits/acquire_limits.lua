@@ -104,7 +104,9 @@ local function wait_in_line(_, message, request)
   local subqueue = ids.throttled_subqueue(tenant, request.id)
   local is_first = request.cost and not call('ZSCORE', keys.subqueues(queue, priority), subqueue)
   settlement.throttle(reservation, message, request.id)
-  if is_first and throttled_by ~= request.id then
+  if request.per_worker then
+    require('stock').note_prefetch(queue, priority, subqueue)
+  elseif is_first and throttled_by ~= request.id then
     count_cost(request, true)
   end
 end

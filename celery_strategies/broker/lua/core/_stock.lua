@@ -1,0 +1,38 @@
+-- Leave the backlog to stock workers, which see only Kombu's lists.
+--
+-- A slot sets a job aside in a millisecond, for its ETA or for Celery's `rate_limit`. One worker of ours would thus
+-- take a whole fleet's backlog. Beside stock workers, ours keep only as many jobs as they would have prefetched.
+local call = require('commands').call
+local keys = require('keys')
+
+local stock = {}
+
+-- Celery's default worker_prefetch_multiplier, as a percentage of the slots.
+local PREFETCH_PERCENT = 400
+
+-- Return whether a stock worker holds a job of any queue. Our own reservations come last in Kombu's index.
+function stock.is_working()
+  local tag = redis.pcall('ZRANGE', keys.unacked_index, '0', '0')[1]
+  return tag and not require('reservations').parse_tag(tag)
+end
+
+-- Return whether more jobs of a queue must stay in Kombu's lists, given the `count` of those that are set aside.
+function stock.needs_backlog(queue, count)
+  return stock.is_working() and count >= require('slots').get_concurrency(queue, PREFETCH_PERCENT)
+end
+
+-- Note the subqueue in which a job waits for its `rate_limit`.
+function stock.note_prefetch(queue, priority, subqueue)
+  if stock.is_working() then
+    call('HSET', keys.state(queue), 'prefetch', require('ids').waiter(priority, subqueue))
+  end
+end
+
+-- Return whether that subqueue is so long that fetches must not read the queue's lists.
+function stock.is_prefetch_full(queue)
+  local waiter = call('HGET', keys.state(queue), 'prefetch')
+  local count = waiter and require('subqueues').get_length(queue, require('ids').parse_waiter(waiter))
+  return count and stock.needs_backlog(queue, count)
+end
+
+return stock

@@ -1,0 +1,74 @@
+"""Recording stock workers, the first worker of ours, and the last."""
+
+from __future__ import annotations
+
+import csv
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.waiting import wait_for_exit, wait_until
+from tests.support.worker import project_environment
+
+SETTINGS = {"strategies_fair_share": True, "imports": ["celery_strategies"]}
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_simulate_reads_what_is_recorded_on_stock_workers(
+    app, redis, send, start_worker, command, tmp_path, pool
+):
+    app.conf.update(SETTINGS, broker_transport_options={"global_keyprefix": "app:"})
+    start_worker("jobs,mail", stock=True, pool=pool)
+    path = tmp_path / "jobs.csv"
+    arguments = f"{sys.executable} -m celery -A tests.support.project strategies record {path}"
+    with subprocess.Popen(
+        arguments.split(),
+        env=project_environment(redis.url, app.conf.changes),
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509  # As in a terminal.
+    ) as process:
+        try:
+            wait_until(lambda: path.exists() and path.read_text(), "the recording has begun", 60)
+            send("secret", "jobs", "late", 1, tenant="acme", weight=3)
+            send("secret", "mail", countdown=1)
+            wait_until(lambda: path.read_text().count("\n") == 3, "both jobs are recorded")
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert wait_for_exit(process) == 0
+    first, second = sorted(
+        csv.DictReader(path.read_text().splitlines()), key=lambda row: row["queue"]
+    )
+    assert (first["tenant"], first["queue"], float(first["weight"])) == ("acme", "jobs", 3)
+    assert (second["tenant"], second["queue"]) == ("", "mail")
+    assert float(first["run_s"]) > 0.9
+    assert float(second["submit_s"]) - float(first["submit_s"]) > 0.9
+    assert "secret" not in path.read_text()
+    assert "recorded" in command(f"simulate {path} --slots 1")
+
+
+def test_an_empty_recording_is_an_error(command, tmp_path):
+    assert "No job was recorded" in command(
+        f"record {tmp_path}/jobs.csv --seconds 0.01", exit_code=1
+    )
+
+
+def test_a_worker_without_fair_share_leaves_the_backlog_to_stock_workers(
+    app, redis, send, start_worker, log
+):
+    app.conf.update(SETTINGS)
+    send("a1 a2 a3", "jobs", "late", 600, tenant="a")
+    start_worker("jobs", "--without-fair-share")
+    log.wait(1)
+    assert redis.client.llen("jobs") == 2
+
+
+def test_the_last_worker_says_what_stock_workers_cannot_see(make_worker, send, caplog):
+    first, last = make_worker("jobs,mail", strategies_fair_share=True), make_worker("jobs,mail")
+    send("later", countdown=60)
+    send("a1 a2", tenant="a")
+    last.step()
+    first.context.close()
+    assert "Stock workers cannot see" not in caplog.text
+    last.context.close()
+    assert "leaves in jobs (3). They wait" in caplog.text
