@@ -285,7 +285,7 @@ class JobCheckpointer(Checkpointer):
 
     def begin_loop(self, description: str) -> Any:
         """Also begin the time slice of a job that resumes, which has so far only repeated its setup."""
-        if (position := super().begin_loop(description)) is not None:
+        if (position := super().begin_loop(description)) is not None and self._time_slice:
             self._catch_up_time = self._get_elapsed()
         return position
 

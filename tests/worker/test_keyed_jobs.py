@@ -340,8 +340,8 @@ def test_costs_use_up_a_rate_and_a_large_job_keeps_its_turn(clock, tasks, make_w
         clock.advance(0.101)
     assert log.read() == [f"{name} {tokens}" for name, tokens in jobs]
     # The burst and the tolerance of 0.1 s give 30, and each step adds 10. The job after the large one waits until
-    # that one's excess and its own cost have accrued.
-    assert started == [6, 6, 7, 7, 7, 7, 7, 7, 8, 10, 12, 14]
+    # that one's debt of 50 is paid.
+    assert started == [6, 7, 7, 7, 7, 7, 7, 8, 8, 10, 13, 14]
 
 
 @pytest.mark.parametrize("obstacle", [None, "state", "expiry"])
