@@ -48,12 +48,12 @@ def test_page_installs_all_that_its_examples_need(runner: PageRunner, page: Path
 
 
 def test_inline_and_reference_commands_run(app, start_worker, send, log, command):
-    """Server commands are covered by console blocks, and ``alive`` by tests/deploy."""
+    """Server commands are covered by console blocks, ``alive`` by tests/deploy, and ``record`` by tests/cli."""
     app.conf.strategies_fair_share = True
     worker = start_worker("reports,exports,celery")
     send("long", "reports", "work", 60, tenant="acme", task_id="TASK_ID")
     log.wait(1)
-    example = re.compile(r"celery -A proj strategies (?!exporter|web|alive)([^[]+)")
+    example = re.compile(r"celery -A proj strategies (?!exporter|web|alive|record)([^[]+)")
     lines = {
         found[1] for page in PAGES for found in map(example.fullmatch, extract_code(page)) if found
     }
@@ -87,15 +87,24 @@ def test_the_page_has_a_place_for_each_table_of_the_cost_benchmark():
 
 @pytest.mark.slow
 def test_the_fairness_benchmark_replays_a_log_on_both_workers(tmp_path):
-    """One slot is busy until the log ends, and only with fair share does the light tenant's job start."""
+    """In stock order, the light tenant's job waits for ten seconds of other jobs."""
     log = tmp_path / "jobs.csv"
     log.write_text("submit_s,tenant,run_s\n" + "0,heavy,0.5\n" * 20 + "0.1,light,0\n3,heavy,0\n")
-    options = ["--log", log, "--every", "1", "--speed", "1", "--slots", "1", "--no-plot"]
+    options = [
+        "--log",
+        log,
+        "--every",
+        "1",
+        "--speed",
+        "1",
+        "--slots",
+        "1",
+        "--no-plot",
+        "--resumable",
+    ]
     table = subprocess.check_output(
         [sys.executable, "benchmarks/fairness.py", *options], cwd=ROOT, text=True
     )
-    assert re.findall(r"(stock Celery|celery-strategies) .* (\d) of 1 started", table) == [
-        ("stock Celery", "0"),
-        ("celery-strategies", "1"),
-    ]
-    assert re.search("with checkpoints .* 1 of 1 started", table)
+    waits = re.findall(r"p95 ([\d.]+) (ms|seconds)", table)
+    stock, fair, resumable = (float(value) / (1000 if unit == "ms" else 1) for value, unit in waits)
+    assert stock > 9 > max(fair, resumable)
