@@ -141,7 +141,7 @@ def get_envelope(message: Any) -> dict[str, Any]:
 
 def get_registered_task(app: Celery, name: str) -> Any:
     """Return a task of an app, or None. Decorated tasks exist once the app is finalized, as ``.delay()`` would do."""
-    is_lazy = vars(app)["autofinalize"] and not app.finalized
+    is_lazy = vars(app)["autofinalize"] and not vars(app)["finalized"]
     return (app.tasks if is_lazy else vars(app)["_tasks"]).get(name)
 
 
