@@ -33,6 +33,8 @@ from celery.exceptions import OperationalError
 from redis.exceptions import ResponseError
 
 from celery_strategies import debounce, limit, unique
+from celery_strategies.broker.operations.store import open_store
+from celery_strategies.broker.usage.storage import get_usage
 from tests.support.redis_server import RedisServer
 from tests.support.waiting import wait_until
 from tests.support.worker import Worker
@@ -69,11 +71,11 @@ KEYED_TASKS = [
 ]
 
 
-def count_ended(client: Any) -> int:
+def count_ended() -> int:
     """Return the number of jobs that have succeeded or failed."""
-    counters = (client.hgetall(f"strategies:{{{queue}}}:stats") for queue in QUEUES)
-    ended = ("succeeded", "failed")
-    return sum(int(n) for each in counters for field, n in each.items() if field.startswith(ended))
+    with closing(open_store(app.connection_for_read())) as store:
+        counters = [get_usage(store, queue, 0, 1).counters for queue in QUEUES]
+    return sum(task.finished for each in counters for task in each.tasks.values())
 
 
 def get_used_mb(client: Any) -> float:
@@ -89,8 +91,8 @@ def run_jobs(client: Any, numbers: range, publish: Callable[[int], object]) -> f
         if number % BATCH_SIZE == 0:
             peak = max(peak, get_used_mb(client))
             target = number - BATCH_SIZE
-            wait_until(lambda: count_ended(client) >= target, "a batch ends", 120)  # noqa: B023
-    wait_until(lambda: count_ended(client) >= numbers.stop, "all jobs end", 120)
+            wait_until(lambda: count_ended() >= target, "a batch ends", 120)  # noqa: B023
+    wait_until(lambda: count_ended() >= numbers.stop, "all jobs end", 120)
     return peak
 
 
@@ -104,7 +106,7 @@ def measure_failures(client: Any, count: int) -> bool:
     try:
         peak = run_jobs(client, range(count), publish)
     except (OperationalError, ResponseError) as error:
-        print(f"failures: a publish was refused after {count_ended(client):,} jobs: {error}")
+        print(f"failures: a publish was refused after {count_ended():,} jobs: {error}")
         return False
     kept = sum(client.xlen(f"strategies:{{{queue}}}:dead") for queue in QUEUES)
     print(

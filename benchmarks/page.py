@@ -2,7 +2,7 @@
 
     python3 benchmarks/page.py [--jobs 1000000] [--tenants 10000] [--seconds 20]
 
-Each page is requested in turn for the given time, so some requests coincide with the sampler's polls.
+Each page is requested in turn for the given time, so some requests coincide with a new snapshot.
 """
 
 from __future__ import annotations

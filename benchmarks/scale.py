@@ -43,6 +43,8 @@ from benchmarks.speed import TIMES_KEY, Tool, build_tools, get_redis_cpu_time, r
 from celery_strategies.broker.models import QueueOptions, QueueSpec, WorkerInfo  # noqa: E402
 from celery_strategies.broker.operations.store import open_store  # noqa: E402
 from celery_strategies.broker.store import Store  # noqa: E402
+from celery_strategies.broker.usage.storage import get_usage  # noqa: E402
+from celery_strategies.cluster.stores import open_partitions  # noqa: E402
 from celery_strategies.ipc.control_log import AddQueue  # noqa: E402
 from celery_strategies.ipc.reports import ReportWriter  # noqa: E402
 from celery_strategies.ipc.shared import WorkerConfig  # noqa: E402
@@ -222,13 +224,10 @@ def measure_busiest(url: str, servers: Sequence[RedisServer], folder: Path) -> t
     env = {**tool.env, "BENCHMARK_SETTINGS": json.dumps(options)}
 
     def count_done() -> int:
-        return sum(
-            int(value)
-            for server in servers
-            for key in server.client.keys("*{jobs}:stats")
-            for field, value in server.client.hgetall(key).items()
-            if field.startswith("succeeded")
-        )
+        counters = [
+            get_usage(each, "jobs", 0, 1).counters for each in partitions.get_mapped("jobs")
+        ]
+        return sum(task.succeeded for each in counters for task in each.tasks.values())
 
     def measure(count: int, publish: Callable[[], object]) -> float:
         expected, before = count_done() + count, list(map(get_redis_cpu_time, servers))
@@ -238,6 +237,7 @@ def measure_busiest(url: str, servers: Sequence[RedisServer], folder: Path) -> t
         return max(used) / count * 1e6
 
     with ExitStack() as stack, Celery(broker=url, config_source=options) as app:
+        partitions = stack.enter_context(closing(open_partitions(app.connection_for_read())))
         for name in PARTITIONS:
             command = (*tool.command, "-n", name, *(("--partition", name) if is_cluster else ()))
             stack.enter_context(run_worker(Tool(command, env), url, folder / f"{name}.log"))

@@ -16,8 +16,7 @@ RUN pip install --no-cache-dir "/celery-strategies[metrics,web]"
 COPY deploy/proj.py .
 
 # Do not run jobs as root. A numeric user id lets Kubernetes verify runAsNonRoot.
-# A volume that is mounted at /data, for the dashboard's history, takes the owner of that directory.
-RUN useradd --uid 1000 --user-group --create-home proj && install -d -o proj -g proj /data
+RUN useradd --uid 1000 --user-group --create-home proj
 USER 1000
 ENTRYPOINT ["tini", "--"]
 CMD ["celery", "-A", "proj", "worker", "-P", "strategies", "-c", "4", "-l", "INFO"]

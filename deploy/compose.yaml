@@ -37,12 +37,10 @@ services:
 
   web:
     <<: *proj
-    command: celery -A proj strategies web --host 0.0.0.0 --history /data/history.db
-    volumes: [history:/data] # The charts and the usage by tenant outlast the container.
+    command: celery -A proj strategies web --host 0.0.0.0
     # There is no default password: this service refuses to start until you set the variable.
     environment: { <<: *environment, CELERY_WEB_PASSWORD: "${CELERY_WEB_PASSWORD:-}" }
     ports: ["127.0.0.1:5555:5555"]
 
 volumes:
   redis:
-  history:

@@ -55,7 +55,7 @@ TASKS = {
     ),
 }
 #: The long jobs of the heavy tenant: how many it publishes at once, after how many other jobs, and their run time.
-HEAVY_JOBS, HEAVY_AFTER, HEAVY_SECONDS = 4, (450, 600, 750), 600
+HEAVY_JOBS, HEAVY_AFTER, HEAVY_SECONDS = 4, (1500, 2300, 3100), 600
 WORKERS = {"web1@shop": "alerts,emails,reports", "web2@shop": "reports,exports"}
 PAGES = {
     "overview": "",
@@ -65,7 +65,7 @@ PAGES = {
     "failed-jobs": "jobs?state=failed",
     "failed-job": "job?id={failed}",
     "queue": "queue?name=reports",
-    "tenant": "tenant?queue=reports&name=acme",
+    "tenant": "tenant?name=acme",
     "task": "task?name=shop.reports.build",
     "worker": "worker?name=web1@shop",
     **{
@@ -76,7 +76,7 @@ PAGES = {
 DOCUMENTED_PAGES = ("overview", "tenants", "failed-jobs", "job")
 SIZES = {"": (1280, 830), "-phone": (390, 1300)}
 #: Long enough to fill the charts, and for the heavy tenant to crowd out the others.
-LOAD_SECONDS = 90
+LOAD_SECONDS = 240
 
 
 def make_app(settings: dict[str, object]) -> Celery:
@@ -160,7 +160,7 @@ def main(folder: Path, docs_only: bool) -> None:
     folder.mkdir(exist_ok=True)
     with ExitStack() as stack:
         home = Path(stack.enter_context(TemporaryDirectory()))
-        redis = stack.enter_context(closing(RedisServer(home)))
+        redis = stack.enter_context(closing(RedisServer(home, keep=True)))
         settings = {
             "broker_url": redis.url,
             "task_default_queue": "reports",

@@ -141,9 +141,9 @@ def show_cluster(cluster: RedisCluster) -> None:
     print("  jobs run          ", *(f"{customer}:{count}" for customer, count in counts))
 
 
-def serve_dashboard(port: int, history: Path) -> None:
+def serve_dashboard(port: int) -> None:
     """Run the reference deployment and the dashboard, until interrupted."""
-    web = ("-A", "saas", "strategies", "web", "--port", str(port), "--history", str(history))
+    web = ("-A", "saas", "strategies", "web", "--port", str(port))
     with run_program(*CELERY, *web, ready="http://"), Fleet() as fleet:
         fleet.deploy()
         print(f"\nDashboard: http://127.0.0.1:{port}/ (Ctrl-C stops everything)")

@@ -58,7 +58,7 @@ def main() -> None:
             demo.show_long_job()
             demo.show_kombu_program()
         if options.dashboard:
-            demo.serve_dashboard(options.port, state / "history.db")
+            demo.serve_dashboard(options.port)
         else:
             print("\nAdd --dashboard to watch 200 tenants share three workers in a browser.")
 

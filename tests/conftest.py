@@ -17,6 +17,7 @@ from celery.backends.redis import RedisBackend
 from click.testing import CliRunner
 from kombu import pools
 
+from celery_strategies import checks
 from celery_strategies.cli import strategies
 from celery_strategies.publishing import validation
 from celery_strategies.testing.clock import Clock
@@ -79,6 +80,12 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 def get_parameters(item: pytest.Function) -> dict[str, Any]:
     """Return a test's parameters, including those of its fixtures."""
     return item.callspec.params if hasattr(item, "callspec") else {}
+
+
+@pytest.fixture(autouse=True)
+def ignore_persistence(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tests' servers keep nothing on disk, which every run of the checks would report."""
+    monkeypatch.delitem(checks.registry.CHECKS, checks.server.check_persistence)
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,6 @@ Its entry point is :class:`Client`, which returns typed values and prints nothin
 from __future__ import annotations
 
 from celery_strategies.admin.checks.doctor import check_jobs, run_checks
-from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.client import Client
 from celery_strategies.admin.explain import Explanation, FetchStep, JobNotFoundError, Reason
 from celery_strategies.admin.models import (
@@ -20,12 +19,12 @@ from celery_strategies.admin.models import (
     OperationResult,
 )
 from celery_strategies.admin.snapshot import JobState, Snapshot
-from celery_strategies.admin.usage import collect_usage_history
 from celery_strategies.broker.models import Retention
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
 from celery_strategies.broker.operations.lookup import Backlog
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
+from celery_strategies.checks import Finding
 from celery_strategies.simulation.strategy import simulate_strategy
 
 __all__ = [
@@ -54,7 +53,6 @@ __all__ = [
     "UsageByTenant",
     "UsageCounters",
     "check_jobs",
-    "collect_usage_history",
     "run_checks",
     "simulate_strategy",
 ]

@@ -6,7 +6,7 @@ import math
 import os
 import time
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import wraps
@@ -58,6 +58,9 @@ from celery_strategies.broker.operations.editing import Edit, StoredMessage
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.operations.lookup import Backlog, count_backlog
 from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.broker.usage.ledger import select_resolution
+from celery_strategies.broker.usage.models import UsageByTenant
+from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.routes import validate_override
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, truncate_line
@@ -163,6 +166,31 @@ class Client:
             usage_period: The seconds that the usage of queues and tenants covers, at most a day.
         """
         return collect_snapshot(self.app, self.store, usage_period)
+
+    @_connected
+    def get_usage_history(self, queue: str, period: float) -> list[UsageByTenant]:
+        """Read a queue's usage in each interval of a recent period.
+
+        An interval is a minute for up to 10 minutes, 10 minutes for up to 2 hours, and otherwise an hour. On a
+        cluster, the figures are the totals of the partitions to which the queue is mapped.
+
+        Args:
+            queue: The queue name.
+            period: In seconds, at most a day.
+
+        Returns:
+            The intervals, oldest first, including those without usage. None begins before the queue's first
+            job, and the last ends now. The list is empty if the queue has had no job for a week.
+        """
+        length_ms, now_ms = (
+            1000 * select_resolution(period).interval,
+            queries.get_time_ms(self.store),
+        )
+        parts = defaultdict[int, list[UsageByTenant]](list)
+        for each in self.store.partitions.get_mapped(queue):
+            for interval in get_usage(each, queue, now_ms, period).intervals:
+                parts[interval.start_ms // length_ms].append(interval)
+        return [UsageByTenant.add_up(parts[number]) for number in sorted(parts)]
 
     @_connected
     def find_workers(self, name: str) -> list[Worker]:

@@ -52,8 +52,7 @@ from celery_strategies.broker.operations.queries import (
     QueueRecord,
     WorkerRecord,
 )
-from celery_strategies.broker.stats import Stats, get_stats
-from celery_strategies.broker.usage.models import DEFAULT_PERIOD, UsageByTenant, shorten_name
+from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
 from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION
@@ -82,7 +81,7 @@ def collect_snapshot(
         app: Its configured queues are included even if Redis does not know them yet.
         store: A connection from :func:`~celery_strategies.admin.connect`.
         usage_period: The seconds that the usage of queues and tenants covers, at most a day. Its start is rounded
-            down: to a whole minute for up to 5 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
+            down: to a whole minute for up to 10 minutes, to 10 minutes for up to 2 hours, and otherwise to an hour.
         thorough: See :func:`find_declared_queues`.
 
     Returns:
@@ -340,7 +339,9 @@ class _Collector:
         workers = [worker for worker in self.workers if worker.is_alive and name in worker.queues]
         top_priority = max((worker.consumer_priority for worker in workers), default=0)
         lock_holders = (worker.name for worker in self.workers if worker.id == record.lock_owner)
-        totals, recent, window_seconds = get_stats(self.store, name, self.now_ms)
+        totals, recent = counters.tasks, usage.tasks
+        is_measured = workers or any(each.attempts for each in recent.values())
+        window_seconds = max(1, usage.seconds) if is_measured else None
         queue = Queue(
             name=name,
             options=options,

@@ -19,15 +19,13 @@ from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.admin.formatting import OTHERS
 from celery_strategies.admin.snapshot import JobState, Partition, Queue, Snapshot
-from celery_strategies.admin.usage_series import CounterSelector
-from celery_strategies.broker.stats import RUNTIME_BOUNDS, OutcomeKind
-from celery_strategies.broker.usage.models import WAIT_BOUNDS, Usage
+from celery_strategies.broker.usage.models import BOUNDS, Histogram, OutcomeKind, Usage
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 
 logger = logging.getLogger(__name__)
 
-#: The upper bounds of the exported waiting time buckets, in seconds. Each is one of ``WAIT_BOUNDS``.
-EXPORTED_WAIT_BOUNDS = (
+#: The upper bounds of the exported buckets, in seconds. Each is one of ``BOUNDS``.
+EXPORTED_BOUNDS = (
     *(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2, 3, 5, 10, 20, 30, 60, 120, 200, 300, 600),
     *(1200, 2000, 3000, 6000, 12_000, 25_000, 50_000, 100_000, 250_000, 600_000, math.inf),
 )
@@ -145,21 +143,15 @@ class MetricsCollector(Collector):
 
     Args:
         app: The Celery app.
-        max_series: How many limits, and how many tenants of each queue, get their own time series.
+        max_series: How many limits, and how many tenants of each queue, get their own time series of the backlog.
     """
 
     def __init__(self, app: Celery, max_series: int) -> None:
         self.app = app
         self.max_series = max_series
-        self._selector = CounterSelector(max_series)
 
     def collect(self) -> list[MetricFamily]:
         """Return all metrics. Without Redis, return only ``up``: zeros would make an autoscaler stop workers."""
-        with self._selector.lock:
-            return self._collect()
-
-    def _collect(self) -> list[MetricFamily]:
-        """Take a snapshot, and convert it."""
         families = {
             name: family(f"celery_strategies_{name}", description, labels=labels)
             for name, (description, labels, family) in METRICS.items()
@@ -175,10 +167,16 @@ class MetricsCollector(Collector):
             families[name].add_metric(labels, value)
         if not snapshot.partitions:
             families = {name: each for name, each in families.items() if "partition" not in name}
+        runtimes = {name: task.activity.totals.runtimes for name, task in snapshot.tasks.items()}
+        runtimes = {name: each for name, each in runtimes.items() if each.buckets}
+        # Queues without any wait have zeros, so that a rate includes the first job.
+        waits = {
+            each.name: each.usage_counters.total.waits for each in snapshot.get_complete_queues()
+        }
         return [
             *families.values(),
-            _build_runtime_histogram(snapshot),
-            _build_wait_histogram(snapshot),
+            _build_histogram("runtime_seconds", runtimes),
+            _build_histogram("wait_seconds", waits),
         ]
 
     def _iter_samples(self, snapshot: Snapshot) -> Iterator[_Sample]:
@@ -262,7 +260,7 @@ class MetricsCollector(Collector):
             own = part.queues.get(queue.name) if part else None
             if own is None or not own.usage_counters.tenants:
                 continue
-            counters = self._selector.select((partition, queue.name), own.usage_counters, own.usage)
+            counters = own.usage_counters
             named.update(counters.tenants)
             series = {_get_label(name): usage for name, usage in counters.tenants.items()}
             for label, usage in {**series, OTHERS: counters.others}.items():
@@ -304,33 +302,13 @@ def _iter_partition_samples(partition: Partition) -> Iterator[_Sample]:
             yield "partition_slots_wanted", (name, queue.name), _count_wanted_slots(snapshot, queue)
 
 
-def _build_runtime_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
-    """Return the run times of the tasks that have any."""
-    histogram = _create_histogram("runtime_seconds")
-    for task in snapshot.tasks.values():
-        totals = task.activity.totals
-        if totals.runtime_buckets:
-            counts = accumulate(
-                totals.runtime_buckets[index] for index in range(len(RUNTIME_BOUNDS))
-            )
-            buckets = list(zip(map(floatToGoString, RUNTIME_BOUNDS), counts, strict=True))
-            histogram.add_metric((task.name,), buckets, totals.runtime_total)
-    return histogram
-
-
-def _build_wait_histogram(snapshot: Snapshot) -> HistogramMetricFamily:
-    """Return the waiting times of all queues. Those without any have zeros, so that a rate includes the first job."""
-    histogram = _create_histogram("wait_seconds")
-    for queue in snapshot.get_complete_queues():
-        total = queue.usage_counters.total
-        counts = accumulate(total.wait_buckets[index] for index in range(len(WAIT_BOUNDS)))
-        by_bound = dict(zip(WAIT_BOUNDS, counts, strict=True))
-        buckets = [(floatToGoString(bound), by_bound[bound]) for bound in EXPORTED_WAIT_BOUNDS]
-        histogram.add_metric((queue.name,), buckets, total.wait_total)
-    return histogram
-
-
-def _create_histogram(name: str) -> HistogramMetricFamily:
-    """Return one of ``HISTOGRAMS`` without samples."""
+def _build_histogram(name: str, by_label: dict[str, Histogram]) -> HistogramMetricFamily:
+    """Return one of ``HISTOGRAMS``."""
     description, labels, _ = HISTOGRAMS[name]
-    return HistogramMetricFamily(f"celery_strategies_{name}", description, labels=labels)
+    family = HistogramMetricFamily(f"celery_strategies_{name}", description, labels=labels)
+    for label, histogram in by_label.items():
+        counts = accumulate(histogram.buckets[index] for index in range(len(BOUNDS)))
+        by_bound = dict(zip(BOUNDS, counts, strict=True))
+        buckets = [(floatToGoString(bound), by_bound[bound]) for bound in EXPORTED_BOUNDS]
+        family.add_metric((label,), buckets, histogram.total)
+    return family

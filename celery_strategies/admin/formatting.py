@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 import shlex
 from collections.abc import Mapping
@@ -11,7 +10,6 @@ from datetime import datetime
 from celery_strategies.admin.models import CancelResult, OperationResult
 from celery_strategies.admin.snapshot import INDEFINITELY, Latency, Limit, get_percent
 from celery_strategies.broker.models import LimitId
-from celery_strategies.broker.stats import RUNTIME_BOUNDS
 from celery_strategies.utils import format_count as format_count
 from celery_strategies.utils import format_tenant as format_tenant
 
@@ -35,13 +33,6 @@ def format_runtime(seconds: float | None) -> str:
     if seconds is None:
         return UNKNOWN
     return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else format_duration(seconds)
-
-
-def format_percentile(bound: float | None) -> str:
-    """Format the upper bound of a run time bucket, such as ``<= 250 ms``."""
-    if bound == math.inf:
-        return f"> {format_runtime(RUNTIME_BOUNDS[-2])}"
-    return UNKNOWN if bound is None else f"<= {format_runtime(bound)}"
 
 
 def format_latency(latency: Latency | None) -> str:

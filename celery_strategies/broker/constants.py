@@ -102,8 +102,6 @@ LOCK_TTL_MS = 2000
 
 # Statistics and failed jobs
 
-#: How often a queue's counters are copied, and the period that recent figures cover.
-BASELINE_INTERVAL_MS, WINDOW_MS = 30_000, 300_000
 #: Longer task names are cut in the counters, so that a stats entry fits into the slot table.
 MAX_TASK_NAME_BYTES = 200
 #: Longer tenant names are cut in the figures of usage. Only a producer without this package can send one.
@@ -112,9 +110,9 @@ MAX_TENANT_NAME_BYTES = 512
 MAX_USAGE_NAMES = 50
 #: A queue's usage reports are added to its ledger when there are this many.
 REPORTS_PER_FOLD = 16
-#: The fields of a queue's hash of failures that are not tenants: the time of the first failure, and the count of the
-#: tenants beyond ``MAX_USAGE_NAMES``.
-FAILED_AT_FIELD, OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}at", f"{ID_SEPARATOR}others"
+#: Two fields of the hashes in which scripts count: the time of the first count, and the failures of the tenants
+#: beyond ``MAX_USAGE_NAMES``.
+COUNTED_AT_FIELD, OTHER_TENANTS_FIELD = f"{ID_SEPARATOR}at", f"{ID_SEPARATOR}others"
 #: The defaults of ``Retention``. The age is in seconds.
 RETENTION_MAX_JOBS, RETENTION_MAX_AGE = 10_000, 30 * 86_400
 #: By default, the failed jobs of all queues may take this share of ``maxmemory``, within these bounds.

@@ -68,7 +68,6 @@ TEMPLATES = {
     "protected": "{<queue>}:protected",
     "unique_keys": "{<queue>}:unique_keys",
     "stats": "{<queue>}:stats",
-    "baseline": "{<queue>}:stats:<number>",
     "usage": "{<queue>}:usage",
     "usage_reports": "{<queue>}:usage_reports",
     "usage_failures": "{<queue>}:usage_failures",
@@ -241,16 +240,15 @@ class Keys:
         """Return the keys that exist while a queue's backlog is being classified, or scanned by an operator."""
         return self._build("classifier", queue), self._build("editor", queue)
 
-    def stats(self, queue: str, baseline: int | None = None) -> str:
-        """Return the key of the hash that counts how a queue's jobs have ended, or of a numbered copy."""
-        if baseline is None:
-            return self._build("stats", queue)
-        return self._build("baseline", queue, baseline)
+    def stats(self, queue: str) -> str:
+        """Return the key of the hash that counts how a queue's jobs have ended since the last report."""
+        return self._build("stats", queue)
 
     def usage(self, queue: str) -> tuple[str, ...]:
-        """Return the keys of a queue's usage: the ledger, the reports that it lacks, and the latest failures."""
+        """Return the keys of a queue's usage: the ledger, the reports that it lacks, and the latest counts."""
         return tuple(
-            self._build(name, queue) for name in ("usage", "usage_reports", "usage_failures")
+            self._build(name, queue)
+            for name in ("usage", "usage_reports", "usage_failures", "stats")
         )
 
     def audit_log(self, stream: str) -> str:

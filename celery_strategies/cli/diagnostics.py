@@ -17,7 +17,6 @@ from celery_strategies.admin import (
     simulate_strategy,
 )
 from celery_strategies.admin.formatting import (
-    format_command,
     format_count,
     format_duration,
     format_fraction,
@@ -26,12 +25,17 @@ from celery_strategies.admin.recording import record_jobs
 from celery_strategies.cli.options import (
     CLIContext,
     format_example,
-    get_app_option,
     json_option,
     max_rows_option,
     pass_client,
 )
-from celery_strategies.cli.output import print_json, print_line, print_table, show_progress
+from celery_strategies.cli.output import (
+    print_findings,
+    print_json,
+    print_line,
+    print_table,
+    show_progress,
+)
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import Settings, load_settings
 from celery_strategies.simulation.replay import compare_disciplines, read_log
@@ -52,11 +56,7 @@ def doctor(context: CLIContext, as_json: bool) -> None:
     if as_json:
         print_json(findings)
     else:
-        for finding in findings:
-            print_line(
-                f"{'ERROR' if finding.is_error else 'WARN '} {finding.check}: {finding.message}"
-            )
-            print_line(f"      -> {format_command(finding.hint, get_app_option())}")
+        print_findings(findings)
         if not findings:
             click.echo("No problems found.")
     if any(finding.is_error for finding in findings):

@@ -8,7 +8,7 @@ from itertools import islice
 
 import click
 
-from celery_strategies.admin import Client, JobState, Snapshot
+from celery_strategies.admin import Client, JobState, Snapshot, check_jobs
 from celery_strategies.admin.formatting import (
     UNKNOWN,
     format_age,
@@ -19,7 +19,6 @@ from celery_strategies.admin.formatting import (
     format_latency,
     format_limit_notes,
     format_pause,
-    format_percentile,
     format_rate,
     format_runtime,
     format_task,
@@ -27,17 +26,17 @@ from celery_strategies.admin.formatting import (
     format_time,
 )
 from celery_strategies.admin.snapshot import Activity, Partition, Queue, Stats, Task
-from celery_strategies.broker.stats import COUNTERS
+from celery_strategies.broker.usage.models import COUNTERS
 from celery_strategies.cli.options import (
     json_option,
     max_rows_option,
     pass_client,
 )
-from celery_strategies.cli.output import Cell, print_json, print_line, print_table
+from celery_strategies.cli.output import Cell, print_findings, print_json, print_table
 from celery_strategies.errors import truncate_line
 
-#: How many tasks ``status`` lists, apart from paused ones, and how many paused tenants of a queue it names.
-MAX_STATUS_TASKS, MAX_STATUS_TENANTS = 10, 3
+#: How many tasks ``status`` lists, apart from paused ones.
+MAX_STATUS_TASKS = 10
 
 
 @click.command()
@@ -62,6 +61,7 @@ def status(client: Client, watch: bool, as_json: bool) -> None:
             _print_partitions(snapshot)
             _print_active_tasks(snapshot)
             _print_workers(snapshot)
+            print_findings(check_jobs(snapshot))
         if not watch:
             break
         time.sleep(1)
@@ -122,8 +122,7 @@ def _print_partitions(snapshot: Snapshot) -> None:
         note = f"unreachable, and missing from all figures: {partition.error}"
         if partition.snapshot:
             figures = partition.counts.backlog, partition.counts.running, len(partition.workers)
-            left_behind = sum(partition.left_behind.values())
-            note = f"{format_count(left_behind)} left behind: see doctor" if left_behind else ""
+            note = ""
         queues = truncate_line(",".join(partition.queues))
         rows.append((name, partition.primary or UNKNOWN, *figures, queues, note))
     if rows:
@@ -141,20 +140,12 @@ def _print_queues(snapshot: Snapshot) -> None:
             format_latency(queue.latency),
             format_throughput(queue.activity.throughput),
             format_fraction(queue.activity.failure_rate),
-            _format_notes(snapshot, queue),
+            _format_roles(queue),
         )
         for queue in snapshot.queues.values()
     ]
     figures = ("consumers", "latency", "throughput", "failure rate")
     print_table(("queue", *(state.value for state in JobState), *figures, ""), rows)
-    if snapshot.tenant_pauses:
-        print_line(f"Tenants paused in all queues: {_format_tenants(list(snapshot.tenant_pauses))}")
-
-
-def _format_tenants(names: list[str]) -> str:
-    """Join the first few names, and count the others."""
-    omitted = len(names) - MAX_STATUS_TENANTS
-    return ", ".join(names[:MAX_STATUS_TENANTS]) + (f" and {omitted:,} more" if omitted > 0 else "")
 
 
 def _print_active_tasks(snapshot: Snapshot) -> None:
@@ -189,19 +180,9 @@ def _print_workers(snapshot: Snapshot) -> None:
     print_table((*headers, "partition") if snapshot.partitions else headers, rows)
 
 
-def _format_notes(snapshot: Snapshot, queue: Queue) -> str:
-    """Describe what is unusual about a queue: starvation, pauses, dropped failures, its lock and standby workers."""
+def _format_roles(queue: Queue) -> str:
+    """Name the holder of a queue's lock, and its standby workers."""
     notes = []
-    if preferred := snapshot.get_starving_behind(queue):
-        notes.append(f"starving behind {', '.join(preferred)}")
-    if stopped := len(queue.stopped_sequences):
-        notes.append(f"{format_count(stopped, 'sequence')} stopped")
-    if queue.limit.paused_until_ms:
-        notes.append(format_pause(queue.limit.paused_until_ms))
-    if paused := _get_paused_tenants(queue):
-        notes.append(f"paused tenants: {_format_tenants(paused)}")
-    if queue.failed_dropped:
-        notes.append(f"{format_count(queue.failed_dropped, 'failed job')} dropped")
     if queue.lock_holder:
         notes.append(f"locked by {queue.lock_holder}")
     if queue.standby:
@@ -277,8 +258,6 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
         recent, note = task.activity.recent or Stats(), None
         if task.paused_until_ms:
             note = f"{format_pause(task.paused_until_ms)}, {format_count(task.paused)} set aside"
-        elif task.only_retries:
-            note = f"only retries ({recent.retried:,})"
         elif recent.yielded:
             note = format_count(recent.yielded, "yield")
         rows.append(
@@ -287,7 +266,7 @@ def _print_tasks(all_tasks: list[Task], max_rows: int, more_hint: str | None = N
                 format_throughput(task.activity.throughput),
                 format_fraction(task.activity.failure_rate),
                 format_runtime(recent.mean_runtime),
-                format_percentile(recent.p95_runtime),
+                format_runtime(recent.p95_runtime),
                 note,
             )
         )

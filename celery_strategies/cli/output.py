@@ -14,6 +14,10 @@ from dataclasses import fields, is_dataclass
 
 import click
 
+from celery_strategies.admin import Finding
+from celery_strategies.admin.formatting import format_command
+from celery_strategies.cli.options import get_app_option
+
 Cell = str | int | None
 
 #: Console width at which Rich never wraps or truncates, so that each row stays one line for grep.
@@ -116,3 +120,10 @@ def _format_cell(value: Cell) -> str:
 def _sanitize(text: str) -> str:
     """Replace control characters: queue and tenant names are untrusted and could contain escape sequences."""
     return "".join(char if char.isprintable() else "?" for char in text)
+
+
+def print_findings(findings: list[Finding]) -> None:
+    """Print the results of system checks, each with its remedy."""
+    for each in findings:
+        print_line(f"{'ERROR' if each.is_error else 'WARN '} {each.check}: {each.message}")
+        print_line(f"      -> {format_command(each.hint, get_app_option())}")

@@ -27,6 +27,7 @@ LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
     "max_tenants",
     metavar="N",
     default=20,
+    type=click.IntRange(min=20),  # Redis has counters for that many.
     show_default=True,
     help="Maximum number of tenants per queue that get their own time series.",
 )
@@ -67,14 +68,6 @@ def exporter(context: CLIContext, port: int, host: str, max_tenants: int) -> Non
     metavar="ADDRESS",
     help="IP address or network that may send --user-header. Repeatable. Default: this machine.",
 )
-@click.option(
-    "--history",
-    "history_path",
-    default="strategies-web.db",
-    show_default=True,
-    metavar="FILE",
-    help="SQLite file for the charts and the usage by tenant.",
-)
 @click.pass_obj
 def web(
     context: CLIContext,
@@ -84,7 +77,6 @@ def web(
     show_arguments: bool,
     user_header: str | None,
     trusted_proxies: tuple[str, ...],
-    history_path: str,
 ) -> None:
     """Serve the dashboard."""
     try:
@@ -97,12 +89,10 @@ def web(
     dashboard = create_app(
         context.app,
         authenticator=_select_authenticator(host, user_header, trusted_proxies),
-        history_path=history_path,
         read_only=read_only,
         show_arguments=show_arguments,
     )
     dashboard.config["APP_OPTION"] = get_app_option()
-    dashboard.extensions["sampler"].start()
     try:
         # Keep forwarding headers: they are never trusted, but auth.local needs them to detect a proxy.
         server = waitress.create_server(

@@ -52,7 +52,7 @@ def purge_hidden_jobs(channel: Any, queue: str, already_deleted: int) -> int:
 def _has_own_keys(channel: Any, store: Store, queue: QueueSpec) -> bool:
     """Return whether a queue has keys that Kombu's purge has left. Asks over the channel, which is connected."""
     keys, name = store.keys, queue.name
-    own_keys = [keys.state(name), keys.scheduled(name), keys.stats(name), keys.unique_keys(name)]
+    own_keys = [keys.state(name), keys.scheduled(name), *keys.usage(name), keys.unique_keys(name)]
     try:
         client = get_plain_client(channel, keys.prefix)
         return bool(client.exists(*own_keys, *keys.kombu_lists([queue])))

@@ -36,7 +36,7 @@ from celery_strategies.broker.models import (
     is_broadcast_queue,
 )
 from celery_strategies.broker.pool import StorePool
-from celery_strategies.broker.stats import encode_yield_entry
+from celery_strategies.broker.usage.encoding import encode_yield_entry
 from celery_strategies.consumer.delivery import Delivery
 from celery_strategies.consumer.outcomes import (
     BackedOff,

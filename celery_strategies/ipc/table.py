@@ -130,7 +130,7 @@ class SlotState(SharedStruct):
     job: int
     #: The job's name for the log, such as ``proj.add[<task id>]``.
     label: bytes
-    #: How the job has ended, for its ack: see ``stats.encode_stats_entry``. Empty until then.
+    #: How the job has ended, for its ack: see ``encode_stats_entry``. Empty until then.
     stats_entry: bytes
     #: The length of the job's record in a child's message file.
     message_size: int

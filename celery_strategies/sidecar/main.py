@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 #: In seconds.
 RECONNECT_DELAY, MAINTENANCE_INTERVAL, STARVATION_LOG_INTERVAL = 0.2, 10, 600
-#: A worker with many queues maintains them less often, but takes a baseline of each within 30 s.
+#: A worker with many queues maintains them less often, but each within 30 s.
 SECONDS_PER_QUEUE, MAX_INTERVAL_FOR_QUEUES = 0.1, 28
 #: Queues for each call of ``maintain_queues``.
 MAINTENANCE_BATCH_SIZE = 25

@@ -10,11 +10,7 @@ from celery_strategies.admin import JobNotFoundError
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.web import auth
 from celery_strategies.web.context import Dashboard
-from celery_strategies.web.failures import FailureCache
-from celery_strategies.web.history import History
 from celery_strategies.web.rendering import configure_templates, render
-from celery_strategies.web.sampler import NoSnapshotError, Sampler
-from celery_strategies.web.usage_history import UsageHistory
 from celery_strategies.web.views import BLUEPRINTS
 
 #: Forbid third-party resources, inline scripts and styles, framing and caching. Bootstrap's icons are data URLs.
@@ -32,7 +28,6 @@ def create_app(
     app: Celery,
     *,
     authenticator: auth.Authenticator,
-    history_path: str = "strategies-web.db",
     read_only: bool = False,
     show_arguments: bool = False,
 ) -> Flask:
@@ -41,8 +36,6 @@ def create_app(
     Args:
         app: The Celery app whose broker the dashboard shows.
         authenticator: Called with every request. Returns the user name, or None to reject the request.
-        history_path: The SQLite file for the charts. It is created if missing. If it cannot be written, the history
-            is kept in memory, and the pages say so.
         read_only: Reject all actions that change queues.
         show_arguments: Show task arguments, which may contain sensitive data.
 
@@ -60,10 +53,7 @@ def create_app(
     if not callable(authenticator):
         raise ImproperlyConfigured("authenticator must be a function, such as auth.password(...)")
     dashboard = Flask(__name__)
-    history = History(history_path)
-    usage = UsageHistory(history)
-    sampler = dashboard.extensions["sampler"] = Sampler(app, history, usage)
-    dashboard.extensions["dashboard"] = Dashboard(app, sampler, history, usage, FailureCache(app))
+    dashboard.extensions["dashboard"] = Dashboard(app)
     configure_templates(dashboard, read_only=read_only, show_arguments=show_arguments)
     dashboard.before_request(lambda: _authorize_request(authenticator, read_only))
     dashboard.after_request(_add_security_headers)
@@ -115,5 +105,4 @@ def _render_error(error: Exception) -> Response:
     """Show an error of the admin API, or an invalid parameter."""
     if isinstance(error, JobNotFoundError):
         return render("error.html", 404, title="Job not found", message=str(error))
-    status = 503 if isinstance(error, NoSnapshotError) else 400
-    return render("error.html", status, title="Error", message=str(error))
+    return render("error.html", 400, title="Error", message=str(error))

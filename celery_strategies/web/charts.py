@@ -1,13 +1,32 @@
-"""Prepare the history for ``static/charts.js``."""
+"""The statistics of a page's time range. Its charts and the figures beside them come from the same intervals."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import zlib
+from collections import defaultdict
+from collections.abc import Callable
+from datetime import datetime
+from functools import cached_property, partial
 from typing import Literal, NamedTuple
 
-from celery_strategies.web.context import get_dashboard
-from celery_strategies.web.history import FINEST, Point, Subject
-from celery_strategies.web.ranges import TimeRange, parse_range
+from flask import g, request
+
+from celery_strategies.admin import Snapshot, Usage, UsageByTenant
+from celery_strategies.admin.formatting import format_runtime, format_throughput
+from celery_strategies.admin.snapshot import RESOLUTIONS, Activity, Stats, shorten_name
+from celery_strategies.web.context import Dashboard, get_dashboard
+
+PERIODS = dict(zip(("10 min", "2 h", "24 h"), RESOLUTIONS, strict=True))
+#: The chart of slots names this many tenants, and the style sheet has this many colours for them.
+MAX_AREAS, COLORS = 5, 10
+#: Workers report a second or two late, so a shorter interval would be drawn too low. It is joined to its neighbour.
+MIN_STEP_SECONDS = 15
+#: A legend shows the value of the whole range, in the same form as the figures beside the chart.
+FORMATS: dict[str, Callable[[float | None], str]] = {
+    "slots": "{:.2f}".format,
+    "rate": format_throughput,
+    "seconds": format_runtime,
+}
 
 
 class Line(NamedTuple):
@@ -17,57 +36,154 @@ class Line(NamedTuple):
     #: Names a ``--chart-`` colour of the style sheet.
     color: str | int
     #: Areas are stacked.
-    style: Literal["line", "dashed", "dotted", "area"]
-    values: list[float | None]
+    style: Literal["line", "dashed", "area"]
+    #: Returns the value for an interval, or for the whole range. None is a gap.
+    measure: Callable[[UsageByTenant], float | None]
 
 
-#: How each field of :class:`Point` is drawn.
-LINES = {
-    "throughput": Line("ended", "blue", "line", []),
-    "mean_throughput": Line("mean", "total", "dotted", []),
-    "failed": Line("failed", "red", "dashed", []),
-    "latency": Line("latency", "purple", "line", []),
-    "waiting": Line("waiting", "blue", "line", []),
-    "running": Line("running", "green", "dashed", []),
-}
-
-
-@dataclass(frozen=True)
 class Charts:
-    """The points of one subject, from which a page draws its charts."""
+    """The statistics of all queues, or of one, for the URL's ``period``, or for its ``from`` and ``to``."""
 
-    range: TimeRange
-    points: list[Point]
+    def __init__(
+        self, snapshot: Snapshot, queue: str | None = None, default: str = "10 min"
+    ) -> None:
+        now, start, end = snapshot.now_ms // 1000, _parse_time("from"), _parse_time("to")
+        #: A key of ``PERIODS``, or None for a range with its own start.
+        self.period = None
+        if start is None:
+            if end is not None:
+                raise ValueError("to needs from")
+            self.period = request.args.get("period") or default
+            if self.period not in PERIODS:
+                raise ValueError(f"period must be one of {', '.join(PERIODS)}")
+            start = now - PERIODS[self.period].retention
+        self.start, self.end = start, end or now
+        if start >= min(now, self.end):
+            raise ValueError("from must be in the past, and before to")
+        #: The URL parameters with which another page shows the same range.
+        self.parameters = {
+            "period": self.period,
+            **{key: request.args.get(key) for key in ("from", "to")},
+        }
+        finest = next(
+            (each for each in RESOLUTIONS if each.retention >= now - start), RESOLUTIONS[-1]
+        )
+        cache = get_dashboard().cache(_read_history, finest.retention)
+        parts = defaultdict[int, list[UsageByTenant]](list)
+        for name, intervals in (cache.get() or {}).items():
+            for each in intervals if queue in (None, name) else ():
+                if each.end_ms > 1000 * start and (end is None or each.start_ms < 1000 * end):
+                    parts[each.start_ms // 1000 // finest.interval].append(each)
+        g.warning = g.warning or cache.error
+        self.steps: list[UsageByTenant] = []
+        for number in sorted(parts):
+            step = UsageByTenant.add_up(parts[number])
+            if self.steps and min(step.seconds, self.steps[-1].seconds) < MIN_STEP_SECONDS:
+                step = UsageByTenant.add_up([self.steps.pop(), step])
+            self.steps.append(step)
+        #: It consists of whole intervals, so it can exceed the range.
+        self.whole = UsageByTenant.add_up(self.steps)
 
-    @property
-    def is_coarse(self) -> bool:
-        """Whether a point covers so much time that the peak of a rate differs from its mean."""
-        return self.range.period.resolution > FINEST
+    def get_activity(self, task: str | None = None) -> Activity:
+        """Return how the jobs of all tasks, or of one, have ended in the range."""
+        stats = _get_stats(task, self.whole)
+        throughput = _get_rate(task, "attempts", self.whole) if self.steps else None
+        return Activity(stats, stats, throughput)
 
-    def get_data(self, unit: str, *figures: str) -> dict[str, object] | None:
-        """Return a chart with one line for each of these fields of :class:`Point`, unless the first is unknown."""
+    def get_usage(self, tenant: str | None) -> Usage | None:
+        """Return a tenant's usage in the range. None if it had no jobs, or was not among those kept by name."""
+        return self.whole.tenants.get(shorten_name(tenant))
+
+    @cached_property
+    def colors(self) -> dict[str, int]:
+        """The tenants that the chart names, heaviest first. A colour follows from the name, unless it is taken."""
+        names = [name for name, each in self.whole.tenants.items() if name and each.slot_seconds]
+        # The tenant that has lately held most slots is named, however little it has used before.
+        latest = [name for step in self.steps[-1:] for name in step.tenants if name][:1]
+        chosen = list(dict.fromkeys(latest + names))[:MAX_AREAS]
+        colors: dict[str, int] = {}
+        for name in filter(chosen.__contains__, names):
+            first = zlib.crc32(name.encode())
+            candidates = ((first + offset) % COLORS for offset in range(COLORS))
+            colors[name] = next(each for each in candidates if each not in colors.values())
+        return colors
+
+    def draw_slots(self, tenant: str | None = None) -> dict[str, object] | None:
+        """Return the stacked chart of slots. It names the heaviest tenants, or only *tenant*."""
+        colors: dict[str | None, int | str] = dict([*self.colors.items(), (None, "untenanted")])
+        if tenant := shorten_name(tenant):
+            colors = {tenant: colors.get(tenant, "blue")}
+
+        def measure(name: str | None, step: UsageByTenant) -> float:
+            return step.get_mean_slots(step.tenants.get(name, Usage()))
+
+        def measure_others(step: UsageByTenant) -> float:
+            return max(
+                0, step.get_mean_slots(step.total) - sum(measure(name, step) for name in colors)
+            )
+
         lines = [
-            LINES[name]._replace(values=[getattr(point, name) for point in self.points])
-            for name in figures
+            Line(name or "no tenant", color, "area", partial(measure, name))
+            for name, color in colors.items()
+            if name in self.whole.tenants
         ]
-        return build_chart(self.range, unit, [point.time for point in self.points], lines)
+        return self._draw("slots", *lines, Line("others", "others", "area", measure_others))
+
+    def draw_throughput(self, task: str | None = None) -> dict[str, object] | None:
+        """Return the chart of the attempts of all tasks, or of one."""
+        ended = Line("ended", "blue", "line", partial(_get_rate, task, "attempts"))
+        failed = Line("failed", "red", "dashed", partial(_get_rate, task, "failed"))
+        return self._draw("rate", ended, failed)
+
+    def draw_waits(self, tenant: str | None = None) -> dict[str, object] | None:
+        """Return the chart of the waits of all tenants, or of one."""
+
+        def select(step: UsageByTenant) -> Usage:
+            return step.tenants.get(shorten_name(tenant), Usage()) if tenant else step.total
+
+        p95 = Line("p95", "purple", "line", lambda step: select(step).p95_wait)
+        p50 = Line("p50", "green", "dashed", lambda step: select(step).p50_wait)
+        return self._draw("seconds", p95, p50)
+
+    def _draw(self, unit: str, *lines: Line) -> dict[str, object] | None:
+        """Return the data for ``static/charts.js``, or None if nothing was measured. *unit* is a key of ``FORMATS``."""
+        if not self.steps or lines[0].measure(self.whole) is None:
+            return None
+        # Each step is drawn from its start to its end, so that one between two gaps is visible too.
+        times = [ms / 1000 for step in self.steps for ms in (step.start_ms, step.end_ms - 1)]
+        data = [
+            {
+                "label": label,
+                "color": color,
+                "style": style,
+                "values": [value for step in self.steps for value in [measure(step)] * 2],
+                "overall": FORMATS[unit](measure(self.whole)),
+            }
+            for label, color, style, measure in lines
+        ]
+        return {"unit": unit, "times": times, "lines": data}
 
 
-def build_chart(
-    time_range: TimeRange, unit: str, times: list[int], lines: list[Line]
-) -> dict[str, object] | None:
-    """Return the JSON data of a chart, or None if its first line has no value. *unit* is a key of ``FORMATS``."""
-    if all(value is None for value in lines[0].values):
+def _get_stats(task: str | None, step: UsageByTenant) -> Stats:
+    return Stats.add_up(each for name, each in step.tasks.items() if task in (None, name))
+
+
+def _get_rate(task: str | None, counter: str, step: UsageByTenant) -> float:
+    return getattr(_get_stats(task, step), counter) / max(1, step.seconds)
+
+
+def _read_history(dashboard: Dashboard, period: int) -> dict[str, list[UsageByTenant]]:
+    """Read the intervals of each queue whose partitions are reachable."""
+    snapshot = dashboard.cache(Dashboard.read_snapshot).get()
+    queues = snapshot.get_complete_queues() if snapshot else []
+    return {each.name: dashboard.reader.get_usage_history(each.name, period) for each in queues}
+
+
+def _parse_time(name: str) -> int | None:
+    """Return a time from the URL. Without an offset, it is in the server's time zone."""
+    if not (text := request.args.get(name)):
         return None
-    data = [line._asdict() for line in lines]
-    return {"range": time_range.get_axis(times), "unit": unit, "times": times, "lines": data}
-
-
-def load_charts(subject: Subject, now_ms: int, default_period: str = "10 min") -> Charts:
-    """Read a subject's history for the time range in the URL."""
-    history, now = get_dashboard().history, now_ms // 1000
-    time_range = parse_range(now, default_period, history.get_first_time(now))
-    points = history.get_points(subject, time_range.period, now)
-    return Charts(
-        time_range, [each for each in points if time_range.start <= each.time < time_range.end]
-    )
+    try:
+        return int(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp())
+    except (OverflowError, OSError, ValueError):
+        raise ValueError(f"{name} must be a time such as 2030-01-31T22:00Z, not {text!r}") from None

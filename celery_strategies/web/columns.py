@@ -6,8 +6,8 @@ from operator import attrgetter, methodcaller
 
 from celery_strategies.admin import FailureGroup, JobState
 from celery_strategies.admin.snapshot import Latency, Limit, Queue, Task, TenantState, Worker
-from celery_strategies.web.sharing import TenantRow
 from celery_strategies.web.tables import Column
+from celery_strategies.web.tenants import TenantRow
 
 DEFINITIONS = {
     "waiting": "Queued jobs that are not throttled or paused. The limit of their queue or tenant may still delay them.",
@@ -24,10 +24,10 @@ DEFINITIONS = {
     "backlog": "The waiting, throttled and paused jobs.",
     "latency": "The age of the oldest waiting job, from its publication, ETA or yield. A wait for a limit of a tenant "
     "or task counts only for the tenant. >= marks a lower bound.",
-    "throughput": "Attempts that have ended, over the last five minutes.",
-    "failure rate": "Failed jobs as a share of those that succeeded or failed, over the last five minutes.",
-    "mean run time": "Of the attempts that have ended in the last five minutes.",
-    "p95": "95 % of the attempts of the last five minutes ended within this time.",
+    "throughput": "Attempts that have ended: in the range of the chart, or in a table in the last five minutes.",
+    "failure rate": "Failed jobs as a share of those that succeeded or failed, in the same time.",
+    "mean run time": "Of the attempts that have ended in the same time.",
+    "p95": "95 % of those attempts ended within this time.",
     "busy slots": "Slots of live workers that have reserved a job.",
     "workers": "Live workers with -P strategies. Stock workers are not shown.",
     "consumers": "Live workers with -P strategies that consume the queue, apart from those on standby.",
@@ -35,6 +35,7 @@ DEFINITIONS = {
     "fair share": "How many of the queue's running jobs the tenant's weight and demand entitle it to.",
     "weight": "A tenant with weight 3 gets three times the share of a tenant with weight 1.",
     "slot time": "For how long the tenant's jobs have occupied slots. Two slots for an hour are 2 h.",
+    "mean slots": "How many slots the tenant has held on average in the range.",
     "share": "The tenant's part of all slot time in the range.",
     "starts": "Attempts that have started in the range.",
     "failures": "Jobs that have failed in the range, after their last attempt.",
@@ -87,9 +88,8 @@ TENANT_COLUMNS: list[Column[tuple[Queue, TenantState]]] = [
 ]
 USAGE_COLUMNS: list[Column[TenantRow]] = [
     Column("tenant", lambda row: row.name, is_text=True),
-    Column("queue", lambda row: row.queue, is_text=True),
     Column("slot time", lambda row: row.usage and row.usage.slot_seconds),
-    Column("share", lambda row: row.share),
+    Column("share", lambda row: row.usage and row.usage.slot_seconds),
     Column("starts", lambda row: row.usage and row.usage.starts),
     Column("failures", lambda row: row.usage and row.usage.failures),
     Column("wait p50", lambda row: row.usage and row.usage.p50_wait),

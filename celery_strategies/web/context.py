@@ -2,43 +2,56 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, field
 from threading import Lock
+from typing import Any, TypeVar
 
 from celery import Celery
-from flask import current_app, g
+from flask import abort, current_app, g
 
-from celery_strategies.admin import Actor, Client, Snapshot
-from celery_strategies.web.failures import FailureCache
-from celery_strategies.web.history import History
-from celery_strategies.web.sampler import Sampler
-from celery_strategies.web.usage_history import UsageHistory
+from celery_strategies.admin import (
+    Actor,
+    Client,
+    Finding,
+    Snapshot,
+)
+from celery_strategies.admin.checks.doctor import Checker
+from celery_strategies.admin.formatting import format_time
+from celery_strategies.web.cache import Cache
 
-#: Seconds for which the reply to a change waits for a snapshot that shows the change.
-REFRESH_TIMEOUT = 3
+T = TypeVar("T")
 
 
-@dataclass(frozen=True)
 class Dashboard:
     """The Celery app, and the caches of its broker's state."""
 
-    app: Celery
-    sampler: Sampler
-    history: History
-    usage: UsageHistory
-    failures: FailureCache
-    #: A search by id may read every message, so only one runs at a time.
-    search_lock: Lock = field(default_factory=Lock)
+    def __init__(self, app: Celery) -> None:
+        self.app, self.reader, self.checker = app, Client(app), Checker(app)
+        #: A search by id may read every message, so only one runs at a time.
+        self.search_lock = Lock()
+        self._caches: dict[object, Cache[Any]] = {}
+
+    def cache(self, read: Callable[..., T], *arguments: object) -> Cache[T]:
+        """Return the cache of ``read(dashboard, *arguments)``. The arguments must come from a bounded set."""
+        return self._caches.setdefault((read, arguments), Cache(lambda: read(self, *arguments)))
+
+    def read_snapshot(self) -> Snapshot:
+        """Take a snapshot."""
+        return self.reader.get_snapshot()
+
+    def run_checks(self) -> list[Finding] | None:
+        """Run the system checks on the cached snapshot."""
+        snapshot = self.cache(Dashboard.read_snapshot).get()
+        return self.checker.run(snapshot) if snapshot else None
 
     def open_client(self) -> closing[Client]:
         """Connect to the broker as the user of the current request."""
         return closing(Client(self.app, Actor(g.user, "dashboard")))
 
     def refresh(self) -> None:
-        """Update the caches, so that the next page shows the effect of a change."""
-        self.sampler.refresh(REFRESH_TIMEOUT)
-        self.failures.expire()
+        """Empty the caches, so that the next page shows the effect of a change."""
+        self._caches.clear()
 
 
 def get_dashboard() -> Dashboard:
@@ -48,6 +61,12 @@ def get_dashboard() -> Dashboard:
 
 def get_snapshot() -> Snapshot:
     """Return the cached snapshot, and let the page's layout show its time and whether it is stale."""
-    sampler = get_dashboard().sampler
-    g.snapshot, g.warning = sampler.get_snapshot(), sampler.get_warning()
-    return g.snapshot
+    cache = get_dashboard().cache(Dashboard.read_snapshot)
+    g.snapshot = snapshot = cache.get() or abort(503, cache.error or "Redis has not replied yet")
+    g.warning = None
+    if cache.error or cache.is_stale:
+        cause = cache.error or "Reading from Redis is slow."
+        g.warning = f"{cause} The figures are from {format_time(snapshot.now_ms)}."
+    elif names := [name for name, each in snapshot.partitions.items() if each.snapshot is None]:
+        g.warning = f"The figures lack these partitions, which are unreachable: {', '.join(names)}."
+    return snapshot

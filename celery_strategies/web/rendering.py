@@ -12,9 +12,8 @@ from markupsafe import Markup
 from celery_strategies.admin import FetchStep, JobState, formatting
 from celery_strategies.admin.snapshot import get_percent
 from celery_strategies.errors import truncate_line
+from celery_strategies.web.charts import PERIODS
 from celery_strategies.web.columns import DEFINITIONS, UNITS
-from celery_strategies.web.history import PERIODS
-from celery_strategies.web.samples import MAX_SAMPLED
 from celery_strategies.web.tables import PAGE_SIZE
 
 
@@ -38,7 +37,6 @@ def configure_templates(flask_app: Flask, **options: bool) -> None:
         element_id=build_element_id,
         DEFINITIONS=DEFINITIONS,
         FETCH_STEPS=list(FetchStep),
-        MAX_SAMPLED=MAX_SAMPLED,
         PAGE_SIZE=PAGE_SIZE,
         PERIODS=PERIODS,
         STATES=[state.value for state in JobState],

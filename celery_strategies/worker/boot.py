@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import math
 import pickle
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
 
 import cloudpickle
-from celery import Celery, Task, bootsteps
+from celery import Celery, bootsteps
 from celery.concurrency.base import BasePool
 from celery.utils.imports import symbol_by_name
-from celery.utils.log import get_logger
 from celery.worker import WorkController
 from celery.worker.consumer import Consumer
 
+from celery_strategies import checks
 from celery_strategies.broker.connect import (
     split_failover_list,
     validate_broker,
@@ -32,25 +31,22 @@ from celery_strategies.execution.backoff import get_max_backoff
 from celery_strategies.execution.checkpointer import (
     get_checkpoint_timeout,
     get_time_slice,
-    is_resumable,
 )
-from celery_strategies.execution.coroutines import has_async_function
 from celery_strategies.publishing import unique
 from celery_strategies.publishing.declarations import validate_wrappers
 from celery_strategies.publishing.limits import LIMITS_ATTRIBUTE, validate_limits
 from celery_strategies.settings import POOLS, Settings
+from celery_strategies.strategies import get_strategy_name
 from celery_strategies.system import validate_platform
 from celery_strategies.topics import get_subscription_ranks
 from celery_strategies.worker import upstream
 from celery_strategies.worker.autoscaler import BacklogAutoscaler
-from celery_strategies.worker.differences import DifferencesStep
+from celery_strategies.worker.checks import ChecksStep
 from celery_strategies.worker.locks import RedisLockStep
 from celery_strategies.worker.pools.base import is_revoking
 from celery_strategies.worker.pools.prefork import get_start_method
 from celery_strategies.worker.shutdown import RevokeListenerStep
 from celery_strategies.worker.slots import SlotsStep
-
-logger = get_logger(__name__)
 
 
 def install_pool(worker: WorkController, settings: Settings) -> None:
@@ -72,16 +68,31 @@ def install_pool(worker: WorkController, settings: Settings) -> None:
         upstream.resolve_auto_concurrency(worker)
     consumer_class = symbol_by_name(worker.consumer_cls)
     worker.pool_cls = _create_pool_class(settings, consumer_class)
-    worker.Blueprint = _add_steps(
-        worker.Blueprint, RedisLockStep, RevokeListenerStep, DifferencesStep
+    worker.Blueprint = _add_steps(worker.Blueprint, RedisLockStep, RevokeListenerStep)
+    options = {"worker_prefetch_multiplier": worker.prefetch_multiplier}
+    checks_step = _subclass(
+        ChecksStep, app_findings=checks.run("app", worker.app, settings, options)
     )
+    if hasattr(worker, "startup_info"):  # An embedded worker has no banner.
+        _extend_banner(worker, settings)
     worker.consumer_cls = _subclass(
-        consumer_class, Blueprint=_add_steps(consumer_class.Blueprint, SlotsStep)
+        consumer_class, Blueprint=_add_steps(consumer_class.Blueprint, SlotsStep, checks_step)
     )
     if worker.options.get("autoscale"):
         worker.autoscaler_cls = BacklogAutoscaler.extending(symbol_by_name(worker.autoscaler_cls))
     if hasattr(worker, "wait_for_soft_shutdown"):  # From Celery 5.5 on.
         _stop_fetching_at_cold_shutdown(worker)
+
+
+def _extend_banner(worker: WorkController, settings: Settings) -> None:
+    """Add the strategy and the state of fair share to the banner, which is printed at any log level."""
+    lines = (
+        "[strategies]",
+        f".> strategy:   {get_strategy_name(settings.strategy)}",
+        f".> fair share: {'ON' if settings.fair_share else 'OFF'}",
+    )
+    section, startup_info = "".join(f"{'':16}{line}\n" for line in lines), worker.startup_info
+    worker.startup_info = lambda *args, **kwargs: startup_info(*args, **kwargs) + section
 
 
 def _subclass(base: type, **attributes: object) -> type:
@@ -109,27 +120,12 @@ def _stop_fetching_at_cold_shutdown(worker: WorkController) -> None:
     worker.wait_for_soft_shutdown = begin_cold_shutdown
 
 
-def _has_time_limits(task: Task, pool: str | None) -> bool:
-    """Return whether a pool can end a job of this task at its hard time limit."""
-    return pool in ("prefork", "gevent") or (pool == "asyncio" and has_async_function(task))
-
-
 def validate_tasks(app: Celery, settings: Settings) -> None:
     """Raise ImproperlyConfigured for an option or a decorator of a task that is invalid or would have no effect."""
     for task in app.tasks.values():
         get_max_backoff(task)
         get_time_slice(task, settings)
-        if not is_resumable(task) and getattr(task, "time_slice", None) is not None:
-            logger.warning(
-                "The time_slice of task %s has no effect without resumable=True", task.name
-            )
-        if get_checkpoint_timeout(task) < math.inf and not _has_time_limits(task, settings.pool):
-            # Not an error, because the task's jobs may go to other workers.
-            logger.warning(
-                "The checkpoint_timeout of task %s has no effect in this worker, whose %s pool cannot stop its jobs",
-                task.name,
-                settings.pool,
-            )
+        get_checkpoint_timeout(task)
         validate_limits(task, settings)
     validate_wrappers(app.tasks.values(), (LIMITS_ATTRIBUTE, unique.UNIQUE_ATTRIBUTE))
 

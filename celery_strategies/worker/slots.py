@@ -18,11 +18,8 @@ from kombu.pools import ProducerPool
 from celery_strategies.broker.connect import close_idle_connections
 from celery_strategies.broker.connection import (
     REDIS_ERRORS,
-    ResponseError,
 )
 from celery_strategies.broker.full_redis import allow_declarations_when_full
-from celery_strategies.broker.operations.diagnostics import get_server_info
-from celery_strategies.broker.store import Store
 from celery_strategies.consumer.context import WorkerContext
 from celery_strategies.ipc.table import WorkerState
 from celery_strategies.utils import override_item
@@ -109,12 +106,9 @@ class SlotsStep(bootsteps.StartStopStep):
     def start(self, consumer: Consumer) -> None:
         """Install the remote control handlers, and start the timers.
 
-        Also sends the revokes and the event setting to the slots, and gives the pool the event dispatcher. The first
-        start warns about Redis settings that can lose jobs.
+        Also sends the revokes and the event setting to the slots, and gives the pool the event dispatcher.
         """
         pool = consumer.pool
-        if not self.timers:
-            warn_about_data_loss(pool.context.store)
         pool.event_dispatcher = dispatcher = consumer.event_dispatcher
         if dispatcher is not None:
             # If buffered, the event about a dead child could arrive after the events of the job's next run.
@@ -228,25 +222,6 @@ def fail_over_if_unreachable(consumer: Consumer) -> None:
         consumer.pool.context.store.ping()
     except REDIS_ERRORS:
         consumer.connection_for_read().release()
-
-
-def warn_about_data_loss(store: Store) -> None:
-    """Log the settings of the Redis server under which it may drop jobs."""
-    try:
-        server = get_server_info(store)
-    except ResponseError as error:
-        logger.warning("Cannot check the persistence and eviction settings of Redis: %s", error)
-        return
-    if eviction := server.describe_eviction():
-        logger.warning(
-            "Redis has maxmemory-policy %s. When it is full, it %s. Set the policy to noeviction",
-            server.eviction_policy,
-            eviction,
-        )
-    if not server.append_only:
-        logger.warning(
-            "Redis has appendonly no: without this persistence, a crash of Redis loses all jobs since its last snapshot"
-        )
 
 
 def run_with_reconnect(

@@ -23,7 +23,7 @@ from celery_strategies.broker.usage.models import Usage, UsageByTenant
 from celery_strategies.broker.usage.storage import send_reports
 from celery_strategies.cli import strategies
 from celery_strategies.settings import LimitRule
-from celery_strategies.web.sharing import TenantRow
+from celery_strategies.web.tenants import TenantRow
 
 TENANTS = QueueOptions(tenant_header="fair_key", weight_header="fair_weight")
 
@@ -77,6 +77,7 @@ def test_doctor_names_a_tenant_without_a_backlog_and_who_suffers(fleet, clock, c
         "message": "acme holds 3 of 4 slots in jobs, while bolt has waited 5.0 s",
         "hint": "celery strategies limit --queue jobs --tenant acme --to 50%",
         "is_error": False,
+        "target": {"queue": "jobs", "tenant": "acme", "to": "50%"},
     } in json.loads(command("doctor --json"))
 
 
@@ -368,7 +369,7 @@ def test_a_wait_for_a_task_limit_counts_for_the_tenant_but_asks_for_no_slot(make
     queue = throttle(make_fleet(), TaskLimit("tokens", HOURLY), "acme bolt").queues["jobs"]
     bolt = queue.tenants["bolt"]
     assert bolt.latency.seconds > 10
-    assert TenantRow("bolt", "jobs", None, None, bolt).wait == bolt.latency
+    assert TenantRow("bolt", None, {"jobs": bolt}).wait == bolt.latency
     assert bolt.slot_wait.seconds == queue.latency.seconds == 0
 
 

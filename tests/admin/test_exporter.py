@@ -6,7 +6,6 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from celery_strategies.admin.connection import connect
 from celery_strategies.admin.exporter import MetricsCollector
 from celery_strategies.broker.models import LimitId, QueueOptions, TaskLimit
 from celery_strategies.settings import LimitRule
@@ -106,29 +105,6 @@ def test_usage_is_exported_by_tenant_with_a_histogram_of_waits(app, send, make_w
     assert metrics["tenant_wait_p95_seconds", "jobs", "whale"] < 0.001
     buckets = [metrics["wait_seconds_bucket", bound, "jobs"] for bound in ("30.0", "60.0", "+Inf")]
     assert (buckets, metrics["wait_seconds_sum", "jobs"]) == ([1, 2, 2], 45)
-
-
-def test_with_fewer_series_no_counter_jumps_when_tenants_change_places(
-    app, send, make_worker, clock
-):
-    worker, collector = make_worker(strategies_fair_share=True), MetricsCollector(app, 1)
-
-    def run(tenant, seconds):
-        send("a", "jobs", "work", 1, tenant=tenant)
-        worker.run_for(clock, seconds, interval=seconds)
-        worker.finish()
-        worker.drain()
-        [family] = (each for each in collector.collect() if "tenant_slot_seconds" in each.name)
-        return {sample.labels["tenant"]: sample.value for sample in family.samples}
-
-    assert run("acme", 10) == {"acme": 0, "(others)": 0}
-    assert run("acme", 10) == {"acme": 10, "(others)": 0}
-    assert run("bolt", 5) == {"acme": 10, "(others)": 5}
-    assert run("bolt", 30) == {"bolt": 30, "(others)": 5}
-    assert set(select(scrape(app), "tenant_wait_p95_seconds")) == {"bolt", "(others)"}
-    with connect(app) as store:
-        store.connection.execute("DEL", *store.keys.usage("jobs"))
-    assert run("bolt", 2) == {"bolt": 32, "(others)": 5}
 
 
 def test_a_tenant_that_crowds_out_another_is_named(app, send, make_worker, clock):

@@ -10,11 +10,9 @@ import pytest
 from celery_strategies.admin import Client, check_jobs
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.exporter import MetricsCollector
-from celery_strategies.broker.constants import BASELINE_INTERVAL_MS
 from celery_strategies.broker.models import QueueOptions, QueueSpec
-from celery_strategies.broker.stats import encode_stats_entry, get_stats
+from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.settings import LimitRule
-from tests.broker.conftest import set_clock  # noqa: F401
 
 MINUTE = 60
 
@@ -153,7 +151,7 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
         "merged": 0,
         "yielded": 0,
     }
-    assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 2.5)
+    assert (task["failure_rate"], task["mean_runtime"], task["p95_runtime"]) == (0.25, 0.5, 1.875)
     assert task["throughput"] > 0
     assert " 25.0 %  " in command("status")
     samples = get_samples(app)
@@ -162,16 +160,14 @@ def test_outcomes_are_counted_once_with_their_acks(app, store, send, fake_worker
     assert samples["runtime_seconds_sum", "proj:work"] == 2.5
 
 
-def test_recent_figures_forget_old_jobs(store, send, fake_worker, set_clock):  # noqa: F811
-    send("old new")
-    web1, now_ms = fake_worker(), int(time.time() * 1000)
-    for minutes in (0, 4):
-        set_clock(minutes)
-        store.maintain_queues([QueueSpec("jobs")])
-        store.ack(web1.fetch().tag, stats_entry=encode_stats_entry("succeeded", "work", 1))
-    totals, recent, seconds = get_stats(store, "jobs", now_ms + 7 * MINUTE * 1000)
-    assert (totals["work"].succeeded, recent["work"].succeeded) == (2, 1)
-    assert abs(seconds - 3 * MINUTE) < BASELINE_INTERVAL_MS / 1000
+def test_recent_figures_forget_old_jobs(clock, send, make_worker, get_queue):
+    worker = make_worker()
+    for minutes in (4, 3):
+        send("a")
+        worker.run_for(clock, minutes * MINUTE, interval=30)
+    activity = get_queue().activity
+    assert (activity.totals.succeeded, activity.recent.succeeded) == (2, 1)
+    assert 5 * MINUTE <= 1 / activity.throughput <= 6 * MINUTE
 
 
 def test_the_throughput_of_a_queue_without_our_workers_is_unknown(command, fake_worker):
@@ -198,7 +194,7 @@ def test_a_queue_starves_behind_one_of_a_better_rank(
     store.maintain_queues([QueueSpec("jobs")])
     stall(redis, "jobs", minutes)
     assert get_samples(app)["starving", "jobs"] == is_starving
-    assert ("starving behind alerts" in command("status")) == is_starving
+    assert ("strategy serves alerts first" in command("status")) == is_starving
     assert ("Start a worker with -Q jobs" in command("doctor", int(is_starving))) == is_starving
 
 
@@ -215,4 +211,4 @@ def test_a_queue_that_moves_or_is_paused_does_not_starve(
         redis.client.rpop("jobs")
     else:
         Client(app).pause(queue="jobs")
-    assert list(check_jobs(collect_snapshot(app, store))) == []
+    assert {each.check for each in check_jobs(collect_snapshot(app, store))} <= {"paused"}

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
+from celery_strategies import checks
 from celery_strategies.cli import COMMANDS
-from celery_strategies.worker.slots import warn_about_data_loss
 from tests.admin.test_exporter import scrape
 from tests.support.waiting import wait_until
 from tests.web import conftest as web_fixtures
@@ -35,13 +35,12 @@ def restricted_worker(request, app, start_redis, make_worker, send):
     return worker
 
 
-def test_doctor_and_the_worker_say_what_they_cannot_check(restricted_worker, command, caplog):
+def test_doctor_and_the_worker_say_what_they_cannot_check(restricted_worker, command):
     found = {each["check"]: each["message"] for each in json.loads(command("doctor --json"))}
     assert found.keys() == {"server", "failed jobs"}
     assert found["server"].startswith("cannot check the version, role, eviction policy")
-    warn_about_data_loss(restricted_worker.context.store)
-    assert caplog.records[-1].levelname == "WARNING"
-    assert caplog.messages[-1].startswith("Cannot check the persistence and eviction")
+    [finding] = checks.run("server", restricted_worker.context.store)
+    assert finding.message == found["server"]
 
 
 def test_every_command_works_without_administrative_commands(restricted_worker, command):
@@ -85,12 +84,11 @@ def test_the_dashboard_and_the_exporter_work_without_administrative_commands(
     [("allkeys-lfu", "evicts jobs", 1), ("volatile-lru", "keeps its jobs, but", 0)],
 )
 def test_doctor_and_the_worker_say_what_a_policy_evicts(
-    app, start_redis, make_worker, command, caplog, policy, loss, exit_code
+    app, start_redis, make_worker, command, policy, loss, exit_code
 ):
     app.conf.broker_url = start_redis("--maxmemory", "1gb", "--maxmemory-policy", policy).url
     assert loss in command("doctor", exit_code)
-    warn_about_data_loss(make_worker().context.store)
-    assert loss in caplog.text
+    assert loss in checks.run("server", make_worker().context.store)[0].message
 
 
 @pytest.mark.parametrize("fault", ["flush", "restart", "eviction", "lease"])

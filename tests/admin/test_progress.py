@@ -15,6 +15,7 @@ from celery_strategies.admin import JobSelector
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.jobs.search import Search
 from celery_strategies.admin.snapshot import Latency
+from celery_strategies.broker.constants import COUNTED_AT_FIELD
 from celery_strategies.broker.models import RaisedError
 from tests.admin.test_exporter import scrape
 from tests.support.client import Progress, cancel_job, get_progress
@@ -161,7 +162,10 @@ def test_a_malformed_checkpoint_is_not_shown(app, send, store, value):
 
 def test_yields_are_counted_but_are_no_attempts(app, redis, store, make_worker, command):
     make_worker().drain()
-    redis.client.hset(store.keys.stats("jobs"), "yielded::work", 3)
+    redis.client.hset(
+        store.keys.stats("jobs"),
+        mapping={"yielded::work": 3, COUNTED_AT_FIELD: 1000 * redis.client.time()[0] - 1000},
+    )
     assert "3 yields" in command("tasks")
     task = json.loads(command("tasks --json"))["work"]
     assert (task["totals"]["yielded"], task["throughput"]) == (3, 0)

@@ -19,7 +19,12 @@ from celery_strategies.broker.usage.ledger import (
     Counters,
     Timeline,
 )
-from celery_strategies.broker.usage.models import MAX_PERIOD, Usage, UsageByTenant
+from celery_strategies.broker.usage.models import (
+    MAX_PERIOD,
+    Stats,
+    Usage,
+    UsageByTenant,
+)
 from tests.broker.fleet import FAIR, Fleet
 
 
@@ -211,19 +216,19 @@ def test_failures_of_many_tenants_are_summed_beyond_fifty_names(ledger, fleet):
         slot = fleet.slot()
         slot.fetch()
         fleet.store.dead_letter(slot.pop_tag(), "a reason")
-    assert fleet.client.hlen("strategies:{jobs}:usage_failures") == MAX_USAGE_NAMES + 2
+    assert fleet.client.hlen("strategies:{jobs}:usage_failures") == MAX_USAGE_NAMES + 1
     before = ledger.read().counters
     assert (before.total.failures, before.tenants["aa"].failures) == (65, 2)
     ledger.send(build_report({}))
     assert ledger.read().counters == before
 
 
-@pytest.mark.parametrize("name", ["usage", "usage_reports", "usage_failures"])
+@pytest.mark.parametrize("name", ["usage", "usage_reports", "usage_failures", "stats"])
 def test_a_foreign_value_is_named_to_readers(ledger, fleet, name):
     fleet.client.set(f"strategies:{{jobs}}:{name}", "foreign")
     with pytest.raises(ResponseError, match=f"{name} has the wrong type"):
         ledger.read()
-    fleet.client.delete("strategies:{jobs}:usage")  # The scripts move the other two aside.
+    fleet.client.delete("strategies:{jobs}:usage")  # The scripts move the others aside.
     for _ in range(2 * REPORTS_PER_FOLD):
         ledger.send(build_report({"acme": 1}))
     assert ledger.read().counters.total.starts == 2 * REPORTS_PER_FOLD
@@ -231,7 +236,7 @@ def test_a_foreign_value_is_named_to_readers(ledger, fleet, name):
 
 def test_damaged_figures_are_logged_and_dropped(ledger, fleet, caplog):
     fleet.client.hset("strategies:{jobs}:usage", mapping={"counters": "x", "60": "x"})
-    fleet.client.rpush("strategies:{jobs}:usage_reports", "x", "1 x", "failures [1]")
+    fleet.client.rpush("strategies:{jobs}:usage_reports", "x", "1\n\nx", "1\n[1]\n")
     ledger.send(build_report({"acme": 1}))
     ledger.fold()
     assert caplog.text.count("Ignoring invalid usage figures in the key strategies:{jobs}") == 5
@@ -273,3 +278,14 @@ def test_the_ledgers_of_many_queues_on_a_small_server_keep_totals_and_fewer_name
     assert sum(len(each.tenants) for each in intervals) < 24 * 15
     day = UsageByTenant.add_up(intervals)
     assert (day.total.starts, day.tenants["whale"].starts) == (24 * 21, 24)
+
+
+@pytest.mark.parametrize(
+    ("resolution", "names"), list(zip(RESOLUTIONS, (100, 21, 21), strict=True))
+)
+def test_older_intervals_keep_the_busiest_tasks_and_the_total(resolution, names):
+    timeline, now_ms = Timeline(resolution), 1000 * resolution.interval
+    timeline.add(UsageByTenant(tasks={f"task{n}": Stats(succeeded=n) for n in range(1, 101)}))
+    ended, _ = Timeline.decode(resolution, timeline.encode(now_ms)).get_intervals(0, now_ms, 0)
+    assert (len(ended.tasks), ended.tasks["task100"].succeeded) == (names, 100)
+    assert Stats.add_up(ended.tasks.values()).succeeded == 5050

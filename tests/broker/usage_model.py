@@ -37,3 +37,5 @@ class UsageModel:
         expected = dict(self._expected[queue])
         assert counters.tenants == expected, f"the usage is {counters.tenants}, not {expected}"
         assert counters.total == Usage.add_up(expected.values()), "wrong total of usage"
+        failed = sum(each.failed for each in counters.tasks.values())
+        assert failed == counters.total.failures, "tasks and tenants disagree about the failures"

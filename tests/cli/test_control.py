@@ -95,7 +95,7 @@ def test_rollback_restores_all_jobs_once_no_consumer_is_left(
     output = command("rollback --queue jobs", exit_code=1)
     assert output.startswith("Error: jobs still has consumers: stop web1 first")
     web1.expire_lease()
-    wait_until(lambda: "dead" in command("status").splitlines()[-1], "the lease expires")
+    wait_until(lambda: "ago: dead" in command("status"), "the lease expires")
     command("rollback --queue jobs")
     assert sorted(get_queued_names(redis)) == ["a", "b", "c"]
     assert get_queued_names(redis)[0] == "a"

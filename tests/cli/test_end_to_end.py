@@ -96,7 +96,7 @@ def test_stock_workers_take_over_after_a_rollback(
 
 def test_doctor_and_repair_report_a_healthy_system(fair_share, run_cli, command, start_worker):
     start_worker("jobs")
-    assert run_cli("doctor") == "No problems found.\n"
+    assert run_cli("doctor").splitlines()[1:] == ["      -> set appendonly to yes"]
     assert command("repair") == "Nothing to repair.\n"
 
 

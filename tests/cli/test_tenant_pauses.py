@@ -68,7 +68,7 @@ def test_a_pause_in_one_queue_is_independent(worker, command, send, log):
 
 def test_operators_see_the_pause(app, worker, command, send):
     assert "acme has no queued or running jobs in any queue" in command("pause --tenant acme")
-    assert "Tenants paused in all queues: acme" in command("status")
+    assert "tenant acme in all queues is paused" in command("status")
     send("a", tenant="acme", task_id="a")
     for _ in range(2):  # Before and after the job is classified.
         reasons = [line for line in command("explain a").splitlines() if "pause:" in line]

@@ -16,11 +16,11 @@ from prometheus_client import CollectorRegistry
 
 from celery_strategies import Client, Tenant
 from celery_strategies.admin import (
+    Client,
     JobSelector,
     JobState,
     Usage,
     UsageByTenant,
-    collect_usage_history,
 )
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
@@ -77,16 +77,10 @@ def get_metric(app, name, tenants=10, **labels):
     return registry.get_sample_value(f"celery_strategies_{name}", labels)
 
 
-def get_page(app, tmp_path, path):
-    dashboard = create_app(
-        app, authenticator=lambda _: "ann", history_path=str(tmp_path / "history.db")
-    )
-    try:
-        response = dashboard.test_client().get(path)
-        assert response.status_code == 200, response.text
-        return " ".join(re.sub("<[^>]*>", " ", response.text).split())
-    finally:
-        dashboard.extensions["sampler"].stop()
+def get_page(app, path):
+    response = create_app(app, authenticator=lambda _: "ann").test_client().get(path)
+    assert response.status_code == 200, response.text
+    return " ".join(re.sub("<[^>]*>", " ", response.text).split())
 
 
 def get_findings(command, exit_code=1):
@@ -142,13 +136,11 @@ def test_figures_are_totals_and_each_partition_has_its_own(
     assert get_metric(app, "partition_slots_wanted", partition="b", queue="jobs") == waiting[1] + 1
     assert get_metric(app, "partition_workers", partition="c") == 0
 
-    assert re.search(
-        rf"Partitions .* a 127.0.0.1:\d+ jobs {waiting[0]} ", get_page(app, tmp_path, "/queues")
-    )
-    assert "reports" not in get_page(app, tmp_path, "/queue?name=jobs")
-    assert "in partition b" in get_page(app, tmp_path, "/workers")
-    assert "Partition c" in get_page(app, tmp_path, "/job?id=report")
-    assert "partition c has 1 job and no worker" in get_page(app, tmp_path, "/")
+    assert re.search(rf"Partitions .* a 127.0.0.1:\d+ jobs {waiting[0]} ", get_page(app, "/queues"))
+    assert "reports" not in get_page(app, "/queue?name=jobs")
+    assert "in partition b" in get_page(app, "/workers")
+    assert "Partition c" in get_page(app, "/job?id=report")
+    assert "partition c has 1 job and no worker" in get_page(app, "/")
 
 
 def test_usage_is_added_up_but_each_partition_exports_its_own_counters(app, map_queues, store):
@@ -160,7 +152,7 @@ def test_usage_is_added_up_but_each_partition_exports_its_own_counters(app, map_
         assert name == "a" or list(fold_reports(store(name), "jobs"))
     with connect(app) as default:
         queue = collect_snapshot(app, default).queues["jobs"]
-        history = UsageByTenant.add_up(collect_usage_history(default, "jobs", 300))
+        history = UsageByTenant.add_up(Client(app).get_usage_history("jobs", 300))
     assert queue.tenants["acme"].usage == queue.usage_counters.tenants["acme"] == Usage(3, 2)
     assert queue.usage.total == history.total == Usage(3, 4)
     labels = {"queue": "jobs", "tenant": "acme", "partition": "b"}
@@ -479,4 +471,4 @@ def test_an_unreachable_partition_is_named_and_the_others_are_shown(
     assert get_metric(app, "partition_up", partition="a") == 0
     assert get_metric(app, "slots_wanted", queue="jobs") is None
     assert get_metric(app, "jobs", queue="reports", state="paused") == 1
-    assert "which are unreachable: a" in get_page(app, tmp_path, "/queues")
+    assert "which are unreachable: a" in get_page(app, "/queues")

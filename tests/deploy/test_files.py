@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from celery_strategies.admin.checks.doctor import run_checks
-from tests.deploy.conftest import DEPLOY, get_containers, load_yaml
+from tests.deploy.conftest import get_containers, load_yaml
 
 COMPOSE = load_yaml("compose.yaml")[0]["services"]
 #: Each command once. The test of Kubernetes' probe starts its worker.
@@ -56,18 +56,3 @@ def test_the_dashboard_has_no_default_password():
     assert COMPOSE["web"]["environment"]["CELERY_WEB_PASSWORD"] == "${CELERY_WEB_PASSWORD:-}"
     assert "CELERY_WEB_PASSWORD" not in str(load_yaml("kubernetes/kustomization.yaml"))
     assert "--host" not in get_containers()["web"]["args"]
-
-
-def test_the_history_of_the_dashboard_is_on_a_volume_that_outlasts_a_deploy():
-    deployment, claim = load_yaml("kubernetes/dashboard.yaml")
-    pod, web = deployment["spec"]["template"]["spec"], get_containers()["web"]
-    assert pod["containers"] == [web]  # Beat must not wait for the volume.
-    [mount], [volume] = web["volumeMounts"], pod["volumes"]
-    folder = web["args"][web["args"].index("--history") + 1].rpartition("/")[0]
-    assert (mount["mountPath"], mount["name"]) == (folder, volume["name"])
-    assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
-    assert f"--history {folder}/" in COMPOSE["web"]["command"]
-    assert COMPOSE["web"]["volumes"] == [f"history:{folder}"]
-    # The image's user can write to both volumes.
-    user = pod["securityContext"]["fsGroup"]
-    assert f"-o proj -g proj {folder}\nUSER {user}\n" in (DEPLOY / "Dockerfile").read_text()

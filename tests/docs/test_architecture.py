@@ -21,7 +21,9 @@ def read_table(first_heading):
     return [[cell.strip() for cell in row.split("|")[1:-1]] for row in table.splitlines()[2:]]
 
 
-def test_redis_holds_the_job_where_the_page_says(app, redis, make_worker):
+def test_redis_holds_the_job_where_the_page_says(app, redis, make_worker, monkeypatch):
+    # A report would take the count to the ledger.
+    monkeypatch.setattr("celery_strategies.sidecar.reporter.send_reports", lambda *_: [])
     client, steps = redis.client, []
     worker = make_worker("celery")
 

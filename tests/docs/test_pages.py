@@ -19,11 +19,13 @@ from tests.support.worker import ROOT
 
 
 @pytest.fixture
-def runner(redis, page, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
+def runner(redis, start_redis, page, tmp_path, tmp_path_factory) -> Iterator[PageRunner]:
     with ExitStack() as stack:
         if page.name == "cluster.md":
             cluster = RedisCluster(tmp_path_factory.mktemp("cluster"), replicas=False)
             redis = stack.enter_context(closing(cluster)).nodes[0]
+        elif "strategies doctor" in (ROOT / page).read_text():  # It asks for persistence.
+            redis = start_redis(keep=True)
         yield stack.enter_context(closing(PageRunner(tmp_path, redis)))
 
 

@@ -395,4 +395,4 @@ def test_settings_that_endanger_jobs_are_logged_at_startup(start_redis, start, i
         "--maxmemory-policy", "noeviction" if is_safe else "allkeys-lru", keep=is_safe
     )
     log = start(broker_url=server.url).log()
-    assert ["maxmemory-policy allkeys-lru" in log, "appendonly no" in log] == [not is_safe] * 2
+    assert ["policy is allkeys-lru" in log, "appendonly no" in log] == [not is_safe] * 2

@@ -52,7 +52,12 @@ MUTATIONS = {
         "broker/lua/fair_share/report_usage.lua", "tonumber(number) <= (", "tonumber(number) < ("
     ),
     "failure-loses-its-tenant": Mutation(
-        "broker/lua/core/_stats.lua", "record_failure(queue, subqueue)", "record_failure(queue)"
+        "broker/lua/core/_stats.lua",
+        "  count_for_tenant(queue, subqueue)",
+        "  count_for_tenant(queue)",
+    ),
+    "report-leaves-its-counts": Mutation(
+        "broker/lua/core/_stats.lua", "  stats.delete(queue)\n", ""
     ),
     "bystander-is-blamed": Mutation(
         "broker/lua/core/unregister.lua", "started_count == 1", "started_count >= 1"

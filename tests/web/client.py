@@ -26,8 +26,7 @@ class DashboardClient:
         self.http = flask_app.test_client()
 
     def get(self, path: str, **options: Any) -> TestResponse:
-        self.dashboard.sampler.refresh(timeout=20)
-        self.dashboard.failures.expire()
+        self.dashboard.refresh()
         return self.http.get(f"/{path}", **options)
 
     def read(self, path: str = "", status: int = 200) -> str:

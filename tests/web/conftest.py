@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,13 @@ import pytest
 from celery import Celery
 from selenium.webdriver import Chrome
 
+from celery_strategies.admin.checks import doctor
 from celery_strategies.broker.models import QueueOptions, QueueSpec, RaisedError, WorkerInfo
 from celery_strategies.broker.store import Store
-from celery_strategies.web import create_app, failures
+from celery_strategies.broker.usage.encoding import encode_report
+from celery_strategies.broker.usage.models import Usage, UsageByTenant
+from celery_strategies.broker.usage.storage import send_reports
+from celery_strategies.web import cache, create_app
 from celery_strategies.web.views import jobs
 from tests.admin import conftest as admin_fixtures
 from tests.web.browser import DashboardPage, DashboardServer, start_browser
@@ -31,7 +36,7 @@ def browser() -> Iterator[Chrome]:
 
 @pytest.fixture
 def dashboard(start_dashboard: Callable[..., DashboardServer]) -> DashboardServer:
-    """A server for this test alone. A shared one would show the history of earlier tests."""
+    """A server for this test alone."""
     return start_dashboard()
 
 
@@ -72,24 +77,17 @@ def page(open_page: Callable[..., DashboardPage], dashboard: DashboardServer) ->
 
 
 @pytest.fixture
-def build_client(
-    app: Celery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Callable[..., DashboardClient]]:
+def build_client(app: Celery, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DashboardClient]:
     """Return a factory of clients, which takes the options of ``create_app``."""
     # On an overloaded machine, a page would otherwise show an unfinished search.
     monkeypatch.setattr(jobs, "LIST_TIMEOUT", 20)
-    monkeypatch.setattr(failures, "WAIT_SECONDS", 20)
-    clients = []
+    monkeypatch.setattr(cache, "MAX_WAIT_SECONDS", 60)
+    monkeypatch.setattr(doctor, "poll_stock_workers", lambda *_: {})  # It takes a second.
 
     def build(authenticator: Any = lambda _: "ann", **options: Any) -> DashboardClient:
-        options.setdefault("history_path", str(tmp_path / "history.db"))
-        flask_app = create_app(app, authenticator=authenticator, **options)
-        clients.append(DashboardClient(flask_app))
-        return clients[-1]
+        return DashboardClient(create_app(app, authenticator=authenticator, **options))
 
-    yield build
-    for client in clients:
-        client.dashboard.sampler.stop()
+    return build
 
 
 @pytest.fixture
@@ -123,3 +121,16 @@ def send_for_tenants(store: Store, send: Callable[..., None]) -> Callable[..., N
             pass
 
     return send_all
+
+
+@pytest.fixture
+def report_slots(store: Store) -> Callable[..., None]:
+    """Report that tenants have held slots in the last seconds: ``report_slots(60, {"acme": 3})``."""
+    numbers = itertools.count(1)
+
+    def report(seconds: int, slots: dict[str | None, float], queue: str = "jobs") -> None:
+        tenants = {name: Usage(seconds * count) for name, count in slots.items()}
+        encoded = encode_report(UsageByTenant(0, 1000 * seconds, tenants))
+        send_reports(store, "web1", next(numbers), {queue: encoded})
+
+    return report

@@ -36,7 +36,7 @@ def test_a_tenant_is_paused_for_a_while_and_resumed(client, app, store, send_for
 
 def test_a_tenant_is_paused_in_all_queues_and_resumed(client, send_for_tenants):
     send_for_tenants({"acme": 2})
-    page = "tenant?queue=jobs&name=acme"
+    page = "tenant?name=acme"
     client.post(f"control?action=pause&{ACME}")
     pause = find_action(client, page, "Pause in all queues")
     assert "Pause tenant acme in all queues?" in client.read(pause)
@@ -52,9 +52,7 @@ def test_a_tenant_is_paused_in_all_queues_and_resumed(client, send_for_tenants):
 def test_a_limit_can_be_a_percentage(client, send_for_tenants):
     send_for_tenants({"acme": 2})
     assert "limited to concurrency 75%" in client.post(f"control?action=limit&{ACME}", to="75%")
-    assert re.search(
-        r"Concurrency \d+ jobs? 75% of the slots", client.read("tenant?queue=jobs&name=acme")
-    )
+    assert re.search(r"Concurrency .* \d+ \(75%\)", client.read("tenant?name=acme"))
     assert 'value="75%"' in client.get(find_action(client, "limits", "Limit")).text
     assert "must be an integer for a task" in client.post(
         "control?action=limit&task=rated", 400, to="75%"
@@ -73,9 +71,9 @@ def test_the_audit_log_has_the_changes_of_all_interfaces(client, command):
 def test_weights_and_limits_are_overridden_and_reset(client, send_for_tenants):
     send_for_tenants({"acme": 2})
     client.post(f"control?action=weight&{ACME}", weight="2.5")
-    assert "Weight 2.5" in client.read("tenant?queue=jobs&name=acme")
+    assert " 2.5\N{MULTIPLICATION SIGN}" in client.read("tenant?name=acme")
     client.post(f"control?action=weight&{ACME}", weight="")
-    assert "Weight 1" in client.read("tenant?queue=jobs&name=acme")
+    assert " 1\N{MULTIPLICATION SIGN}" in client.read("tenant?name=acme")
     limit = f"control?action=limit&{ACME}"
     assert "must be a rate such as '10/s'" in client.post(limit, 400, to="3", rate="fast")
     assert "limited to concurrency 3, rate 10/m" in client.post(limit, to="3", rate="10/m")
@@ -97,7 +95,7 @@ def test_purging_a_tenant_keeps_its_failed_jobs_and_other_tenants(
     send_for_tenants({"acme": 4})
     fail_next("ValueError")
     send_for_tenants({"bolt": 1})
-    purge = find_action(client, "tenant?queue=jobs&name=acme", "Purge")
+    purge = find_action(client, "tenant?name=acme", "Purge")
     assert "3 jobs would be deleted" in client.read(purge)
     assert client.post(purge) == "3 jobs deleted"
     left = [(job.tenant, job.state) for job in Client(app).list_jobs().jobs]
@@ -161,7 +159,7 @@ def test_a_lower_retention_drops_failed_jobs_and_the_pages_say_so(
     assert 'value="30d"' in client.get(find_action(client, "failures", "Change retention")).text
     client.post("control?action=retention", max_jobs="1", max_bytes="9000", max_age="1h")
     assert collect_snapshot(app, store).retention == Retention(1, 9000, 3600)
-    assert "The retention has dropped 1 failed job of jobs" in client.read()
+    assert "the retention has dropped 1 more" in client.read()
     assert "1 job dropped so far" in client.read("failures")
 
 
@@ -194,7 +192,7 @@ def test_a_retry_can_start_over(client, store, send, fail_next):
 
 def test_a_tenant_is_limited_in_all_queues(client, send_for_tenants):
     send_for_tenants({"acme": 2})
-    action = find_action(client, "tenant?queue=jobs&name=acme", "Limit in all queues")
+    action = find_action(client, "tenant?name=acme", "Limit in all queues")
     assert client.post(action, to="3") == "tenant acme in all queues: limited to concurrency 3"
     assert client.post(find_action(client, "limits", "Limit")).endswith(
         "in all queues: reset to its default"

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 
 from celery_strategies.broker.operations.audit import iter_audit_log
-from celery_strategies.web.sampler import Sampler
 from tests.support.waiting import wait_until
 
 PAUSE = "control?action=pause&queue=jobs"
@@ -126,7 +125,7 @@ def test_read_only_mode_rejects_changes_and_offers_none(start_dashboard, store, 
         reply = send_request(dashboard, path, "POST", **CSRF_HEADERS)
         assert reply == (403, "The dashboard is read-only.")
     assert list(iter_audit_log(store)) == []
-    for path in ("queues", "queue?name=jobs", "tenant?queue=jobs&name=a", "jobs", "failures"):
+    for path in ("queues", "queue?name=jobs", "tenant?name=a", "jobs", "failures"):
         status, text = send_request(dashboard, path)
         assert (status, "Read-only" in text) == (200, True)
         assert "control?" not in text
@@ -164,8 +163,7 @@ def test_a_password_allows_listening_publicly(command, monkeypatch, tmp_path):
     monkeypatch.setenv("CELERY_WEB_PASSWORD", "secret")
     # Tests must not open a public port.
     monkeypatch.setattr("waitress.create_server", Mock())
-    monkeypatch.setattr(Sampler, "start", Mock())
-    assert command(f"web --host 0.0.0.0 --history {tmp_path / 'db'}").startswith("http://0.0.0.0:")
+    assert command("web --host 0.0.0.0").startswith("http://0.0.0.0:")
 
 
 def test_the_dashboard_can_be_mounted_under_a_path(open_page, start_dashboard):

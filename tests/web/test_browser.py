@@ -91,15 +91,18 @@ def test_a_job_is_found_by_its_id_and_shows_what_blocks_it(page, app, store, fak
     page.wait_for_text("Job not found")
 
 
-def test_the_overview_draws_its_charts_and_fits_on_one_screen(page, store, send, fake_worker):
+def test_the_overview_draws_its_charts_and_fits_on_one_screen(
+    page, report_slots, send, fake_worker
+):
+    report_slots(60, {None: 1})
     fake_worker()
     for number in range(20):
         send("a", f"a-queue-with-a-rather-long-name-{number}")
     page.open()
-    page.wait_for_text("Needs attention 20 items")
-    wait_until(lambda: page.browser.find_elements("css selector", "#plot-latency canvas"))
+    page.wait_for_text("Needs attention 21 items")  # One is about persistence.
+    wait_until(lambda: page.browser.find_elements("css selector", "#plot-throughput canvas"))
     page.wait_for_refresh()
-    assert len(page.browser.find_elements("css selector", "#plot-latency canvas")) == 1
+    assert len(page.browser.find_elements("css selector", "#plot-throughput canvas")) == 1
     assert page.browser.execute_script("return document.documentElement.scrollHeight") <= 900
 
 
@@ -115,16 +118,19 @@ def test_a_range_is_entered_in_the_time_zone_of_the_browser(page):
         page.browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": ""})
 
 
-def test_names_cannot_inject_html(page, app, send_for_tenants, fail_next, fake_worker):
+def test_names_cannot_inject_html(
+    page, app, report_slots, send_for_tenants, fail_next, fake_worker
+):
     evil = "\"'><script>hacked=1</script><img src=x onerror=hacked=1>/../?&#"
     app.send_task(evil, queue=evil, task_id=evil)
     fail_next(evil, evil, evil)
     send_for_tenants({evil: 3}, evil)
     fake_worker(evil).store.fetch(evil, 0, [QueueSpec(evil)])
+    report_slots(60, {evil: 1}, evil)
     name = quote(evil, safe="")
     for path in (
         *("", "queues", "tenants", "workers", "jobs", "failures", f"job?id={name}"),
-        *(f"queue?name={name}", f"worker?name={name}", f"tenant?queue={name}&name={name}"),
+        *(f"queue?name={name}", f"worker?name={name}", f"tenant?name={name}"),
     ):
         page.open(path)
         page.wait_for_text("<script>hacked=1</script><img src=x")
@@ -152,3 +158,16 @@ def test_outages_of_redis_and_of_the_dashboard_are_shown(
     page.wait_for_text("^(?!.*Redis is unreachable).* Waiting 1")
     dashboard.close()
     page.wait_for_text("This page is out of date.* Waiting 1")
+
+
+def test_problems_come_first_on_a_phone(page, send_for_tenants):
+    send_for_tenants({"acme": 1})
+    screen = {"width": 390, "height": 800, "deviceScaleFactor": 1, "mobile": True}
+    page.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+    try:
+        page.open()
+        names = ("attention", "sharing", "figures", "busiest", "charts")
+        tops = [page.browser.find_element("id", name).location["y"] for name in names]
+        assert tops == sorted(set(tops))
+    finally:
+        page.browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})

@@ -17,7 +17,7 @@ def test_see_what_failed_and_retry_it(page, send, start_worker, log):
     send("boom", "jobs", "fail")
     log.wait(1)
     page.open()
-    page.click("ValueError in fail: 1 job")
+    page.click("jobs has 1 failed job")
     page.click("", "boom", "a.job-id")
     page.wait_for_text(r"has failed with ValueError: boom .* raise ValueError\(name\)")
     page.click("Retry")

@@ -21,7 +21,7 @@ def get_status(client, **options) -> int:
 
 def test_an_authenticator_is_required(app, tmp_path, build_client):
     with pytest.raises(TypeError, match="authenticator"):
-        create_app(app, history_path=str(tmp_path / "history.db"))
+        create_app(app)
     with pytest.raises(ImproperlyConfigured, match="authenticator"):
         build_client(None)
 
@@ -105,5 +105,5 @@ def test_the_command_refuses_an_ambiguous_setup(
 ):
     if password is not None:
         monkeypatch.setenv("CELERY_WEB_PASSWORD", password)
-    # A directory is no valid history file, so even a wrongly accepted setup starts no server.
-    assert error in command(f"web --history {tmp_path} {options}", exit_code=1)
+    monkeypatch.delattr("waitress.create_server")  # A wrongly accepted setup must start no server.
+    assert error in command(f"web {options}", exit_code=1)

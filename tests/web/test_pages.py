@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import json
 import re
+import threading
 import time
 from dataclasses import replace
 
 import pytest
 
 from celery_strategies import unique
-from celery_strategies.admin import Client, simulate_strategy
+from celery_strategies.admin import Client, check_jobs, simulate_strategy
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.snapshot import INDEFINITELY
 from celery_strategies.broker.models import LimitId, TaskLimit
 from celery_strategies.broker.models.ids import Target
-from celery_strategies.broker.stats import encode_stats_entry
+from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from celery_strategies.web import columns
-from celery_strategies.web.attention import find_problems
 from celery_strategies.web.views import jobs
 from tests.support.waiting import wait_until
 
@@ -70,7 +70,7 @@ def test_tasks_show_throughput_failure_rate_and_run_time(client, send, make_work
     worker.drain()
     wait_until(lambda: "Failure rate 50.0 %" in client.read(), "both jobs are counted")
     rows = client.read_rows("tasks?sort=-failure rate")
-    assert re.match(r"fail [\d.]+/\w+ 100.0 % [\d.]+ m?s <= ", rows[0])
+    assert re.match(r"fail [\d.]+/\w+ 100.0 % [\d.]+ m?s [\d.]+ m?s ", rows[0])
     assert re.match(r"work [\d.]+/\w+ 0.0 % ", rows[1])
     assert re.match(r"add 0/s - - - ", rows[2])
     assert re.search("Failure rate 100.0 % .* By queue .* jobs ", client.read("task?name=fail"))
@@ -84,6 +84,7 @@ def test_the_overview_lists_what_needs_attention(
     send("a b")
     fail_next("KeyError")
     send_for_tenants({}, "reports")
+    send("c", "alerts")
     control = Client(app)
     control.pause(queue="jobs")
     control.pause(queue="reports", tenant="acme")
@@ -92,8 +93,8 @@ def test_the_overview_lists_what_needs_attention(
     wait_until(lambda: "web1 has sent no heartbeat" in client.read())
     text = client.read()
     for problem in (
-        "jobs has 1 job, but no worker with -P strategies",
-        "KeyError in work: 1 job",
+        "no worker consumes alerts",
+        "jobs has 1 failed job",
         "queue jobs is paused indefinitely",
         "tenant acme in reports is paused indefinitely",
         "task late is paused indefinitely",
@@ -107,7 +108,7 @@ def test_a_starving_queue_is_reported_with_the_remedy(app, store, send, fake_wor
     fake_worker("web1", "alerts jobs", slots=1).fetch()
     snapshot = collect_snapshot(app, store)
     snapshot.queues["jobs"] = replace(snapshot.queues["jobs"], stalled_seconds=1260)
-    [problem] = find_problems(snapshot, [])
+    [problem] = check_jobs(snapshot)
     assert problem.message.startswith("jobs is starving: no job has started for 21 min")
     assert problem.hint.startswith("Start a worker with -Q jobs")
 
@@ -122,20 +123,15 @@ def test_a_long_wait_for_the_limit_of_a_queue_is_reported(
     for _ in range(2):
         app.send_task("work", sent_at=time.time() - 60 * minutes - 1)
     fake_worker().fetch()
-    messages = [each.message for each in find_problems(collect_snapshot(app, store), [])]
+    messages = [each.message for each in check_jobs(collect_snapshot(app, store))]
     assert messages == ["jobs is at its limit, and a job has waited 20 min"] * is_reported
 
 
-def test_the_overview_counts_the_pauses_and_failures_that_it_leaves_out(
-    client, store, send, send_for_tenants, fail_next
-):
-    send("a b c d e")
-    for error in "ABCDE":
-        fail_next(error)
+def test_the_overview_counts_the_pauses_that_it_leaves_out(client, store, send_for_tenants):
     send_for_tenants({})
     for number in range(25):
         store.pause(Target(queue="jobs", tenant=f"tenant{number}").pause_id, INDEFINITELY)
-    assert re.search("2 more jobs with other errors.* 5 more pauses", client.read())
+    assert re.search("5 more pauses", client.read())
 
 
 def test_the_page_of_a_queue_lists_only_its_tenants(client, send_for_tenants):
@@ -186,12 +182,26 @@ def test_every_column_has_a_cell_and_can_be_sorted(
         assert {row.count("<td") for row in rows} == {len(table) + 1}
 
 
-def test_snapshot_pages_do_not_read_from_redis(client, redis, send_for_tenants):
+def test_pages_share_what_they_read_and_nothing_runs_between_them(
+    clock, client, redis, send_for_tenants
+):
     send_for_tenants({"acme": 1})
     client.read()
-    client.dashboard.sampler.stop()
-    redis.client.flushall()
+    assert "strategies-web" not in {thread.name for thread in threading.enumerate()}
+    redis.client.delete(*redis.client.keys("*jobs*"))
     assert "acme" in client.http.get("/tenants").text
+    clock.advance(60)
+    assert "acme" not in client.http.get("/tenants").text
+
+
+def test_the_overview_shows_what_doctor_finds(app, start_redis, build_client, command):
+    app.conf.broker_url = start_redis("--maxmemory-policy", "allkeys-lru").url
+    app.conf.worker_lost_wait = 60
+    command("pause --task late")
+    findings, text = json.loads(command("doctor --json")), build_client().read()
+    assert [each["check"] for each in findings] == ["paused", "memory", "compatibility"]
+    assert "Needs attention 3 items" in text
+    assert all("{check} {message} {hint}".format(**each) in text for each in findings)
 
 
 def test_a_list_of_jobs_says_how_many_there_are(client, send):
@@ -280,7 +290,7 @@ def test_malformed_messages_break_no_page(client, redis, fail_next):
     fail_next("InvalidTaskError")
     assert len(client.read_rows("jobs")) == 4
     assert "InvalidTaskError" in client.read("failures")
-    assert "InvalidTaskError" in client.read()
+    assert "1 failed job" in client.read()
 
 
 @pytest.mark.parametrize(
@@ -297,7 +307,6 @@ def test_malformed_messages_break_no_page(client, redis, fail_next):
         ("tenants?from=last night", 400, "from must be a time such as"),
         ("tenants?from=2999-01-01T00:00", 400, "from must be in the past"),
         ("tenants?to=2020-01-01T00:00", 400, "to needs from"),
-        ("tenant?queue=gone&name=acme", 404, "There is no queue gone"),
         ("simulator?alerts=1000000", 400, "at most 12 jobs"),
         ("simulator?slots=0", 400, "slots must be from 1 to 64"),
     ],

@@ -10,8 +10,8 @@ from celery import signals
 from celery.worker.consumer import Consumer
 from kombu import Queue
 
+from celery_strategies import checks
 from celery_strategies.settings import Settings
-from celery_strategies.worker.differences import find_differences
 from tests.support.project import make_app
 
 PROJECT = "tests.worker.differences_project"
@@ -26,7 +26,7 @@ def get_tenant(publication):
 
 
 def get_messages(app, **settings):
-    return [difference.message for difference in find_differences(app, Settings(**settings))]
+    return [difference.message for difference in checks.run("app", app, Settings(**settings), {})]
 
 
 @pytest.mark.parametrize(

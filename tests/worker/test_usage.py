@@ -9,7 +9,7 @@ import pytest
 from celery.exceptions import Reject
 
 from celery_strategies import Backoff, debounce, limit
-from celery_strategies.admin import collect_usage_history
+from celery_strategies.admin import Client
 from celery_strategies.admin.collect import collect_snapshot
 from celery_strategies.admin.connection import connect
 from celery_strategies.broker.connection import ConnectionLost
@@ -37,7 +37,7 @@ def worker(make_worker, clock):
 
 
 def get_figures(usage):
-    return round(usage.slot_seconds, 3), usage.starts, usage.failures, round(usage.wait_total, 3)
+    return round(usage.slot_seconds, 3), usage.starts, usage.failures, round(usage.waits.total, 3)
 
 
 def test_a_running_job_shows_its_start_wait_and_time_and_its_end_adds_only_the_rest(
@@ -155,7 +155,7 @@ def test_a_dead_workers_usage_stays_and_its_lost_job_fails_for_its_tenant(
     counters = read().usage_counters.tenants
     assert get_figures(counters["early"]) == (5, 1, 1, 0)
     assert get_figures(counters["late"]) == (5, 2, 0, 0)
-    assert counters["late"].wait_buckets.total() == 2
+    assert counters["late"].waits.buckets.total() == 2
 
 
 def test_a_redelivered_job_waits_from_its_latest_return_to_the_queue(app, worker, clock, read):
@@ -334,14 +334,14 @@ def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(
 def test_the_history_has_every_interval_since_the_first_job(app, worker, send, clock):
     clock.advance(60 - clock.time() % 60 + 30)
     with connect(app) as store:
-        assert collect_usage_history(store, "jobs", 300) == []
+        assert Client(app).get_usage_history("jobs", 300) == []
         send("a", "jobs", "work", 1, tenant="acme")
         worker.run_for(clock, 45, interval=3)
         worker.finish()
         worker.run_for(clock, 60, interval=60)
-        history = collect_usage_history(store, "jobs", 300)
+        history = Client(app).get_usage_history("jobs", 300)
         with pytest.raises(ValueError, match="at most 24 h"):
-            collect_usage_history(store, "jobs", 86_401)
+            Client(app).get_usage_history("jobs", 86_401)
     assert [round(each.seconds) for each in history] == [30, 60, 15]
     assert [round(each.total.slot_seconds) for each in history] == [30, 15, 0]
 
@@ -359,7 +359,7 @@ def test_every_pool_reports_running_and_finished_jobs(app, start_worker, send, r
         ("long", 1),
         ("short", 2),
     ]
-    assert usage.total.wait_buckets.total() == 3
+    assert usage.total.waits.buckets.total() == 3
 
 
 @pytest.mark.slow

@@ -22,10 +22,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.formatting import format_count, format_duration, format_rate
 from celery_strategies.admin.snapshot import Limit, Queue, RunningJob, Snapshot, TenantState
 from celery_strategies.broker.models import LimitId
+from celery_strategies.checks.registry import Finding, register
 from celery_strategies.errors import truncate_line
 from celery_strategies.settings import ALL_TENANTS
 
@@ -124,10 +124,16 @@ class _Party(NamedTuple):
         return cls(None, queue) if tenant is None else cls(tenant, None)
 
 
+@register("jobs")
 def check_crowding(snapshot: Snapshot) -> Iterator[Finding]:
     """Warn about each tenant that crowds out others, or that uses up a limit which tenants share."""
     for crowding in find_crowding(snapshot):
-        yield Finding("crowding", crowding.message, crowding.hint, is_error=False)
+        target = {
+            "tenant": crowding.tenant,
+            "queue": crowding.limit_queue,
+            **(crowding.limit or {}),
+        }
+        yield Finding.warning("crowding", crowding.message, crowding.hint, **target)
     for part in _split(snapshot):
         yield from _check_quotas(part)
 
@@ -167,7 +173,7 @@ def _check_quotas(snapshot: Snapshot) -> Iterator[Finding]:
                 f"{truncate_line(name)} uses up the limit {limit.name}: {format_count(limit.backlog)} of "
                 f"{format_count(len(by_tenant), 'tenant')} waiting, for up to {format_duration(longest)}"
             )
-            yield Finding("quota", message, "Raise the limit, or limit the tenant", is_error=False)
+            yield Finding.warning("quota", message, "Raise the limit, or limit the tenant")
 
 
 def find_crowding(snapshot: Snapshot) -> list[Crowding]:

@@ -9,15 +9,18 @@ from collections.abc import Iterator, Mapping
 
 from celery import Celery
 
-from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.snapshot import Snapshot
 from celery_strategies.broker.models import is_broadcast_queue
 from celery_strategies.broker.queues import is_broadcast
+from celery_strategies.checks.registry import Finding, register
 from celery_strategies.settings import Settings
 from celery_strategies.settings.loader import find_configured
 
 
-def check_order(app: Celery, settings: Settings, snapshot: Snapshot) -> Iterator[Finding]:
+@register("fleet")
+def check_order(
+    app: Celery, settings: Settings, _: object, snapshot: Snapshot
+) -> Iterator[Finding]:
     """Report each difference in the order that the app has not chosen by a setting, with the stock order's setting."""
     queues = _find_competing_queues(app, snapshot)
     if len(queues) < 2:
@@ -33,19 +36,17 @@ def check_order(app: Celery, settings: Settings, snapshot: Snapshot) -> Iterator
             way, setting = "by name", f"strategies_ranks = {ranks}"
         else:
             way, setting = "in turn", 'strategies_strategy = "round_robin"'
-        yield Finding(
+        yield Finding.warning(
             "order",
             f"a worker with several queues empties the first before the next, where a stock worker takes them {way}",
             f'for the stock order, set {setting}. To keep this one, set strategies_strategy = "priority". '
             'With "least_busy", the queues share the slots and none starves',
-            is_error=False,
         )
     if "priority_across_queues" not in configured and _uses_priorities(app, snapshot):
-        yield Finding(
+        yield Finding.warning(
             "order",
             "a job's priority counts only within its queue, where a stock worker takes the most urgent job of any",
             "for the stock order, set strategies_priority_across_queues = True. To keep this one, set it to False",
-            is_error=False,
         )
 
 

@@ -10,23 +10,29 @@ from itertools import count
 import kombu
 from celery import Celery
 
-from celery_strategies.admin.checks.findings import Finding
 from celery_strategies.admin.formatting import format_count
 from celery_strategies.admin.snapshot import Partition, Snapshot
 from celery_strategies.broker.models import LimitId
+from celery_strategies.broker.operations import diagnostics
+from celery_strategies.checks.registry import Finding, register
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Address, Cluster, get_slot
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION, PartitionMap
 from celery_strategies.cluster.placement import validate_spread_queue
 from celery_strategies.cluster.routes import find_spanning_limits
-from celery_strategies.cluster.stores import get_cluster
+from celery_strategies.cluster.stores import PartitionStore, get_cluster
 from celery_strategies.errors import ImproperlyConfigured, StrategiesError
 from celery_strategies.settings import Settings
 
 
+@register("fleet")
 def check_partition_placement(
-    app: Celery, settings: Settings, partition_map: PartitionMap, snapshot: Snapshot
+    app: Celery, settings: Settings, store: PartitionStore, snapshot: Snapshot
 ) -> Iterator[Finding]:
     """Report the settings that cannot span partitions, and how the partitions are placed on the shards."""
+    if (partition_map := store.partitions.map) is None:
+        return
+    if partition_map.by_queue:
+        yield from _check_coverage(store)
     errors = list(find_spanning_limits(app, settings.limits, partition_map))
     for name in partition_map.by_queue:
         try:
@@ -40,6 +46,15 @@ def check_partition_placement(
         yield from _check_shards(get_cluster(app.connection_for_read()), partition_map, snapshot)
     except CLUSTER_ERRORS as error:
         raise StrategiesError(f"Redis is unreachable: {error}") from None
+
+
+def _check_coverage(store: PartitionStore) -> Iterator[Finding]:
+    """Warn if the loss of one shard stops a whole cluster."""
+    message = "all partitions stop while any shard has no primary"
+    if (is_required := diagnostics.requires_full_coverage(store)) is None:
+        message = f"cannot check whether {message}, because Redis refuses CONFIG"
+    if is_required is not False:
+        yield Finding.warning("partitions", message, "set cluster-require-full-coverage to no")
 
 
 def _check_shards(
@@ -64,10 +79,10 @@ def _check_shards(
             message = (
                 f"the partitions {', '.join(names)} share the shard {primary}, and so one CPU core"
             )
-            yield Finding("partitions", message, hint, is_error=False)
+            yield Finding.warning("partitions", message, hint)
         if not shards[primary].replicas:
             message = f"the shard {primary} has no replica, so its partitions stop when it fails"
-            yield Finding("partitions", message, "add a replica", is_error=False)
+            yield Finding.warning("partitions", message, "add a replica")
 
 
 def _find_name(cluster: Cluster, name: str, primary: Address) -> str:
@@ -76,6 +91,7 @@ def _find_name(cluster: Cluster, name: str, primary: Address) -> str:
     return next(each for each in candidates if cluster.get_primary(get_slot(each)) == primary)
 
 
+@register("jobs")
 def check_partition_health(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the partitions that are unreachable, have jobs that were left behind, or lack workers or a setting."""
     for name, partition in snapshot.partitions.items():
@@ -120,7 +136,7 @@ def _check_header_limits(snapshot: Snapshot) -> Iterator[Finding]:
                 "but are in several partitions, each of which applies it separately"
             )
             hint = "give all producers the same settings and mapping, or use a percentage"
-            yield Finding("partitions", message, hint, is_error=False)
+            yield Finding.warning("partitions", message, hint)
 
 
 def get_drain_command(partition: Partition, queue: str) -> str:
@@ -148,7 +164,7 @@ def _check_drain(partition: Partition, name: str) -> Iterator[Finding]:
         if queue.counts.failed:
             message += f", apart from {format_count(queue.counts.failed, 'failed job')} that a retry would run there"
         hint = f"once all producers have the new mapping, {workers} can stop consuming {name}"
-        yield Finding("partitions", message, hint, is_error=False)
+        yield Finding.warning("partitions", message, hint)
 
 
 def _check_pauses(snapshot: Snapshot, partition: Partition) -> Iterator[Finding]:

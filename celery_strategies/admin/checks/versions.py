@@ -10,7 +10,7 @@ import celery
 import kombu
 from packaging.requirements import InvalidRequirement, Requirement
 
-from celery_strategies.admin.checks.findings import Finding
+from celery_strategies.checks.registry import Finding
 
 #: The package, the first version without the bug, and the bug. Stock workers have these bugs too.
 KNOWN_BUGS = (
@@ -30,11 +30,10 @@ def check_versions() -> Iterator[Finding]:
     for package, fixed_in, problem in KNOWN_BUGS:
         version = ".".join(map(str, fixed_in))
         if package.VERSION[:2] < fixed_in and all(_allows(pin, version) for pin in _find_pins()):
-            yield Finding(
+            yield Finding.warning(
                 "versions",
                 f"{package.__name__} {package.__version__} {problem}",
                 f"upgrade to celery {version}",
-                is_error=False,
             )
 
 

@@ -22,11 +22,13 @@ from celery_strategies.admin.snapshot.jobs import (
 from celery_strategies.admin.snapshot.limits import UNUSED_RATE_WINDOW_MS, Limit
 from celery_strategies.admin.snapshot.queues import Queue, StoppedSequence, TenantState
 from celery_strategies.broker.models import INDEFINITELY
-from celery_strategies.broker.stats import Stats
+from celery_strategies.broker.usage.ledger import RESOLUTIONS
+from celery_strategies.broker.usage.models import Stats, shorten_name
 
 __all__ = [
     "INDEFINITELY",
     "QUEUED_STATES",
+    "RESOLUTIONS",
     "UNUSED_RATE_WINDOW_MS",
     "Activity",
     "JobCounts",
@@ -44,4 +46,5 @@ __all__ = [
     "Worker",
     "get_percent",
     "get_queued_state",
+    "shorten_name",
 ]

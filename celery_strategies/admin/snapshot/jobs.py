@@ -12,7 +12,7 @@ from celery_strategies.broker.models import (
     LimitId,
 )
 from celery_strategies.broker.operations.queries import JobList
-from celery_strategies.broker.stats import Stats
+from celery_strategies.broker.usage.models import Stats
 
 #: More than the three retries that Celery allows a job by default.
 MIN_FLAGGED_RETRIES = 4

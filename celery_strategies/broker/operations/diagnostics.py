@@ -24,6 +24,7 @@ class ServerInfo(NamedTuple):
     replica_of: str | None
     eviction_policy: str
     has_memory_limit: bool
+    is_full: bool
     #: Whether the last RDB save or AOF write failed.
     persistence_failed: bool
     append_only: bool
@@ -50,11 +51,13 @@ def get_server_info(store: Store) -> ServerInfo:
     info = dict(line.split(":", 1) for line in lines if ":" in line)
     primary = f"{info.get('master_host')}:{info.get('master_port')}"
     statuses = (info.get("rdb_last_bgsave_status"), info.get("aof_last_write_status"))
+    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
     return ServerInfo(
         version=info["redis_version"],
         replica_of=primary if info.get("role") == "slave" else None,
         eviction_policy=info.get("maxmemory_policy", "unknown"),
         has_memory_limit=info.get("maxmemory") != "0",
+        is_full=0 < int(info.get("maxmemory", 0)) < used,
         persistence_failed="err" in statuses,
         append_only=info.get("aof_enabled") != "0",
         clients=int(info.get("connected_clients", 0)),

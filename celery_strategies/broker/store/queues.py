@@ -169,7 +169,7 @@ class QueueOperations(BaseStore):
         return self.run_script("promote_scheduled", time.time() * 1000, worker_id, *queues)
 
     def maintain_queues(self, queues: Sequence[QueueSpec]) -> dict[str, float]:
-        """Take baselines of the counters, apply the retention of failed jobs, and observe each queue's next job.
+        """Apply the retention of failed jobs, and observe each queue's next job.
 
         Returns:
             For the first queues, as far as the call got: the seconds for which the next job has been the same.

@@ -69,7 +69,7 @@ class ReservationOperations(BaseStore):
             priority_across_queues: Whether the strategy chooses only among the queues with the most urgent job.
             ack: The delivery that the slot has finished. A reservation that is not acked is returned again.
             call_number: Numbers the slot's calls, so that Redis can refuse one that arrives after a newer one.
-            stats_entry: How the acked job has ended, from ``stats.encode_stats_entry``.
+            stats_entry: How the acked job has ended, from ``encode_stats_entry``.
             woken_for: The queue whose marker has woken the slot. The call passes that marker on.
             yielded_for: The queue for which the slot's last job has yielded. It is tried first.
             on_timer: If the call has set timers of limits, this is called with the seconds until the first is due.
@@ -165,7 +165,7 @@ class ReservationOperations(BaseStore):
             message: Replaces the reserved one.
             delay: In seconds, at most a day.
             target: The limits, or the name of a task that has none.
-            stats_entry: How the attempt has ended, from ``stats.encode_stats_entry``.
+            stats_entry: How the attempt has ended, from ``encode_stats_entry``.
         """
         task, limits = (
             (target, [LimitId.for_task_pause(target)])

@@ -1,4 +1,4 @@
-"""The stored form of usage, in Redis and in the dashboard's history file. This module does no I/O.
+"""The stored form of the statistics. This module does no I/O.
 
 Values are compressed JSON, because most of their bytes are names that recur in every interval.
 """
@@ -7,12 +7,57 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from celery_strategies.broker.constants import MAX_USAGE_NAMES
-from celery_strategies.broker.usage.models import Usage, UsageByTenant
+from celery_strategies.broker.constants import (
+    COUNTED_AT_FIELD,
+    MAX_TASK_NAME_BYTES,
+    MAX_USAGE_NAMES,
+    OTHER_TENANTS_FIELD,
+)
+from celery_strategies.broker.usage.models import (
+    BOUNDS,
+    COUNTERS,
+    Histogram,
+    OutcomeKind,
+    Stats,
+    Usage,
+    UsageByTenant,
+)
+
+
+def encode_stats_entry(kind: OutcomeKind, task: str, runtime: float) -> bytes:
+    """Return the entry that counts an attempt of *runtime* seconds. *task* is empty for a plain message."""
+    microseconds = int(runtime * 1e6) if runtime > 0 else 0
+    name = task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
+    return b"%d %b:%d:%b" % (microseconds, kind.encode(), bisect_left(BOUNDS, runtime), name)
+
+
+def encode_yield_entry(task: str) -> bytes:
+    """Return the entry that counts a yield. The run time is counted with the job's last run."""
+    return b"0 yielded::" + task.encode(errors="replace")[:MAX_TASK_NAME_BYTES]
+
+
+def decode_counts(hashes: Iterable[Sequence[str]]) -> UsageByTenant:
+    """Return a report with what the scripts have counted, from the two hashes of ``lua/core/_stats.lua``."""
+    outcomes, failures = (
+        dict(zip(flat[::2], map(int, flat[1::2]), strict=True)) for flat in map(list, hashes)
+    )
+    at_ms, others = outcomes.pop(COUNTED_AT_FIELD, 0), failures.pop(OTHER_TENANTS_FIELD, 0)
+    tasks = defaultdict[str, Stats](Stats)
+    for name, count in outcomes.items():
+        kind, bucket, task = name.split(":", 2)
+        if kind == "runtime":
+            tasks[task].runtimes.total = count / 1e6
+        elif kind in COUNTERS:
+            setattr(tasks[task], kind, getattr(tasks[task], kind) + count)
+            if bucket:
+                tasks[task].runtimes.buckets[int(bucket)] += count
+    tenants = {name or None: Usage(failures=count) for name, count in sorted(failures.items())}
+    return UsageByTenant(at_ms, at_ms, tenants, Usage(failures=others), dict(tasks))
 
 
 def encode_report(report: UsageByTenant) -> bytes:
@@ -23,56 +68,57 @@ def encode_report(report: UsageByTenant) -> bytes:
 
 def decode_report(end_ms: int, encoded: bytes) -> UsageByTenant:
     """Reverse :func:`encode_report`, for a report that Redis has received at *end_ms*."""
-    length_ms, tenants, others = decompress(encoded)
-    return load_period(end_ms - max(0, length_ms), end_ms, tenants, others)
+    length_ms, *figures = decompress(encoded)
+    return load_period(end_ms - max(0, length_ms), end_ms, *figures)
 
 
-def encode_interval(interval: UsageByTenant) -> bytes:
-    """Return an interval with its times and all its tenants."""
-    return compress([interval.start_ms, interval.end_ms, *dump_period(interval)])
+def dump_period(usage: UsageByTenant, digits: int | None = 3) -> list[Any]:
+    """Return the tenants, the others and the tasks of a period, without its times."""
+    tenants = [[name, *dump_usage(each, digits)] for name, each in usage.tenants.items()]
+    tasks = [
+        [
+            name,
+            [getattr(each, kind) for kind in COUNTERS],
+            *_dump_histogram(each.runtimes, digits and 6),
+        ]
+        for name, each in usage.tasks.items()
+    ]
+    return [tenants, dump_usage(usage.others, digits), tasks]
 
 
-def decode_interval(encoded: bytes) -> UsageByTenant:
-    """Reverse :func:`encode_interval`."""
-    return load_period(*decompress(encoded))
-
-
-def dump_period(usage: UsageByTenant, digits: int = 3) -> list[Any]:
-    """Return the tenants and the others of a period, without its times."""
-    return [dump_tenants(usage.tenants, digits), dump_usage(usage.others, digits)]
-
-
-def load_period(start_ms: int, end_ms: int, tenants: Any, others: Any) -> UsageByTenant:
+def load_period(start_ms: int, end_ms: int, tenants: Any, others: Any, tasks: Any) -> UsageByTenant:
     """Reverse :func:`dump_period`."""
-    return UsageByTenant(start_ms, end_ms, load_tenants(tenants), load_usage(others))
-
-
-def dump_tenants(tenants: Mapping[str | None, Usage], digits: int | None = None) -> list[Any]:
-    """Return one row for each tenant, with the name first."""
-    return [[name, *dump_usage(usage, digits)] for name, usage in tenants.items()]
-
-
-def load_tenants(rows: Iterable[Any]) -> dict[str | None, Usage]:
-    """Reverse :func:`dump_tenants`."""
-    return {name: load_usage(values) for name, *values in rows}
+    by_tenant = {name: load_usage(values) for name, *values in tenants}
+    by_task = {
+        name: Stats(**dict(zip(COUNTERS, counts, strict=True)), runtimes=_load_histogram(*runtimes))
+        for name, counts, *runtimes in tasks
+    }
+    return UsageByTenant(start_ms, end_ms, by_tenant, load_usage(others), by_task)
 
 
 def dump_usage(usage: Usage, digits: int | None = None) -> list[float]:
-    """Return the figures, with seconds rounded to *digits*, then the first wait bucket and the counts from there on."""
-    seconds = [usage.slot_seconds, usage.wait_total]
-    if digits is not None:
-        seconds = [round(each, digits) for each in seconds]
-    buckets = usage.wait_buckets
-    first, last = min(buckets, default=0), max(buckets, default=-1)
-    counts = [buckets.get(index, 0) for index in range(first, last + 1)]
-    return [*seconds, usage.starts, usage.failures, first, *counts]
+    """Return the figures, with seconds rounded to *digits*."""
+    seconds = round(usage.slot_seconds, digits) if digits else usage.slot_seconds
+    return [seconds, usage.starts, usage.failures, *_dump_histogram(usage.waits, digits)]
 
 
 def load_usage(values: Iterable[Any]) -> Usage:
     """Reverse :func:`dump_usage`."""
-    slot_seconds, wait_total, starts, failures, first, *counts = values
-    buckets = Counter({index: count for index, count in enumerate(counts, first) if count})
-    return Usage(slot_seconds, starts, failures, wait_total, buckets)
+    slot_seconds, starts, failures, *waits = values
+    return Usage(slot_seconds, starts, failures, _load_histogram(*waits))
+
+
+def _dump_histogram(histogram: Histogram, digits: int | None) -> list[float]:
+    """Return the sum, the first bucket, and the counts from there on."""
+    total, buckets = histogram.total, histogram.buckets
+    first, last = min(buckets, default=0), max(buckets, default=-1)
+    counts = [buckets.get(index, 0) for index in range(first, last + 1)]
+    return [round(total, digits) if digits else total, first, *counts]
+
+
+def _load_histogram(total: float, first: int, *counts: int) -> Histogram:
+    """Reverse :func:`_dump_histogram`."""
+    return Histogram(total, Counter({i: count for i, count in enumerate(counts, first) if count}))
 
 
 def compress(value: object) -> bytes:

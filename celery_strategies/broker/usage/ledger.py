@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, TypeAlias
 
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
@@ -19,18 +19,18 @@ from celery_strategies.broker.usage.encoding import (
     compress,
     decompress,
     dump_period,
-    dump_tenants,
     dump_usage,
     load_period,
-    load_tenants,
     load_usage,
 )
 from celery_strategies.broker.usage.models import (
-    DEFAULT_PERIOD,
     MAX_PERIOD,
+    OTHER_TASKS,
+    Stats,
     Usage,
     UsageByTenant,
     UsageCounters,
+    add_up_tasks,
 )
 
 #: How many tenants of a queue have counters of their own.
@@ -59,13 +59,13 @@ class Resolution(NamedTuple):
 
     interval: int
     retention: int
-    #: How many tenants an interval keeps by name once it has ended.
+    #: How many tenants and tasks an interval keeps by name once it has ended.
     names: int
 
 
 #: Finest first.
 RESOLUTIONS = (
-    Resolution(60, DEFAULT_PERIOD, MAX_USAGE_NAMES),
+    Resolution(60, 600, MAX_USAGE_NAMES),
     Resolution(600, 7200, 20),
     Resolution(3600, MAX_PERIOD, 20),
 )
@@ -108,7 +108,7 @@ class Counters:
         decayed = {name: decay * score for name, score in self.scores.items()}
         self.scores = _add_scores(decayed, report.tenants)
         self.recent_total = decay * self.recent_total + report.total.slot_seconds
-        self.updated_ms = report.end_ms
+        self.updated_ms = max(self.updated_ms, report.end_ms)
 
         figures = self.figures
         for name in report.tenants:
@@ -118,6 +118,7 @@ class Counters:
             figures.tenants.get(name, figures.others).add(usage)
         figures.others.add(report.others)
         figures.total.add(report.total)
+        figures.tasks.update(add_up_tasks([figures.tasks, report.tasks]))
 
     def _admit_if_heavy(self, name: str | None) -> None:
         """Give a tenant counters if there is room, or if it is much heavier than the lightest tenant that has any."""
@@ -133,16 +134,17 @@ class Counters:
 
     def encode(self) -> bytes:
         """Return the form in which Redis stores the counters."""
-        total, tenants, others = self.figures.total, self.figures.tenants, self.figures.others
-        figures = [dump_usage(total), dump_tenants(tenants), dump_usage(others)]
+        parts = UsageByTenant(0, 0, self.figures.tenants, self.figures.others, self.figures.tasks)
+        figures = [dump_usage(self.figures.total), dump_period(parts, digits=None)]
         scores = list(self.scores.items())
         return compress([*figures, scores, self.recent_total, self.updated_ms, self.created_ms])
 
     @classmethod
     def decode(cls, encoded: bytes) -> Counters:
         """Reverse :meth:`encode`."""
-        total, tenants, others, scores, recent_total, updated_ms, created_ms = decompress(encoded)
-        figures = UsageCounters(load_usage(total), load_tenants(tenants), load_usage(others))
+        total, rows, scores, recent_total, updated_ms, created_ms = decompress(encoded)
+        parts = load_period(0, 0, *rows)
+        figures = UsageCounters(load_usage(total), parts.tenants, parts.others, parts.tasks)
         return cls(figures, dict(scores), recent_total, updated_ms, created_ms)
 
 
@@ -187,6 +189,7 @@ class Timeline:
         for name, usage in report.tenants.items():
             interval.tenants.setdefault(name, Usage()).add(usage)
         interval.others.add(report.others)
+        interval.tasks.update(add_up_tasks([interval.tasks, report.tasks]))
         for name in interval.tenants.keys() - scores.keys():
             interval.others.add(interval.tenants.pop(name))
 
@@ -203,16 +206,24 @@ class Timeline:
             usage = self._get_interval(each_ms)
             end_ms = min(now_ms, each_ms + 1000 * self.resolution.interval)
             begin_ms = min(end_ms, max(each_ms, created_ms))
-            interval = UsageByTenant(begin_ms, end_ms, usage.tenants, usage.others)
+            interval = replace(usage, start_ms=begin_ms, end_ms=end_ms)
             found.append(interval.keep_heaviest(MAX_USAGE_NAMES))
         return found
 
     def limit_names(self, names: int, now_ms: int) -> None:
-        """Keep at most this many tenants by name in each interval that has ended. The others become ``others``."""
+        """Keep at most this many tenants and tasks by name in each interval that has ended."""
         *ended, _ = self._list_starts(0, now_ms)
         for start_ms in ended:
             if start_ms in self.ended_rows or start_ms in self.intervals:
-                self.intervals[start_ms] = self._get_interval(start_ms).keep_heaviest(names)
+                self.intervals[start_ms] = self._shrink(self._get_interval(start_ms), names)
+
+    def _shrink(self, interval: UsageByTenant, names: int) -> UsageByTenant:
+        """Sum all but the heaviest tenants and the busiest tasks. Recent figures exist for every task."""
+        tasks = dict(interval.tasks)
+        ranked = sorted(tasks, key=lambda name: (name == OTHER_TASKS, -tasks[name].attempts))
+        if ranked[names:] and self.resolution != RESOLUTIONS[0]:
+            tasks[OTHER_TASKS] = Stats.add_up(map(tasks.pop, ranked[names:]))
+        return replace(interval.keep_heaviest(names), tasks=tasks)
 
     def encode(self, now_ms: int) -> bytes:
         """Return the form in which Redis stores the timeline, without the intervals and names that are not kept."""
@@ -222,7 +233,7 @@ class Timeline:
             if row := self.ended_rows.get(start_ms):
                 rows.append([start_ms, None, *row])
             elif interval := self.intervals.get(start_ms):
-                heaviest = interval.keep_heaviest(self.resolution.names)
+                heaviest = self._shrink(interval, self.resolution.names)
                 rows.append([start_ms, None, *dump_period(heaviest)])
         scores = [(name, round(score, 3)) for name, score in self.scores.get(current, {}).items()]
         rows.append([current, scores, *dump_period(self._get_interval(current))])
@@ -232,11 +243,11 @@ class Timeline:
     def decode(cls, resolution: Resolution, encoded: bytes) -> Timeline:
         """Reverse :meth:`encode`."""
         timeline = cls(resolution)
-        for start_ms, scores, tenants, others in decompress(encoded):
+        for start_ms, scores, *row in decompress(encoded):
             if scores is None:
-                timeline.ended_rows[start_ms] = [tenants, others]
+                timeline.ended_rows[start_ms] = row
             else:
-                timeline.intervals[start_ms] = load_period(0, 0, tenants, others)
+                timeline.intervals[start_ms] = load_period(0, 0, *row)
                 timeline.scores[start_ms] = dict(scores)
         return timeline
 

@@ -1,4 +1,4 @@
-"""The figures of usage, and their sums. This module does no I/O."""
+"""The figures of tenants and tasks, and their sums. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import Literal, TypeAlias, get_args
 
 from celery_strategies.broker.constants import MAX_TENANT_NAME_BYTES
 
-#: The upper bounds of the waiting time buckets, in seconds: ten for each power of ten, from 1 ms to 92 days. Each is
+#: The upper bounds of the buckets of a histogram, in seconds: ten for each power of ten, from 1 ms to 92 days. Each is
 #: at most a third above the one before.
-WAIT_BOUNDS = (
+BOUNDS = (
     *(
         float(f"{digits}e{exponent}")
         for exponent in range(-3, 7)
@@ -23,6 +24,12 @@ WAIT_BOUNDS = (
 )
 #: The period of a snapshot's usage unless the caller chooses another, and the longest period, in seconds.
 DEFAULT_PERIOD, MAX_PERIOD = 300, 86_400
+#: The name under which past intervals sum the tasks that they do not keep.
+OTHER_TASKS = "(others)"
+
+OutcomeKind: TypeAlias = Literal["succeeded", "expected", "failed", "retried", "backoff"]
+#: The attributes of ``Stats`` that count something.
+COUNTERS: tuple[str, ...] = (*get_args(OutcomeKind), "merged", "yielded")
 
 
 def shorten_name(tenant: str | None) -> str | None:
@@ -33,6 +40,105 @@ def shorten_name(tenant: str | None) -> str | None:
 
 
 @dataclass
+class Histogram:
+    """Some durations: their sum in seconds, and their number by the index of their bucket in ``BOUNDS``."""
+
+    total: float = 0
+    buckets: Counter[int] = field(default_factory=Counter)
+
+    def observe(self, seconds: float) -> None:
+        """Count one duration."""
+        self.total += seconds
+        self.buckets[bisect_left(BOUNDS, seconds)] += 1
+
+    def add(self, other: Histogram) -> None:
+        """Add another histogram to this one."""
+        self.total += other.total
+        self.buckets.update(other.buckets)
+
+    @property
+    def mean(self) -> float | None:
+        """In seconds. None if the histogram is empty."""
+        return self.total / self.buckets.total() if self.buckets else None
+
+    def get_quantile(self, fraction: float) -> float | None:
+        """Return a quantile in seconds, such as the 99th percentile for 0.99, or None if the histogram is empty.
+
+        The result is interpolated within its bucket, as by Prometheus's ``histogram_quantile``. So it is off by less
+        than a third, or by a millisecond, and by a few percent if the durations vary.
+        """
+        if len(self.buckets) == 1:
+            return self.mean  # This is exact for a single duration.
+        remaining = fraction * self.buckets.total()
+        for bucket, count in sorted(self.buckets.items()):
+            if remaining <= count:
+                lower, upper = BOUNDS[bucket - 1] if bucket else 0, BOUNDS[bucket]
+                return lower if upper == math.inf else lower + (upper - lower) * remaining / count
+            remaining -= count
+        return None
+
+
+@dataclass
+class Stats:
+    """How some attempts have ended. A job that is retried twice and then succeeds makes three attempts.
+
+    Attributes:
+        succeeded: Attempts that returned, or raised ``Ignore``.
+        expected: Attempts that raised an exception which the task lists in ``throws``.
+        failed: Other attempts after which the job was not retried, and jobs that no worker could run.
+        retried: Attempts that published a retry.
+        backoff: Attempts that raised ``Backoff``, and were put back.
+        merged: Calls of unique or debounced tasks for which an earlier job stands. These are not attempts.
+        yielded: How often jobs gave up their slot at a checkpoint, to resume later. These are not attempts.
+        runtimes: The attempts of a worker that has died are not measured.
+    """
+
+    succeeded: int = 0
+    expected: int = 0
+    failed: int = 0
+    retried: int = 0
+    backoff: int = 0
+    merged: int = 0
+    yielded: int = 0
+    runtimes: Histogram = field(default_factory=Histogram)
+
+    @classmethod
+    def add_up(cls, parts: Iterable[Stats]) -> Stats:
+        """Return the total of several counts."""
+        total = cls()
+        for part in parts:
+            for name in COUNTERS:
+                setattr(total, name, getattr(total, name) + getattr(part, name))
+            total.runtimes.add(part.runtimes)
+        return total
+
+    @property
+    def attempts(self) -> int:
+        """The number of attempts that have ended."""
+        return self.finished + self.retried + self.backoff
+
+    @property
+    def finished(self) -> int:
+        """The number of attempts with which a job has ended."""
+        return self.succeeded + self.expected + self.failed
+
+    @property
+    def failure_rate(self) -> float | None:
+        """The failed jobs as a fraction of those that have ended. None if none has."""
+        return self.failed / self.finished if self.finished else None
+
+    @property
+    def mean_runtime(self) -> float | None:
+        """In seconds. None if no attempt was measured."""
+        return self.runtimes.mean
+
+    @property
+    def p95_runtime(self) -> float | None:
+        """The seconds within which 95 % of the attempts ended. None if none was measured."""
+        return self.runtimes.get_quantile(0.95)
+
+
+@dataclass
 class Usage:
     """What some jobs have used of the workers, and how long they have waited.
 
@@ -40,18 +146,15 @@ class Usage:
         slot_seconds: For how long the jobs have occupied slots, including the jobs that are still running.
         starts: Attempts that have started. A job that is only scheduled, throttled or discarded has not started.
         failures: Attempts after which the job was not retried, and jobs that no worker could run.
-        wait_total: The sum of the known waiting times, in seconds. A job waits from its publication until it starts.
-            If it has an ETA, a countdown or a debounce, it waits only from the end of that delay. A redelivered job
-            waits from its return to the queue.
-        wait_buckets: The number of starts by the index of their waiting time in ``WAIT_BOUNDS``. A start is missing
+        waits: A job waits from its publication until it starts. If it has an ETA, a countdown or a debounce, it waits
+            only from the end of that delay. A redelivered job waits from its return to the queue. A start is missing
             if its message does not say when it was published.
     """
 
     slot_seconds: float = 0
     starts: int = 0
     failures: int = 0
-    wait_total: float = 0
-    wait_buckets: Counter[int] = field(default_factory=Counter)
+    waits: Histogram = field(default_factory=Histogram)
 
     @classmethod
     def add_up(cls, parts: Iterable[Usage]) -> Usage:
@@ -63,22 +166,20 @@ class Usage:
 
     def copy(self) -> Usage:
         """Return an equal usage, to which others can be added without changing this one."""
-        return replace(self, wait_buckets=self.wait_buckets.copy())
+        return Usage.add_up([self])
 
     def add(self, other: Usage) -> None:
         """Add another usage to this one."""
         self.slot_seconds += other.slot_seconds
         self.starts += other.starts
         self.failures += other.failures
-        self.wait_total += other.wait_total
-        self.wait_buckets.update(other.wait_buckets)
+        self.waits.add(other.waits)
 
     def add_start(self, wait: float | None) -> None:
         """Count a start after *wait* seconds. None means that the waiting time is unknown."""
         self.starts += 1
         if wait is not None:
-            self.wait_total += wait
-            self.wait_buckets[bisect_left(WAIT_BOUNDS, wait)] += 1
+            self.waits.observe(wait)
 
     @property
     def is_empty(self) -> bool:
@@ -88,37 +189,17 @@ class Usage:
     @property
     def mean_wait(self) -> float | None:
         """In seconds. None if no waiting time is known."""
-        measured = self.wait_buckets.total()
-        return self.wait_total / measured if measured else None
+        return self.waits.mean
 
     @property
     def p50_wait(self) -> float | None:
         """The median waiting time in seconds. None if no waiting time is known."""
-        return self.get_wait_quantile(0.5)
+        return self.waits.get_quantile(0.5)
 
     @property
     def p95_wait(self) -> float | None:
         """The seconds within which 95 % of the jobs have started. None if no waiting time is known."""
-        return self.get_wait_quantile(0.95)
-
-    def get_wait_quantile(self, fraction: float) -> float | None:
-        """Return a quantile of the waiting times in seconds, or None if no waiting time is known.
-
-        The result is interpolated within its bucket, as by Prometheus's ``histogram_quantile``. So it is off by less
-        than a third, or by a millisecond, and by a few percent if the waiting times vary.
-
-        Args:
-            fraction: Between 0 and 1, such as 0.99 for the 99th percentile.
-        """
-        if len(self.wait_buckets) == 1:
-            return self.mean_wait  # This is exact for a tenant that has started a single job.
-        remaining = fraction * self.wait_buckets.total()
-        for bucket, count in sorted(self.wait_buckets.items()):
-            if remaining <= count:
-                lower, upper = WAIT_BOUNDS[bucket - 1] if bucket else 0, WAIT_BOUNDS[bucket]
-                return lower if upper == math.inf else lower + (upper - lower) * remaining / count
-            remaining -= count
-        return None
+        return self.waits.get_quantile(0.95)
 
 
 @dataclass(frozen=True)
@@ -135,6 +216,8 @@ class UsageByTenant:
     #: Heaviest first. None stands for the jobs without a tenant, and so for all jobs of a queue without tenants.
     tenants: dict[str | None, Usage] = field(default_factory=dict)
     others: Usage = field(default_factory=Usage)
+    #: How the jobs have ended. The task of a job that no worker could run is an empty string.
+    tasks: dict[str, Stats] = field(default_factory=dict)
 
     @classmethod
     def add_up(cls, parts: Iterable[UsageByTenant]) -> UsageByTenant:
@@ -146,6 +229,7 @@ class UsageByTenant:
             max((part.end_ms for part in periods), default=0),
             add_up_by_name(part.tenants for part in parts),
             Usage.add_up(part.others for part in parts),
+            add_up_tasks(part.tasks for part in parts),
         )
 
     @cached_property
@@ -188,6 +272,8 @@ class UsageCounters:
     tenants: dict[str | None, Usage] = field(default_factory=dict)
     #: What tenants have used while they had no counters of their own.
     others: Usage = field(default_factory=Usage)
+    #: How the jobs have ended. The task of a job that no worker could run is an empty string.
+    tasks: dict[str, Stats] = field(default_factory=dict)
 
     @classmethod
     def add_up(cls, parts: Iterable[UsageCounters]) -> UsageCounters:
@@ -197,6 +283,7 @@ class UsageCounters:
             Usage.add_up(part.total for part in parts),
             add_up_by_name(part.tenants for part in parts),
             Usage.add_up(part.others for part in parts),
+            add_up_tasks(part.tasks for part in parts),
         )
 
 
@@ -207,3 +294,12 @@ def add_up_by_name(parts: Iterable[Mapping[str | None, Usage]]) -> dict[str | No
         for name, usage in part.items():
             totals[name].add(usage)
     return dict(sorted(totals.items(), key=lambda item: (-item[1].slot_seconds, item[0] or "")))
+
+
+def add_up_tasks(parts: Iterable[Mapping[str, Stats]]) -> dict[str, Stats]:
+    """Return the total of each task. It may be one of the parts, so it must not be changed."""
+    totals: dict[str, Stats] = {}
+    for part in parts:
+        for name, stats in part.items():
+            totals[name] = Stats.add_up([totals[name], stats]) if name in totals else stats
+    return totals

@@ -17,9 +17,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.connection import Command
-from celery_strategies.broker.constants import FAILED_AT_FIELD, OTHER_TENANTS_FIELD
 from celery_strategies.broker.store import Store
-from celery_strategies.broker.usage.encoding import decode_report
+from celery_strategies.broker.usage.encoding import decode_counts, decode_report
 from celery_strategies.broker.usage.ledger import (
     DECODE_ERRORS,
     RESOLUTIONS,
@@ -28,7 +27,7 @@ from celery_strategies.broker.usage.ledger import (
     Timeline,
     select_resolution,
 )
-from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
+from celery_strategies.broker.usage.models import UsageByTenant, UsageCounters
 
 logger = logging.getLogger(__name__)
 
@@ -58,8 +57,8 @@ class _Ledger(NamedTuple):
     version: bytes | None
     counters: Counters
     timelines: list[Timeline]
-    #: Oldest first. Each is decoded when it is reached, and is None if it is damaged.
-    reports: Iterator[UsageByTenant | None]
+    #: Oldest first. Each is decoded when it is reached, and is left out if it is damaged.
+    reports: Iterator[UsageByTenant]
     #: The length of the list.
     report_count: int
 
@@ -79,7 +78,7 @@ def send_reports(
         store: The connection.
         worker_id: The sender, which need not be registered.
         number: Increases with each of the worker's calls, so that Redis can ignore one that is repeated.
-        reports: By queue, from ``encode_report``. An empty one only moves the queue's failures to the list.
+        reports: By queue, from ``encode_report``. An empty one only moves the scripts' counts to the list.
 
     Returns:
         The queues for which the caller must call :func:`fold_reports`.
@@ -94,11 +93,11 @@ def fold_reports(store: Store, queue: str) -> Iterator[None]:
 
     That can take 50 ms, for which a wakeup must not wait. So this yields after each report and each timeline.
     """
-    ledger = _read_ledger(store, queue, RESOLUTIONS, with_failures=False)
+    ledger = _read_ledger(store, queue, RESOLUTIONS, with_pending=False)
     if not ledger.report_count:
         return
     yield
-    for report in filter(None, ledger.reports):
+    for report in ledger.reports:
         ledger.add(report)
         yield
     seconds, microseconds = map(int, store.connection.execute("TIME"))
@@ -135,8 +134,8 @@ def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageReco
     Raises:
         ValueError: The period is not positive, or is longer than a day.
     """
-    ledger = _read_ledger(store, queue, [select_resolution(period)], with_failures=True)
-    for report in filter(None, ledger.reports):
+    ledger = _read_ledger(store, queue, [select_resolution(period)], with_pending=True)
+    for report in ledger.reports:
         ledger.add(report)
     counters, [timeline] = ledger.counters, ledger.timelines
     if counters.created_ms is None:
@@ -147,22 +146,23 @@ def get_usage(store: Store, queue: str, now_ms: int, period: float) -> UsageReco
 
 
 def _read_ledger(
-    store: Store, queue: str, resolutions: Sequence[Resolution], *, with_failures: bool
+    store: Store, queue: str, resolutions: Sequence[Resolution], *, with_pending: bool
 ) -> _Ledger:
-    """Read a ledger with some of its timelines, the list's reports, and optionally the latest failures."""
-    ledger_key, reports_key, failures_key = store.keys.usage(queue)
+    """Read a ledger with some of its timelines, the list's reports, and optionally the latest counts."""
+    ledger_key, reports_key, failures_key, stats_key = store.keys.usage(queue)
     names: list[str | int] = ["version", "counters", *(each.interval for each in resolutions)]
-    # A fold or a report between the first three reads would make a counter jump and go back. The last two reads detect
+    # A fold or a report between the first four reads would make a counter jump and go back. The last two reads detect
     # that, and all are then repeated. A transaction would be simpler, but a full Redis refuses one.
     while True:
         commands: Sequence[Command] = (
             ("HMGET", ledger_key, *names),
             ("LRANGE", reports_key, 0, -1),
+            ("HGETALL", stats_key),
             ("HGETALL", failures_key),
             ("LLEN", reports_key),
             ("HGET", ledger_key, "version"),
         )
-        fields, entries, failures, length, latest_version = execute_batched(store, commands)
+        fields, entries, *pending, length, latest_version = execute_batched(store, commands)
         version, encoded_counters, *encoded_timelines = fields
         if (version, len(entries)) == (latest_version, length):
             break
@@ -172,10 +172,12 @@ def _read_ledger(
         _decode(ledger_key, partial(Timeline.decode, resolution), encoded) or Timeline(resolution)
         for resolution, encoded in zip(resolutions, encoded_timelines, strict=True)
     ]
-    reports: Iterator[UsageByTenant | None]
-    reports = (_decode(reports_key, _parse_entry, entry) for entry in entries)
-    if with_failures:
-        reports = chain(reports, [_decode(failures_key, _parse_failures, failures)])
+    reports = chain.from_iterable(
+        _decode(reports_key, _parse_entry, each) or () for each in entries
+    )
+    if with_pending and any(pending):
+        hashes = [[each.decode(errors="replace") for each in flat] for flat in pending]
+        reports = chain(reports, filter(None, [_decode(stats_key, decode_counts, hashes)]))
     return _Ledger(version, counters, timelines, reports, length)
 
 
@@ -188,22 +190,8 @@ def _decode(key: str, decode: Callable[[Any], T], encoded: object) -> T | None:
         return None
 
 
-def _parse_entry(entry: bytes) -> UsageByTenant:
-    """Return the report in an element of the list. See ``lua/fair_share/_usage.lua``."""
-    kind, _, rest = entry.partition(b" ")
-    if kind == b"failures":
-        return _parse_failures(
-            [str(each).encode() for each in json.loads(rest.decode(errors="replace"))]
-        )
-    return decode_report(int(kind), rest)
-
-
-def _parse_failures(flat: Sequence[bytes]) -> UsageByTenant:
-    """Return a report with the counts in a hash of failures, whose fields alternate with their values."""
-    counts = {
-        name.decode(errors="replace"): int(value)
-        for name, value in zip(flat[::2], flat[1::2], strict=True)
-    }
-    at_ms, others = counts.pop(FAILED_AT_FIELD, 0), counts.pop(OTHER_TENANTS_FIELD, 0)
-    tenants = {name or None: Usage(failures=count) for name, count in sorted(counts.items())}
-    return UsageByTenant(at_ms, at_ms, tenants, Usage(failures=others))
+def _parse_entry(entry: bytes) -> list[UsageByTenant]:
+    """Return the reports in an element of the list. See ``lua/fair_share/report_usage.lua``."""
+    time_ms, counts, report = entry.split(b"\n", 2)
+    reports = [decode_counts(json.loads(counts.decode(errors="replace")))] if counts else []
+    return [*reports, decode_report(int(time_ms), report)] if report else reports

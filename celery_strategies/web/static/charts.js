@@ -11,7 +11,7 @@ function formatSeconds(seconds) {
 }
 
 const formatCount = (noun) => (value) => `${formatNumber(Math.round(100 * value) / 100)} ${noun}${value === 1 ? "" : "s"}`;
-const FORMATS = { seconds: formatSeconds, rate: (value) => `${formatNumber(value)}/s`, jobs: formatCount("job"), slots: formatCount("slot") };
+const FORMATS = { seconds: formatSeconds, rate: (value) => `${formatNumber(value)}/s`, slots: formatCount("slot") };
 
 const formatDay = (time) => new Date(time * 1000).toLocaleDateString(undefined, { day: "numeric", month: "short" });
 
@@ -21,12 +21,6 @@ function formatTime(time, step) {
 }
 
 export const formatMoment = (time) => `${formatDay(time) === formatDay(Date.now() / 1000) ? "" : `${formatDay(time)} `}${formatTime(time, 1)}`;
-
-/** Return the indexes of the values between two gaps, which a line would not show. */
-function findIsolatedPoints(plot, series) {
-  const values = plot.data[series];
-  return [...values.keys()].filter((index) => values[index] != null && values[index - 1] == null && values[index + 1] == null);
-}
 
 /** Return the values to draw. An area lies on top of the one before it. */
 function stack(lines) {
@@ -43,9 +37,10 @@ function createPlot(element, chart) {
   const { lines, unit } = chart.data;
   const readColor = (name, alpha = "") => () => getComputedStyle(element).getPropertyValue(name).trim() + alpha;
   const format = FORMATS[unit];
-  // The legend shows the values under the pointer, or else the latest ones.
-  const buildLegend = (getValues, formatValue) => (plot, value, series, index) => {
-    const shown = getValues().at(index ?? -1);
+  // The legend shows the values under the pointer, or else those of the whole range.
+  const buildLegend = (getValues, formatValue, getOverall) => (plot, value, series, index) => {
+    if (index == null) return getOverall();
+    const shown = getValues()[index];
     return shown == null ? "-" : formatValue(shown);
   };
   const axis = {
@@ -55,7 +50,7 @@ function createPlot(element, chart) {
     font: "11px system-ui",
   };
   const isStacked = lines[0].style === "area";
-  const isCount = unit === "jobs" || unit === "slots";
+  const isCount = unit === "slots";
   const options = {
     width: element.clientWidth,
     height: getHeight(element),
@@ -68,19 +63,18 @@ function createPlot(element, chart) {
     ],
     bands: lines.flatMap(({ style }, index) => (style === "area" && index ? [{ series: [index + 1, index] }] : [])),
     series: [
-      { label: "time", value: buildLegend(() => chart.data.times, formatMoment) },
+      { label: "time", value: buildLegend(() => chart.data.times, formatMoment, () => "whole range") },
       ...lines.map(({ label, color, style }, index) => ({
         label,
         stroke: readColor(`--chart-${color}`),
         fill: { area: readColor(`--chart-${color}`, "e6"), line: isStacked ? undefined : readColor(`--chart-${color}`, "1f") }[style],
-        dash: { dashed: [6, 3], dotted: [2, 3] }[style], // Lines differ in more than their colour.
+        dash: { dashed: [6, 3] }[style], // Lines differ in more than their colour.
         width: style === "area" ? 0.01 : isStacked ? 1.5 : 2,
-        ...(isStacked && { paths: uPlot.paths.stepped({ align: 1 }) }),
-        points: { show: false, filter: findIsolatedPoints },
-        value: buildLegend(() => chart.data.lines[index].values, format),
+        points: { show: false },
+        value: buildLegend(() => chart.data.lines[index].values, format, () => chart.data.lines[index].overall),
       })),
     ],
-    legend: { markers: { dash: (_, series) => ({ dashed: "dashed", dotted: "dotted" })[lines[series - 1].style] ?? "solid" } },
+    legend: { markers: { dash: (_, series) => ({ dashed: "dashed" })[lines[series - 1].style] ?? "solid" } },
   };
   return new uPlot(options, [[], ...lines.map(() => [])], element);
 }
@@ -106,7 +100,7 @@ export function drawCharts() {
     plot.batch(() => {
       plot.setSize({ width: element.clientWidth, height: getHeight(element) });
       plot.setData([data.times, ...stack(data.lines)]);
-      plot.setScale("x", { min: data.range[0], max: data.range[1] });
+      plot.setScale("x", { min: data.times[0], max: data.times.at(-1) });
     });
   }
 }

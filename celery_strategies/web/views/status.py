@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from flask import Blueprint, Response, abort, request
 
-from celery_strategies.admin import JobState, Snapshot
-from celery_strategies.admin.checks.crowding import find_crowding
+from celery_strategies.admin import FailureGroup, JobSelector, JobState, Snapshot
 from celery_strategies.admin.latency import get_oldest
 from celery_strategies.admin.snapshot import Queue, Task
 from celery_strategies.web import columns
-from celery_strategies.web.attention import find_problems
-from celery_strategies.web.charts import load_charts
-from celery_strategies.web.context import get_dashboard, get_snapshot
-from celery_strategies.web.history import PERIODS, Subject
+from celery_strategies.web.charts import Charts
+from celery_strategies.web.context import Dashboard, get_dashboard, get_snapshot
 from celery_strategies.web.rendering import render
-from celery_strategies.web.sharing import Sharing
 from celery_strategies.web.tables import Table, build_table
+from celery_strategies.web.tenants import build_summary
 
 blueprint = Blueprint("status", __name__)
 
@@ -28,23 +25,18 @@ def overview() -> Response:
     """Show the key figures, who uses the slots, the charts, and what needs attention."""
     snapshot = get_snapshot()
     queues = snapshot.queues.values()
-    failures = get_dashboard().failures.get(snapshot)
     workers = [worker for worker in snapshot.workers if worker.is_alive]
     # Groups are not customers, and each runs only one job at a time.
     has_tenants = any(queue.has_tenants and not queue.options.ordered for queue in queues)
-    sharing = Sharing(snapshot, "10 min") if has_tenants else None
-    now, crowding = snapshot.now_ms // 1000, find_crowding(snapshot)
-    incidents = get_dashboard().usage.get_incidents(now - PERIODS["24 h"].seconds, now + 1)
+    charts = Charts(snapshot)
     return render(
         "overview.html",
-        sharing=sharing,
-        crowding=crowding,
-        incident=max(incidents, key=lambda each: each.last, default=None),
+        tenants=build_summary(snapshot, charts) if has_tenants else None,
         counts={state.value: sum(queue.counts[state] for queue in queues) for state in JobState},
         latency=get_oldest(queue.latency for queue in queues),
         workers=workers,
-        charts=sharing.charts if sharing else load_charts(Subject(), snapshot.now_ms),
-        problems=find_problems(snapshot, failures.get_groups() if failures else []),
+        charts=charts,
+        findings=get_dashboard().cache(Dashboard.run_checks).get(),
         queues=sorted(
             queues, key=lambda queue: (not queue.limit.paused_until_ms, -queue.counts.backlog)
         ),
@@ -74,7 +66,7 @@ def show_queue() -> Response:
     return render(
         "queue.html",
         queue=queue,
-        charts=load_charts(Subject(queue.name), snapshot.now_ms),
+        charts=Charts(snapshot, queue.name),
         tenants=build_table(
             sorted(snapshot.find_tenants(queue.name), key=lambda row: -row[1].running),
             columns.TENANT_COLUMNS,
@@ -101,7 +93,7 @@ def show_task() -> Response:
         "task.html",
         task=snapshot.tasks[name],
         queues=[queue for queue in snapshot.queues.values() if name in queue.activity_by_task],
-        charts=load_charts(Subject(task=name), snapshot.now_ms),
+        charts=Charts(snapshot),
     )
 
 
@@ -127,16 +119,22 @@ def list_limits() -> Response:
 def list_failures() -> Response:
     """List the failed jobs of all queues, or of ``queue``, by error and task."""
     snapshot, name = get_snapshot(), request.args.get("queue") or None
-    queues, cache = snapshot.select_queues(name), get_dashboard().failures
-    count = cache.get(snapshot)
+    queues, cache = snapshot.select_queues(name), get_dashboard().cache(_group_failures, name)
+    groups = cache.get()
     return render(
         "failures.html",
         queue=name,
-        count=count,
+        groups=groups,
         error=cache.error,
-        table=build_table(count.get_groups(name) if count else [], columns.FAILURE_COLUMNS),
+        table=build_table(groups or [], columns.FAILURE_COLUMNS),
         dropped=sum(queue.failed_dropped for queue in queues),
     )
+
+
+def _group_failures(dashboard: Dashboard, queue: str | None) -> Sequence[FailureGroup]:
+    """Read every failed job of a queue, or of all."""
+    selector = JobSelector(queue=queue) if queue else JobSelector()
+    return dashboard.reader.group_failures(selector)
 
 
 def _get_queue(snapshot: Snapshot, name: str) -> Queue:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from flask import Blueprint, Response, abort, request
+from flask import Blueprint, Response, request
 
-from celery_strategies.admin.checks.crowding import find_crowding
-from celery_strategies.broker.usage.models import shorten_name
+from celery_strategies.admin.checks.crowding import check_crowding, find_crowding
 from celery_strategies.web import columns
-from celery_strategies.web.charts import load_charts
-from celery_strategies.web.context import get_dashboard, get_snapshot
-from celery_strategies.web.history import Subject
+from celery_strategies.web.charts import Charts
+from celery_strategies.web.context import get_snapshot
 from celery_strategies.web.rendering import render
-from celery_strategies.web.sharing import Sharing
 from celery_strategies.web.tables import build_table
+from celery_strategies.web.tenants import TenantRow, build_rows
 
 blueprint = Blueprint("tenants", __name__)
 
@@ -25,28 +23,19 @@ def list_tenants() -> Response:
     """List the tenants of all queues, or of ``queue``, by their slot time."""
     snapshot, name = get_snapshot(), request.args.get("queue") or None
     queues = [queue for queue in snapshot.select_queues(name) if queue.has_tenants]
-    sharing = Sharing(snapshot, DEFAULT_CHART_PERIOD, name)
-    rows = sharing.get_rows(request.args.get("search", "").strip())
-    table = build_table(rows, columns.USAGE_COLUMNS)
-    crowding = {(each.queue, each.tenant) for each in find_crowding(snapshot)}
-    return render("tenants.html", table=table, queues=queues, sharing=sharing, crowding=crowding)
+    charts = Charts(snapshot, name, DEFAULT_CHART_PERIOD)
+    table = build_table(build_rows(snapshot, charts, name), columns.USAGE_COLUMNS)
+    crowding = {each.tenant for each in find_crowding(snapshot)}
+    return render("tenants.html", table=table, queues=queues, charts=charts, crowding=crowding)
 
 
 @blueprint.get("/tenant")
 def show_tenant() -> Response:
-    """Show one tenant of a queue. The snapshot lacks a tenant without jobs, which can be paused all the same."""
-    snapshot, name, queue_name = get_snapshot(), request.args["name"], request.args["queue"]
-    last_active = get_dashboard().usage.get_last_activity(queue_name, name)
-    if queue_name not in snapshot.queues and last_active is None:
-        abort(404, f"There is no queue {queue_name}.")
-    sharing = Sharing(snapshot, DEFAULT_CHART_PERIOD, queue_name)
-    return render(
-        "tenant.html",
-        queue=snapshot.queues.get(queue_name),
-        row=sharing.get_row(queue_name, name, last_active),
-        sharing=sharing,
-        crowding=next((each for each in find_crowding(snapshot) if each.tenant == name), None),
-        charts=load_charts(
-            Subject(queue_name, shorten_name(name)), snapshot.now_ms, DEFAULT_CHART_PERIOD
-        ),
-    )
+    """Show one tenant in all queues. The snapshot lacks a tenant without jobs, which can be paused all the same."""
+    snapshot, name = get_snapshot(), request.args["name"]
+    charts = Charts(snapshot, default=DEFAULT_CHART_PERIOD)
+    queues = [queue for queue in snapshot.queues.values() if queue.has_tenants]
+    live = {queue.name: queue.tenants[name] for queue in queues if name in queue.tenants}
+    row = TenantRow(name, charts.get_usage(name), live)
+    findings = [each for each in check_crowding(snapshot) if each.target.get("tenant") == name]
+    return render("tenant.html", queues=queues, row=row, charts=charts, findings=findings)

@@ -1,23 +1,36 @@
--- Count how the jobs of each queue end. stats.py describes the fields, and computes rates from the baselines.
+-- Count how the jobs of each queue end, until the next report takes the counts to the ledger (see usage/storage.py).
+-- Only scripts see all outcomes, since a job also fails when its worker dies.
+--
+-- One hash has a field `<kind>:<run time bucket>:<task>` for each count, and `runtime::<task>` for the total run time
+-- in microseconds. Another has the failures by tenant.
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
 
-local stats = {}
+local stats = { TTL_MS = 7 * clock.DAY_MS }
 
-local TOTALS_TTL_MS = 7 * clock.DAY_MS
+-- Count a failure for the tenant of a subqueue. The names in the hash are bounded.
+local function count_for_tenant(queue, subqueue)
+  local key = keys.usage_failures(queue)
+  local field = require('ids').parse_subqueue(subqueue):sub(1, constants.MAX_TENANT_NAME_BYTES)
+  if call('HLEN', key) >= constants.MAX_USAGE_NAMES and call('HEXISTS', key, field) == 0 then
+    field = constants.OTHER_TENANTS_FIELD
+  end
+  call('HINCRBY', key, field, 1)
+  call('PEXPIRE', key, call('PTTL', keys.stats(queue))) -- The time of the counts is in that hash.
+end
 
--- Count a stats entry (see stats.py), and a failure also for the tenant of `subqueue`. An empty string is ignored.
+-- Count a stats entry, and a failure also for the tenant of `subqueue`. An empty string is ignored.
 function stats.record(queue, stats_entry, subqueue)
   local runtime_us, field, task = stats_entry:match('^(%d+) (%a+:%d*:(.*))$')
   if field then
     local key = keys.stats(queue)
-    if call('HINCRBY', key, field, '1') == 1 then
-      call('PEXPIRE', key, TOTALS_TTL_MS)
+    if call('HINCRBY', key, field, '1') == 1 and call('HSETNX', key, constants.COUNTED_AT_FIELD, clock.now_ms) == 1 then
+      call('PEXPIRE', key, stats.TTL_MS)
     end
     call('HINCRBY', key, 'runtime::' .. task, runtime_us)
     if field:find('^failed') then
-      require('usage').record_failure(queue, subqueue)
+      count_for_tenant(queue, subqueue)
     end
   end
 end
@@ -27,27 +40,19 @@ function stats.record_failure(queue, task, subqueue)
   stats.record(queue, '0 failed::' .. task, subqueue)
 end
 
--- Copy a queue's counters, unless that was done in the current interval.
-function stats.baseline(queue)
-  local totals = keys.stats(queue)
-  local copy = keys.baseline(queue, math.floor(clock.now_ms / constants.BASELINE_INTERVAL_MS))
-  if call('EXISTS', copy) == 0 then
-    if call('HLEN', totals) > 0 then
-      call('PEXPIRE', totals, TOTALS_TTL_MS)
-      call('COPY', totals, copy)
-    end
-    call('HSET', copy, 'at', clock.now_ms)
-    call('PEXPIRE', copy, constants.WINDOW_MS + constants.BASELINE_INTERVAL_MS)
-  end
+-- Delete a queue's counts.
+function stats.delete(queue)
+  call('DEL', keys.stats(queue), keys.usage_failures(queue))
 end
 
--- Delete a broadcast queue's counters and their baselines.
-function stats.delete(queue)
-  local latest = math.floor(clock.now_ms / constants.BASELINE_INTERVAL_MS)
-  call('DEL', keys.stats(queue), keys.usage_failures(queue))
-  for number = latest - constants.WINDOW_MS / constants.BASELINE_INTERVAL_MS - 1, latest do
-    call('DEL', keys.baseline(queue, number))
+-- Delete a queue's counts, and return both hashes as JSON, or an empty string if there are none.
+function stats.take(queue)
+  local outcomes, failures = call('HGETALL', keys.stats(queue)), call('HGETALL', keys.usage_failures(queue))
+  if #outcomes == 0 then
+    return ''
   end
+  stats.delete(queue)
+  return cjson.encode({ outcomes, failures })
 end
 
 return stats

@@ -58,7 +58,7 @@ local function leave_queue(worker_id, queue)
 end
 
 -- Register a worker as a consumer of exactly these queues, with its consumer priority and its number of slots. For each
--- new queue, requests a timer review and takes a baseline of the counters. `missed_heartbeat` says that its heartbeat
+-- new queue, requests a timer review. `missed_heartbeat` says that its heartbeat
 -- is late. The caller must call limits.finish().
 function workers.set_queues(worker_id, queue_names, consumer_priority, slot_count, missed_heartbeat)
   local key, encoded, consumed = keys.worker(worker_id), cjson.encode(queue_names), {}
@@ -71,7 +71,6 @@ function workers.set_queues(worker_id, queue_names, consumer_priority, slot_coun
     local is_new = call('ZADD', keys.consumers(queue), 'CH', consumer_priority, worker_id) == 1
     if is_new then
       require('queues').request_timer_review(queue)
-      require('stats').baseline(queue)
     end
     if is_new or is_resized then
       require('slots').recount(queue)

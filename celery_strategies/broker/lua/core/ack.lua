@@ -1,6 +1,6 @@
 -- End a reservation and delete its message, without fetching another.
 -- ARGV: prefix, delivery tag, started (0 for a job that was discarded as revoked or expired, which is refunded),
---   stats entry (optional; see stats.py)
+--   stats entry (optional; see _stats.lua)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local limits = require('limits')

@@ -1,7 +1,7 @@
 -- Ack a slot's previous message and reserve its next one.
 -- KEYS: Kombu's lists of the slot's queues, queue by queue, highest priority first, and then the key `nothing`
 -- ARGV: prefix, worker id, slot, delivery tag to ack (optional), strategy, call number, the stats entry of the acked
---   job (optional; see stats.py), 1 if priorities count across queues, the queue for whose marker the slot was woken
+--   job (optional; see _stats.lua), 1 if priorities count across queues, the queue for whose marker the slot was woken
 --   (optional), the queue for which the slot's last job has yielded (optional), then for each queue in rank order:
 --   name, priorities (digits, such as '0369')
 -- Returns: {job, milliseconds until the first timer that the call has set}. The job is {delivery tag, queue, message,

@@ -1,4 +1,4 @@
--- Do the periodic work for some queues: take a baseline of the counters, drop failed jobs that exceed the retention,
+-- Do the periodic work for some queues: drop failed jobs that exceed the retention,
 -- and note since when each queue's next job has been the same.
 -- ARGV: prefix, then for each queue: name, priorities (digits)
 -- Returns: for each queue that is done, in order, for how many milliseconds its next job has not changed. The first
@@ -14,7 +14,6 @@ local keys = require('keys')
 local limits = require('limits')
 local queues = require('queues')
 local retention = require('retention')
-local stats = require('stats')
 local subqueues = require('subqueues')
 local unique = require('unique')
 
@@ -91,7 +90,6 @@ for i = 2, #ARGV, 2 do
   if not budget.has_remaining() or not dead_letters.trim(queue) then
     break
   end
-  stats.baseline(queue)
   call('PEXPIRE', keys.run_times(queue), clock.DAY_MS)
   local options = queues.get_options(queue)
   if options and options.has_tenant_rules and not has_swept then

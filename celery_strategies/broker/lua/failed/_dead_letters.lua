@@ -190,7 +190,7 @@ function dead_letters.abandon_reports(queue, batch_size)
 end
 
 -- Append a reserved message to its queue's stream, free its unique key, and count the failure. `failure` has `reason`,
--- `cause` (FailureCause in `models`), `started`, and optionally `error`, `traceback`, `stats_entry` (see stats.py)
+-- `cause` (FailureCause in `models`), `started`, and optionally `error`, `traceback`, `stats_entry` (see _stats.lua)
 -- and, for a job that stops its sequence, `is_redacted`.
 -- Unless the cause is 'reported', the letter waits for a slot to take Celery's failure path: see claim_failure.lua.
 -- The caller must still release the reservation.

@@ -1,6 +1,6 @@
 -- End a reservation and keep its message as a dead letter.
 -- ARGV: prefix, delivery tag, reason, cause (FailureCause in `models`), started (0 or 1), then optionally: name of
---   the exception, traceback, stats entry (see stats.py), may keep the arguments (0 or 1, by default 1). With 0, the
+--   the exception, traceback, stats entry (see _stats.lua), may keep the arguments (0 or 1, by default 1). With 0, the
 --   job is kept only if it stops its ordered sequence, and then redacted
 -- Returns: {queue, reason}; 1 if the job is not kept, or a stock worker has restored the message; 0 if the reservation
 --   had ended

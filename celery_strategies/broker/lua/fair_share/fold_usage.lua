@@ -6,7 +6,7 @@
 local call = require('commands').call
 local clock = require('clock')
 local keys = require('keys')
-local usage = require('usage')
+local stats = require('stats')
 
 local queue, version, report_count = ARGV[2], ARGV[3], ARGV[4]
 local FIRST_FIELD_ARGUMENT = 5
@@ -16,9 +16,9 @@ if (call('HGET', key, 'version') or '') ~= version then
   return 0
 end
 call('HSET', key, 'version', clock.now_us, unpack(ARGV, FIRST_FIELD_ARGUMENT))
-call('PEXPIRE', key, usage.TTL_MS)
+call('PEXPIRE', key, stats.TTL_MS)
 call('ZADD', keys.usage_queues, clock.now_ms, queue)
-call('ZREMRANGEBYSCORE', keys.usage_queues, '-inf', clock.now_ms - usage.TTL_MS)
-call('PEXPIRE', keys.usage_queues, usage.TTL_MS)
+call('ZREMRANGEBYSCORE', keys.usage_queues, '-inf', clock.now_ms - stats.TTL_MS)
+call('PEXPIRE', keys.usage_queues, stats.TTL_MS)
 call('LTRIM', keys.usage_reports(queue), report_count, -1)
 return 1

@@ -1,6 +1,6 @@
 -- End the reservation of a job that has stopped at a checkpoint, and make the job the first of its tenant. The tenant
 -- keeps the charge for the turn, so that the job for which this one yields goes next.
--- ARGV: prefix, delivery tag, message with the checkpoint, stats entry (see stats.py)
+-- ARGV: prefix, delivery tag, message with the checkpoint, stats entry (see _stats.lua)
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.
 local ids = require('ids')

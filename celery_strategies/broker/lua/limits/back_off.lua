@@ -1,5 +1,5 @@
 -- Suspend limits for some time, and make a running job the first that waits for them. Without limits, suspend its task.
--- ARGV: prefix, delivery tag, message, delay (ms), stats entry (see stats.py), task name (optional), limit id, ...
+-- ARGV: prefix, delivery tag, message, delay (ms), stats entry (see _stats.lua), task name (optional), limit id, ...
 --   With a task name, the one limit is that of the task's pause: see pause.lua.
 -- Returns: 1, or 0 if the reservation had ended
 -- Safe to repeat: the second call finds no reservation.

@@ -1,21 +1,19 @@
-"""Find what an app uses that behaves differently than on a stock worker. Workers log it, and ``doctor`` lists it."""
+"""Find what an app uses that has no effect, or that behaves differently than on a stock worker."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple
 
-from celery import Celery, bootsteps, signals
+from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from celery.utils.imports import symbol_by_name
-from celery.utils.log import get_logger
-from celery.worker import WorkController
 
+from celery_strategies.checks.registry import Finding, register
+from celery_strategies.execution.checkpointer import get_checkpoint_timeout, is_resumable
 from celery_strategies.execution.coroutines import has_async_function, is_awaited_by_worker
 from celery_strategies.execution.tasks import has_custom_strategy
 from celery_strategies.settings import Settings
-
-logger = get_logger(__name__)
 
 #: Why each setting has no effect.
 INEFFECTIVE_SETTINGS = {
@@ -39,51 +37,58 @@ INEFFECTIVE_TRANSPORT_OPTIONS = {
 SLOT_SIGNALS = ("task_received", "task_revoked", "task_rejected", "task_unknown")
 
 
-class Difference(NamedTuple):
-    """A difference that affects an app, and what to do about it."""
-
-    message: str
-    hint: str
-
-
-def find_differences(
-    app: Celery, settings: Settings, options: Mapping[str, object] | None = None
-) -> Iterator[Difference]:
-    """Yield the differences that affect an app whose task modules are loaded.
-
-    Args:
-        app: The Celery app.
-        settings: Its validated settings.
-        options: The values that a worker's command line gives to settings, by setting.
-    """
+@register("app")
+def check_settings(
+    app: Celery, settings: Settings, options: Mapping[str, object]
+) -> Iterator[Finding]:
+    """Check Celery's settings. *options* has the values that a worker's command line gives to some of them."""
     removal_hint = "remove it once no stock worker uses these settings"
     for name, reason in INEFFECTIVE_SETTINGS.items():
-        value = (options or {}).get(name, app.conf.get(name))
+        value = options.get(name, app.conf.get(name))
         if value not in (None, DEFAULTS.get(name)):
-            yield Difference(f"{name} = {value!r} has no effect: {reason}", removal_hint)
+            yield Finding.warning(
+                "compatibility", f"{name} = {value!r} has no effect: {reason}", removal_hint
+            )
     transport_options = app.conf.broker_transport_options or {}
     # The values that ask for what the worker does anyway.
     already_true = {"ack_emulation": True, "queue_order_strategy": settings.strategy}
     for name, reason in INEFFECTIVE_TRANSPORT_OPTIONS.items():
         value = transport_options.get(name)
         if value not in (None, already_true.get(name)):
-            yield Difference(
+            yield Finding.warning(
+                "compatibility",
                 f"broker_transport_options[{name!r}] = {value!r} has no effect: {reason}",
                 removal_hint,
             )
     for queue in app.amqp.queues.values():
         if queue.expires or "x-expires" in (queue.queue_arguments or {}):
             message = f"queue {queue.name} expires, but its scheduled, throttled and classified jobs do not"
-            yield Difference(message, "give the jobs an `expires` option")
-    yield from _find_code_differences(app, settings)
+            yield Finding.warning("compatibility", message, "give the jobs an `expires` option")
 
 
-def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Difference]:
-    """Yield the differences that affect an app's tasks, signal receivers and consumer class."""
+@register("app")
+def check_checkpoints(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
+    """Warn about options that have no effect. That is not an error, because the jobs may go to other workers."""
+    pool = settings.pool
+    for task in app.tasks.values():
+        if not is_resumable(task) and getattr(task, "time_slice", None) is not None:
+            message = f"the time_slice of task {task.name} has no effect without resumable=True"
+            yield Finding.warning("tasks", message, "set that, or remove time_slice")
+        can_stop = pool in ("prefork", "gevent") or (pool == "asyncio" and has_async_function(task))
+        if get_checkpoint_timeout(task) < math.inf and not can_stop:
+            message = f"the checkpoint_timeout of task {task.name} has no effect: the {pool} pool cannot stop its jobs"
+            yield Finding.warning("tasks", message, "route it to a prefork worker")
+
+
+@register("app")
+def check_code(app: Celery, settings: Settings, _: object) -> Iterator[Finding]:
+    """Check an app's tasks, signal receivers and consumer class."""
     for task in app.tasks.values():
         if has_custom_strategy(task):
             message = f"task {task.name} has its own Strategy and needs a stock worker. Its jobs stay queued for one"
-            yield Difference(message, "route it to a queue that only stock workers consume")
+            yield Finding.warning(
+                "compatibility", message, "route it to a queue that only stock workers consume"
+            )
         if (
             settings.pool in ("gevent", "eventlet")
             and has_async_function(task)
@@ -93,28 +98,20 @@ def _find_code_differences(app: Celery, settings: Settings) -> Iterator[Differen
                 f"task {task.name} starts an event loop that all greenlets see, so that asyncio.run() and Django's "
                 "ORM then fail in synchronous tasks"
             )
-            yield Difference(message, "route async def tasks to a worker with another pool")
+            yield Finding.warning(
+                "compatibility", message, "route async def tasks to a worker with another pool"
+            )
     if settings.pool == "prefork":
         for name in SLOT_SIGNALS:
             if getattr(signals, name).receivers:
                 message = f"receivers of {name} run in the child that has fetched the job, not in the main process"
-                yield Difference(message, "keep no state in the main process for them")
+                yield Finding.warning(
+                    "compatibility", message, "keep no state in the main process for them"
+                )
     # By name, because apps import this module with the admin API: see selection.py.
     consumer_class = symbol_by_name(app.conf.worker_consumer)
     if consumer_class is not symbol_by_name("celery.worker.consumer:Consumer"):
         message = f"slots call the message hooks of {consumer_class.__name__}, without having called its __init__"
-        yield Difference(message, "use no instance attributes of your own in those hooks")
-
-
-class DifferencesStep(bootsteps.StartStopStep):
-    """A worker bootstep that logs the differences at startup."""
-
-    def create(self, worker: WorkController) -> None:
-        """Find the differences, before the pool overrides some settings."""
-        options = {"worker_prefetch_multiplier": worker.prefetch_multiplier}
-        self.differences = list(find_differences(worker.app, worker.pool_cls.settings, options))
-
-    def start(self, worker: WorkController) -> None:
-        """Log each difference that affects the worker's app."""
-        for difference in self.differences:
-            logger.warning("Unlike on a stock worker, %s. Hint: %s", *difference)
+        yield Finding.warning(
+            "compatibility", message, "use no instance attributes of your own in those hooks"
+        )

@@ -1,0 +1,8 @@
+"""The registry of system checks, and the checks that a starting worker runs. The others are in ``admin/checks``."""
+
+from __future__ import annotations
+
+from celery_strategies.checks import app, server  # noqa: F401 (They register their checks.)
+from celery_strategies.checks.registry import Finding, register, run
+
+__all__ = ["Finding", "register", "run"]

@@ -1,0 +1,60 @@
+"""The one list of system checks. A check is a function that yields findings, and its scope says what it is given.
+
+``doctor`` runs all scopes, and the dashboard all but the last. A starting worker runs the first three, because the
+others need a snapshot of all queues. ``status`` runs ``jobs``.
+
+- ``app``: the app, its settings, and a worker's options
+- ``server``: the store of one server
+- ``stock``: the queues that have tenants, and a function that polls the stock workers
+- ``jobs``: a snapshot
+- ``workers``: the store and the snapshot of one server, and that function
+- ``fleet``: the app, its settings, the store and a snapshot
+- ``probe``: the store of one server. These checks write to it, or scan all its keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Literal, TypeVar
+
+Scope = Literal["app", "server", "stock", "jobs", "workers", "fleet", "probe"]
+Check = Callable[..., Iterable["Finding"]]
+CheckT = TypeVar("CheckT", bound=Check)
+
+CHECKS: dict[Check, Scope] = {}
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A problem that a check found, and a hint on how to fix it."""
+
+    #: The kind of problem, such as ``memory`` or ``starvation``.
+    check: str
+    message: str
+    hint: str
+    #: True if jobs could be lost or cannot run; False for a warning.
+    is_error: bool = True
+    #: The ``queue``, ``tenant`` or ``task`` that it is about, and the options of the remedy.
+    target: Mapping[str, str | None] = field(default_factory=dict, hash=False)
+
+    @classmethod
+    def warning(cls, check: str, message: str, hint: str, **target: str | None) -> Finding:
+        """Return a finding that is not an error."""
+        return cls(check, message, hint, is_error=False, target=target)
+
+
+def register(scope: Scope) -> Callable[[CheckT], CheckT]:
+    """Return a decorator that adds a check to the list."""
+
+    def add(check: CheckT) -> CheckT:
+        CHECKS[check] = scope
+        return check
+
+    return add
+
+
+def run(scope: Scope, *arguments: object) -> list[Finding]:
+    """Run the checks of a scope."""
+    checks = [check for check, own in CHECKS.items() if own == scope]
+    return [finding for check in checks for finding in check(*arguments)]

@@ -1,0 +1,96 @@
+"""Check the settings of the Redis server, and the stock workers that share it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from celery import Celery
+from kombu.exceptions import KombuError
+
+from celery_strategies.broker.connection import ResponseError
+from celery_strategies.broker.operations import diagnostics
+from celery_strategies.broker.store import Store
+from celery_strategies.checks.registry import Finding, register
+from celery_strategies.errors import truncate_line
+
+#: Returns the queues of each stock worker.
+Poll = Callable[[], Mapping[str, set[str]]]
+#: Seconds to wait for the workers' replies.
+POLL_TIMEOUT = 1
+OUT_OF_MEMORY = Finding(
+    "memory",
+    "Redis is out of memory and refuses new jobs",
+    "raise maxmemory, or start more workers",
+)
+
+
+@register("server")
+def check_server(store: Store) -> Iterator[Finding]:
+    """Check the server's version, role, eviction policy, disk and memory."""
+    try:
+        info = diagnostics.get_server_info(store)
+    except ResponseError:
+        message = "cannot check the version, role, eviction policy, disk and connections, because Redis refuses INFO"
+        hint = "allow INFO, or make sure that maxmemory-policy is noeviction"
+        yield Finding.warning("server", message, hint)
+        return
+    if tuple(map(int, info.version.split(".")[:2])) < (6, 2):
+        yield Finding("server", f"Redis {info.version} is too old", "upgrade to Redis 6.2 or later")
+    if info.replica_of:
+        yield Finding("server", "this Redis is a replica", f"use its primary, {info.replica_of}")
+    if eviction := info.describe_eviction():
+        message = f"maxmemory-policy is {info.eviction_policy}: a full Redis {eviction}"
+        loses_jobs = info.has_memory_limit and info.eviction_policy.startswith("allkeys")
+        yield Finding("memory", message, "set it to noeviction", is_error=loses_jobs)
+    if info.persistence_failed:
+        yield Finding("disk", "Redis cannot write to disk", "free disk space; see the Redis log")
+    if info.is_full:
+        yield OUT_OF_MEMORY
+
+
+@register("server")
+def check_persistence(store: Store) -> Iterator[Finding]:
+    """Warn about a server without an append-only file."""
+    with suppress(ResponseError):  # check_server() reports that.
+        if not diagnostics.get_server_info(store).append_only:
+            message = "Redis has appendonly no: a crash loses all jobs since its last snapshot"
+            yield Finding.warning("persistence", message, "set appendonly to yes")
+
+
+def poll_stock_workers(app: Celery, own_workers: Collection[str] = ()) -> dict[str, set[str]]:
+    """Return the queues of each stock worker that answers remote control. This takes a second or two.
+
+    Stock workers leave no record in Redis, so they must be asked. *own_workers* are known not to be among them.
+    """
+    if not app.conf.worker_enable_remote_control:
+        return {}
+    with app.connection_for_write() as connection:
+        mailbox: Any = app.control.mailbox(connection)
+        mailbox.producer_pool = None  # The pool would keep a connection open.
+        try:
+            replies = mailbox.multi_call("active_queues", timeout=POLL_TIMEOUT)
+            queues = {
+                name: each[name] for each in replies for name in each if name not in own_workers
+            }
+            stats = mailbox.call(list(queues), "stats", timeout=POLL_TIMEOUT) if queues else []
+        except (KombuError, *connection.connection_errors, *connection.channel_errors):
+            return {}  # Other checks report a server that is full or unreachable.
+    return {
+        name: {queue["name"] for queue in queues[name] or ()}
+        for each in stats
+        for name in each
+        if "pool" in each[name] and "strategies" not in each[name]
+    }
+
+
+@register("stock")
+def check_stock_workers(queues: Collection[str], poll: Poll) -> Iterator[Finding]:
+    """Name the stock workers of the queues whose backlog is sorted by tenant, into lists that they do not read."""
+    stock = poll() if queues else {}
+    for queue in queues:
+        if names := ", ".join(sorted(name for name in stock if queue in stock[name])):
+            message = f"fair share takes the backlog of {queue} away from the stock workers {truncate_line(names)}"
+            hint = "restart them with -P strategies"
+            yield Finding.warning("stock workers", message, hint, queue=queue)

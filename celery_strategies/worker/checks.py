@@ -1,0 +1,56 @@
+"""Log the findings of the system checks when a worker starts."""
+
+from __future__ import annotations
+
+from functools import partial
+from threading import Thread
+
+from celery import bootsteps
+from celery.utils.log import get_logger
+from celery.worker.consumer import Consumer
+
+from celery_strategies import checks
+from celery_strategies.checks.server import poll_stock_workers
+from celery_strategies.cluster.partitions import DEFAULT_PARTITION
+from celery_strategies.worker import upstream
+
+logger = get_logger(__name__)
+
+
+class ChecksStep(bootsteps.StartStopStep):
+    """A consumer bootstep that runs, once, the checks that need no snapshot of all queues."""
+
+    requires = ("celery.worker.consumer:Tasks",)
+    #: Found before the pool has overridden some settings.
+    app_findings: list[checks.Finding]
+    has_started = has_polled = False
+
+    def create(self, consumer: Consumer) -> None:
+        """Look for stock workers once the worker knows its queues."""
+        upstream.call_after(consumer, "on_ready", partial(self._poll, consumer))
+
+    def start(self, consumer: Consumer) -> None:
+        """Log the problems of the app and of the server."""
+        if not self.has_started:
+            _log([*self.app_findings, *checks.run("server", consumer.pool.context.store)])
+            self.has_started = True
+
+    def _poll(self, consumer: Consumer) -> None:
+        """Ask in a thread, because the replies take a second. Stock workers read only the default partition."""
+        context, poll = (
+            consumer.pool.context,
+            partial(poll_stock_workers, consumer.app, [consumer.hostname]),
+        )
+        queues = [name for name, each in context.control_log.options.items() if each.tenant_header]
+        if (
+            queues
+            and not self.has_polled
+            and context.settings.partition in (None, DEFAULT_PARTITION)
+        ):
+            self.has_polled = True
+            Thread(target=lambda: _log(checks.run("stock", queues, poll)), daemon=True).start()
+
+
+def _log(findings: list[checks.Finding]) -> None:
+    for each in findings:
+        logger.warning("System check (%s): %s. Hint: %s", each.check, each.message, each.hint)

@@ -1,0 +1,194 @@
+"""Doing what a finding's hint says ends the problem.
+
+The remedies for crowding are in test_crowding.py, ``repair`` and ``rollback`` in test_doctor.py, the stock order and
+stock workers in tests/worker, and partitions in tests/cluster.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from celery_strategies import checks
+from celery_strategies.admin import run_checks
+from celery_strategies.admin.checks import doctor
+from celery_strategies.broker.models import LimitId, QueueSpec, TaskLimit
+from celery_strategies.broker.usage.encoding import encode_stats_entry
+from celery_strategies.settings import LimitRule
+
+
+@pytest.fixture
+def remedy(app, monkeypatch):
+    """Expect a hint before a ``with`` block, and no finding of its kind afterwards."""
+    monkeypatch.setattr(doctor, "poll_stock_workers", lambda *_: {})  # It takes a second.
+
+    @contextmanager
+    def remedy(text):
+        [finding] = [each for each in run_checks(app) if text in each.hint]
+        yield finding.hint.removeprefix("celery strategies ")
+        assert not [each for each in run_checks(app) if each.check in (finding.check, "broker")]
+
+    return remedy
+
+
+@pytest.mark.parametrize(
+    ("setting", "wrong", "hint", "right"),
+    [
+        ("maxmemory-policy", "allkeys-lru", "set it to noeviction", "noeviction"),
+        ("maxmemory", "1", "raise maxmemory", "1gb"),
+        ("maxclients", "1", "raise maxclients", "100"),
+        ("appendonly", "no", "set appendonly to yes", "yes"),
+    ],
+)
+def test_a_setting_of_redis(app, start_redis, remedy, setting, wrong, hint, right):
+    checks.register("server")(checks.server.check_persistence)
+    server = start_redis()
+    server.client.config_set(setting, wrong)
+    app.conf.broker_url = server.url
+    with remedy(hint):
+        server.client.config_set(setting, right)
+
+
+@pytest.mark.parametrize(
+    ("denied", "hint"),
+    [("info", "allow INFO"), ("ltrim", "allow all commands"), ("bzpopmin", "BZPOPMIN")],
+)
+def test_a_permission(app, start_redis, remedy, denied, hint):
+    server = start_redis()
+    app.conf.broker_url = server.url
+    server.client.execute_command("ACL", "SETUSER", "default", f"-{denied}")
+    with remedy(hint):
+        server.client.execute_command("ACL", "SETUSER", "default", f"+{denied}")
+
+
+def test_the_primary_of_a_replica(app, start_redis, remedy):
+    app.conf.broker_url = start_redis("--replicaof", "127.0.0.1", str(start_redis().port)).url
+    with remedy("use its primary") as hint:
+        app.conf.broker_url = f"redis://{hint.split()[-1]}"
+
+
+@pytest.mark.parametrize(
+    ("setting", "wrong", "hint", "right"),
+    [
+        ("strategies_strategy", "fastest", "correct the setting", "max_len"),
+        ("imports", ["no_such_module"], "correct the import", []),
+        ("worker_lost_wait", 60, "remove it", None),
+    ],
+)
+def test_a_setting_of_the_app(app, remedy, setting, wrong, hint, right):
+    app.conf[setting] = wrong
+    with remedy(hint):
+        app.conf[setting] = right
+        app.loader.__dict__.pop("default_modules", None)
+
+
+def test_options_of_a_task_that_have_no_effect(app, remedy):
+    task = app.task(name="export", shared=False, time_slice=5, checkpoint_timeout=60)(lambda: None)
+    with remedy("remove time_slice"):
+        task.resumable = True
+    app.conf.strategies_pool = "threads"
+    with remedy("a prefork worker"):
+        app.conf.strategies_pool = "prefork"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"strategies_fair_share": True}, {"strategies_limits": {"queues": {"jobs": {"to": 1}}}}],
+    ids=str,
+)
+def test_a_restart_with_the_same_settings(app, make_worker, remedy, settings):
+    worker = make_worker()
+    app.conf.update(settings)
+    with remedy("the same settings"):
+        worker.stop()
+        make_worker()
+
+
+@pytest.mark.parametrize(
+    "target", ["--queue jobs", "--task work", "--tenant '-a b'", "--queue jobs --tenant '-a b'"]
+)
+def test_resuming(make_worker, command, send, log, remedy, target):
+    worker = make_worker(strategies_fair_share=True)
+    command(f"pause {target}")
+    send("a", tenant="-a b")
+    worker.drain()
+    assert log.read() == []
+    with remedy("resume") as hint:
+        command(hint)
+    worker.drain()
+    assert log.read() == ["a"]
+
+
+def test_a_worker_for_a_queue_without_one(make_worker, send, log, remedy):
+    send("a", "mistyped")
+    with remedy("start one with -Q") as hint:
+        make_worker(hint.split()[-1]).drain()
+    assert log.read() == ["a"]
+
+
+def test_a_live_worker_for_a_dead_one(clock, fake_worker, make_worker, send, log, remedy):
+    send("a")
+    dead = fake_worker()
+    dead.fetch()
+    clock.advance(200)
+    with remedy("any live worker"):
+        make_worker().run_for(clock, 30)
+    assert log.read() == ["a"]
+
+
+@pytest.mark.parametrize("hint", ["-Q jobs", "add slots", "--strategy least_busy"])
+def test_each_way_out_of_starvation(clock, store, send, fake_worker, remedy, hint):
+    send("a b c", "alerts")
+    send("starving")
+    tags = [fake_worker("web1", "alerts jobs", 2).fetch(slot).tag for slot in range(2)]
+    store.maintain_queues([QueueSpec("jobs")])
+    clock.advance(70)
+    with remedy(hint):
+        if hint == "-Q jobs":
+            job = fake_worker("web2", "jobs").fetch()
+        elif hint == "add slots":
+            _, job = map(fake_worker("web1", "alerts jobs", 4).fetch, (2, 3))
+        else:
+            job = fake_worker("web1", "alerts jobs", 2, strategy="least_busy").fetch(ack=tags[0])
+        assert job.queue == "jobs"
+
+
+@pytest.mark.parametrize(
+    ("limit", "hint", "raised", "slots"),
+    [
+        ("1", "raise the limit", "2", 4),
+        ("25%", "raise the percentage", "50%", 4),
+        ("25%", "add slots", "25%", 8),
+    ],
+)
+def test_more_room_for_a_queue_at_its_limit(
+    app, command, fake_worker, remedy, limit, hint, raised, slots
+):
+    command(f"limit --queue jobs --to {limit}")
+    for _ in range(2):
+        app.send_task("work", sent_at=time.time() - 3600)
+    assert [bool(fake_worker().fetch(slot)) for slot in range(2)] == [True, False]
+    with remedy(hint):
+        command(f"limit --queue jobs --to {raised}")
+        assert fake_worker(slots=slots).fetch(1)
+
+
+def test_the_command_for_failed_jobs_shows_their_error(make_worker, send, command, remedy):
+    send("boom", "jobs", "fail")
+    make_worker().drain()
+    with remedy("jobs errors") as hint:
+        assert "ValueError" in command(hint)
+        command("jobs delete --state failed --force")
+
+
+def test_the_command_for_a_back_off_shows_its_end(clock, store, send, fake_worker, command, remedy):
+    send("a")
+    job = fake_worker().fetch()
+    store.acquire_limits(job.tag, [TaskLimit("api", LimitRule(1))])
+    entry = encode_stats_entry("backoff", "work", 1)
+    store.back_off(job.tag, job.message, 60, [LimitId.for_task("api")], entry)
+    with remedy("strategies limits") as hint:
+        assert "backing off until" in command(hint)
+        clock.advance(61)

@@ -1,0 +1,28 @@
+"""A starting worker says how it is set up, and logs what ``doctor`` finds."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from tests.support.waiting import wait_until
+
+
+def test_the_banner_names_the_strategy_and_the_state_of_fair_share(start_worker):
+    log = start_worker(strategies_strategy="max_len").log()
+    assert re.search(r"strategy: +max_len\s+.> fair share: OFF", log)
+
+
+def test_stock_workers_are_named_until_they_are_switched(app, start_worker, command):
+    start_worker("other", "-n", "elsewhere@test", stock=True, pool="solo")
+    stock = start_worker("jobs", "-n", "old@test", stock=True, pool="solo")
+    app.conf.strategies_fair_share = True
+    first = start_worker(strategies_fair_share=True, pool="threads")
+    assert "fair share: ON" in first.log()
+    second = start_worker(strategies_fair_share=True)
+    [finding] = json.loads(command("doctor --json"))
+    assert finding["message"].endswith("backlog of jobs away from the stock workers old@test")
+    wait_until(lambda: "{message}. Hint: {hint}".format(**finding) in second.log())
+    stock.close()
+    start_worker("jobs", "-n", "old@test", strategies_fair_share=True, pool="solo")
+    assert command("doctor") == "No problems found.\n"
