@@ -69,13 +69,14 @@ def poll_stock_workers(app: Celery, own_workers: Collection[str] = ()) -> dict[s
     with app.connection_for_write() as connection:
         mailbox: Any = app.control.mailbox(connection)
         mailbox.producer_pool = None  # The pool would keep a connection open.
+        errors: Any = (KombuError, *connection.connection_errors, *connection.channel_errors)
         try:
             replies = mailbox.multi_call("active_queues", timeout=POLL_TIMEOUT)
             queues = {
                 name: each[name] for each in replies for name in each if name not in own_workers
             }
             stats = mailbox.call(list(queues), "stats", timeout=POLL_TIMEOUT) if queues else []
-        except (KombuError, *connection.connection_errors, *connection.channel_errors):
+        except errors:
             return {}  # Other checks report a server that is full or unreachable.
     return {
         name: {queue["name"] for queue in queues[name] or ()}

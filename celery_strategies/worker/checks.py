@@ -41,7 +41,7 @@ class ChecksStep(bootsteps.StartStopStep):
             consumer.pool.context,
             partial(poll_stock_workers, consumer.app, [consumer.hostname]),
         )
-        queues = [name for name, each in context.control_log.options.items() if each.tenant_header]
+        queues = [queue.name for queue, options in context.queues.items() if options.tenant_header]
         if (
             queues
             and not self.has_polled

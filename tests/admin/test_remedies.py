@@ -85,7 +85,9 @@ def test_a_setting_of_the_app(app, remedy, setting, wrong, hint, right):
 
 
 def test_options_of_a_task_that_have_no_effect(app, remedy):
-    task = app.task(name="export", shared=False, time_slice=5, checkpoint_timeout=60)(lambda: None)
+    @app.task(name="export", shared=False, time_slice=5, checkpoint_timeout=60)
+    def task(): ...
+
     with remedy("remove time_slice"):
         task.resumable = True
     app.conf.strategies_pool = "threads"
@@ -138,21 +140,26 @@ def test_a_live_worker_for_a_dead_one(clock, fake_worker, make_worker, send, log
     assert log.read() == ["a"]
 
 
-@pytest.mark.parametrize("hint", ["-Q jobs", "add slots", "--strategy least_busy"])
-def test_each_way_out_of_starvation(clock, store, send, fake_worker, remedy, hint):
-    send("a b c", "alerts")
+@pytest.mark.parametrize(
+    ("hint", "queues", "slots", "strategy"),
+    [
+        ("-Q jobs", "jobs", 1, "priority"),
+        ("add slots", "alerts,jobs", 4, "priority"),
+        ("--strategy least_busy", "alerts,jobs", 2, "least_busy"),
+    ],
+)
+def test_each_way_out_of_starvation(
+    clock, store, send, log, fake_worker, make_worker, remedy, hint, queues, slots, strategy
+):
+    send("a b c", "alerts", "work", 1)
     send("starving")
-    tags = [fake_worker("web1", "alerts jobs", 2).fetch(slot).tag for slot in range(2)]
+    assert all(map(fake_worker("web1", "alerts jobs", 2).fetch, range(2)))
     store.maintain_queues([QueueSpec("jobs")])
     clock.advance(70)
     with remedy(hint):
-        if hint == "-Q jobs":
-            job = fake_worker("web2", "jobs").fetch()
-        elif hint == "add slots":
-            _, job = map(fake_worker("web1", "alerts jobs", 4).fetch, (2, 3))
-        else:
-            job = fake_worker("web1", "alerts jobs", 2, strategy="least_busy").fetch(ack=tags[0])
-        assert job.queue == "jobs"
+        store.unregister("web1")
+        make_worker(queues, slots=slots, strategies_strategy=strategy).drain()
+    assert "starving" in log.read()
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,6 @@ from prometheus_client import CollectorRegistry
 
 from celery_strategies import Client, Tenant
 from celery_strategies.admin import (
-    Client,
     JobSelector,
     JobState,
     Usage,

@@ -7,6 +7,7 @@ import re
 import threading
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,7 +20,7 @@ from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.usage.encoding import encode_stats_entry
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
-from celery_strategies.web import columns
+from celery_strategies.web import cache, columns
 from celery_strategies.web.views import jobs
 from tests.support.waiting import wait_until
 
@@ -183,8 +184,9 @@ def test_every_column_has_a_cell_and_can_be_sorted(
 
 
 def test_pages_share_what_they_read_and_nothing_runs_between_them(
-    clock, client, redis, send_for_tenants
+    monkeypatch, clock, client, redis, send_for_tenants
 ):
+    monkeypatch.setattr(cache, "time", SimpleNamespace(monotonic=clock.time, thread_time=float))
     send_for_tenants({"acme": 1})
     client.read()
     assert "strategies-web" not in {thread.name for thread in threading.enumerate()}

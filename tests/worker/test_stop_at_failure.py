@@ -112,7 +112,7 @@ def test_the_retention_does_not_drop_the_failed_job(ledger, make_worker, command
 def test_a_stopped_sequence_is_visible(app, ledger, make_worker, command):
     ledger.book("a2 a3")
     ledger.run(make_worker())
-    assert "1 sequence stopped" in command("status")
+    assert "jobs has stopped at a failed job" in command("status")
     assert "an earlier one has failed: retry or delete it" in command("explain a3")
     status = json.loads(command("status --json"))["queues"]["jobs"]
     assert (status["throttled"], status["ready"], status["stopped_sequences"]) == (1, 0, 1)

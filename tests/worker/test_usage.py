@@ -333,15 +333,14 @@ def test_an_idle_worker_dates_the_failures_of_jobs_that_never_start(
 
 def test_the_history_has_every_interval_since_the_first_job(app, worker, send, clock):
     clock.advance(60 - clock.time() % 60 + 30)
-    with connect(app) as store:
-        assert Client(app).get_usage_history("jobs", 300) == []
-        send("a", "jobs", "work", 1, tenant="acme")
-        worker.run_for(clock, 45, interval=3)
-        worker.finish()
-        worker.run_for(clock, 60, interval=60)
-        history = Client(app).get_usage_history("jobs", 300)
-        with pytest.raises(ValueError, match="at most 24 h"):
-            Client(app).get_usage_history("jobs", 86_401)
+    assert Client(app).get_usage_history("jobs", 300) == []
+    send("a", "jobs", "work", 1, tenant="acme")
+    worker.run_for(clock, 45, interval=3)
+    worker.finish()
+    worker.run_for(clock, 60, interval=60)
+    history = Client(app).get_usage_history("jobs", 300)
+    with pytest.raises(ValueError, match="at most 24 h"):
+        Client(app).get_usage_history("jobs", 86_401)
     assert [round(each.seconds) for each in history] == [30, 60, 15]
     assert [round(each.total.slot_seconds) for each in history] == [30, 15, 0]
 
