@@ -234,7 +234,7 @@ def test_the_plugin_knows_the_packages_names():
 
 
 def test_an_apps_control_command_is_kept_and_reported(make_worker, monkeypatch, caplog):
-    assert not OWN_COMMANDS.keys() & Panel.data.keys()
+    assert not OWN_COMMANDS & Panel.data.keys()
     monkeypatch.setitem(Panel.data, "pause", lambda _, tenant: "own")
     worker = make_worker()
     assert worker.control("pause", tenant="acme") == "own"

@@ -47,16 +47,18 @@ from celery_strategies.admin.repair import repair_store
 from celery_strategies.admin.rollback import roll_back_queue, validate_rollback
 from celery_strategies.admin.snapshot import QUEUED_STATES, JobState, Snapshot, Worker
 from celery_strategies.admin.targets import check_tenant, find_stores
-from celery_strategies.admin.workers import find_live_workers
+from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_WEIGHT, MIN_WEIGHT
-from celery_strategies.broker.models import LimitId, Retention, is_broadcast_queue
+from celery_strategies.broker.models import Retention, is_broadcast_queue
 from celery_strategies.broker.models.ids import Target, parse_name
 from celery_strategies.broker.operations import audit, queries
 from celery_strategies.broker.operations.audit import Actor, AuditEntry
 from celery_strategies.broker.operations.browse import FailedMessage, QueuedMessage, parse_envelope
+from celery_strategies.broker.operations.diagnostics import probe_writes
 from celery_strategies.broker.operations.editing import Edit, StoredMessage
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.operations.lookup import Backlog, count_backlog
+from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.queues import is_broadcast
 from celery_strategies.broker.usage.ledger import select_resolution
 from celery_strategies.broker.usage.models import UsageByTenant
@@ -199,7 +201,20 @@ class Client:
         Args:
             name: The node name, such as `celery@host`.
         """
-        return find_live_workers(self.store, name)
+        failure = None
+        # The default partition, which may be down, is asked for the former ones last.
+        for get_stores in (self.store.partitions.get_mapped, self.store.partitions.get_former):
+            for store in get_stores():
+                try:
+                    probe_writes(store)  # Without writes, a healthy worker would appear dead.
+                    workers = get_workers(store, queries.get_time_ms(store), name)
+                    if alive := [worker for worker in workers if worker.is_alive]:
+                        return alive
+                except ConnectionLost as error:
+                    failure = error  # The worker may be in a partition that works.
+        if failure is not None:
+            raise failure
+        return []
 
     def iter_audit_log(self) -> Iterator[AuditEntry]:
         """Yield the latest 10,000 changes and 10,000 revokes, newest first."""
@@ -483,8 +498,9 @@ class Client:
         Raises:
             StrategiesError: Only failed jobs are selected.
         """
-        cancellation = Cancellation(self.app, self.store, self.actor, selector, terminate=terminate)
-        return cancellation.run(dry_run, on_progress)
+        states = set(JobState) - {JobState.FAILED}
+        operation = self._begin("cancel", selector, states, terminate=terminate or None)
+        return Cancellation(operation, terminate=terminate).run(dry_run, on_progress)
 
     @_connected
     def delete(
@@ -534,17 +550,10 @@ class Client:
         stores, now_ms = find_stores(self.app, self.store, target), queries.get_time_ms(self.store)
         paused = set[str | None]()  # The queues in which the target is paused. None stands for all.
         for store in stores:
-            others = (
-                [
-                    LimitId.for_tenant(each, tenant)
-                    for each in (None, *queries.get_queue_options(store))
-                ]
-                if tenant
-                else []
-            )
-            for limit_id, limit in get_limits(store, [target.pause_id, *others]).items():
-                if max(limit.paused_until_ms, limit.backoff_until_ms) > now_ms:
-                    paused.add(limit_id.queue)
+            queues = (None, *queries.get_queue_options(store)) if tenant else (queue,)
+            ids = [target._replace(queue=each).pause_id for each in queues]
+            limits = get_limits(store, ids, now_ms).values()
+            paused.update(limit.id.queue for limit in limits if limit.is_suspended)
         if queue and None in paused:
             raise StrategiesError(
                 f"{tenant} is paused in all queues, so it cannot be resumed in {queue} alone. "

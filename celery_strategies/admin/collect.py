@@ -29,7 +29,6 @@ from celery_strategies.admin.snapshot import (
     TenantState,
     get_queued_state,
 )
-from celery_strategies.admin.workers import build_worker, count_slots
 from celery_strategies.broker.connection import ConnectionLost
 from celery_strategies.broker.constants import MAX_USAGE_NAMES
 from celery_strategies.broker.keys import DEFAULT_NAMES
@@ -41,17 +40,9 @@ from celery_strategies.broker.models import (
 )
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import MessageReader, parse_envelope
-from celery_strategies.broker.operations.limits import (
-    LimitRecord,
-    get_limits,
-    get_overrides,
-    get_paused_limits,
-)
-from celery_strategies.broker.operations.queries import (
-    JobList,
-    QueueRecord,
-    WorkerRecord,
-)
+from celery_strategies.broker.operations.limits import get_limits, get_overrides
+from celery_strategies.broker.operations.queries import JobList, QueueRecord
+from celery_strategies.broker.operations.workers import Worker, count_slots, get_workers
 from celery_strategies.broker.usage.models import DEFAULT_PERIOD, Stats, UsageByTenant, shorten_name
 from celery_strategies.broker.usage.storage import get_usage
 from celery_strategies.cluster.nodes import CLUSTER_ERRORS, Cluster, get_slot
@@ -158,7 +149,7 @@ def _collect_partition(
             if name not in foreign or any(queue.counts[state] for state in JobState)
         },
         task_limits=task_limits,
-        tasks=_build_tasks(collector.worker_records, queues.values(), task_limits),
+        tasks=_build_tasks(collector.workers, queues.values(), task_limits),
         retention=retention,
         failed_budget=queries.get_failed_budget(store, retention),
         tenant_limits=collector.collect_tenant_limits(),
@@ -185,7 +176,7 @@ def require_queue(app: Celery, store: PartitionStore, name: str) -> None:
     if name not in app.amqp.queues and not any(
         name in queries.get_queue_options(each)
         or queries.find_used_queues(each, [spec])
-        or any(name in worker.info.queues for worker in queries.get_workers(each, 0))
+        or any(name in worker.queues for worker in get_workers(each, 0))
         for each in store.partitions.get_mapped(name)
     ):
         collect_snapshot(app, store, thorough=True).get_queue(name)
@@ -207,7 +198,7 @@ def get_own_priorities(app: Celery, store: PartitionStore, queue: str) -> tuple[
 
 
 def _build_tasks(
-    workers: Iterable[WorkerRecord], queues: Collection[Queue], limits: Mapping[LimitId, Limit]
+    workers: Iterable[Worker], queues: Collection[Queue], limits: Mapping[LimitId, Limit]
 ) -> dict[str, Task]:
     """Return the tasks that have run or are paused, and those that workers know apart from Celery's own."""
     known = frozenset[str]().union(*{worker.task_names for worker in workers})
@@ -280,17 +271,11 @@ class _Collector:
         self.app, self.store = app, store
         self.reader = MessageReader(store)
         self.now_ms = queries.get_time_ms(store)
-        self.overrides = {
-            limit_id: record
-            for limit_id, record in get_overrides(store).items()
-            if record.is_overridden or record.paused_until_ms > self.now_ms
-        }
-        self.paused = get_paused_limits(self.overrides, self.now_ms)
-        self.worker_records = queries.get_workers(store, self.now_ms)
-        workers = map(build_worker, self.worker_records)
-        self.workers = sorted(workers, key=lambda worker: worker.name)
+        self.overrides = get_overrides(store, self.now_ms)
+        self.paused = {each.id for each in self.overrides.values() if each.paused_until_ms}
+        self.workers = sorted(get_workers(store, self.now_ms), key=lambda worker: worker.name)
         self.options = queries.get_queue_options(store)
-        self.slots = count_slots(self.worker_records, self.options)
+        self.slots = count_slots(self.workers, self.options)
         self.overall: dict[str | None, Limit] = {}
         self.jobs_by_queue = defaultdict[str, list[RunningJob]](list)
         self.jobs_by_limit = defaultdict[LimitId, list[RunningJob]](list)
@@ -466,7 +451,7 @@ class _Collector:
         self, queue: str, options: QueueOptions, names: list[str]
     ) -> Iterator[tuple[str | None, tuple[Limit, Limit]]]:
         """Yield each tenant's limit in a queue, and its overall limit. Jobs without a tenant have neither."""
-        unlimited = self._build_limit(LimitId("tenant", queue), LimitRecord())
+        unlimited = Limit(LimitId("tenant", queue), queue)
         yield None, (unlimited, unlimited)
         new = [LimitId.for_tenant(None, name) for name in names if name not in self.overall]
         self.overall |= {limit.id.name: limit for limit in self._collect_limits(new, options)}
@@ -490,34 +475,19 @@ class _Collector:
             or options.tenant_limits
             or options.tenant_default_limit
         ):
-            records = dict.fromkeys(limit_ids, LimitRecord())
-        else:
-            records = get_limits(self.store, limit_ids, options)
-        return [self._build_limit(limit_id, record) for limit_id, record in records.items()]
+            return [self._complete(Limit(each)) for each in limit_ids]
+        limits = get_limits(self.store, limit_ids, self.now_ms, options)
+        return list(map(self._complete, limits.values()))
 
-    def _build_limit(self, limit_id: LimitId, record: LimitRecord) -> Limit:
-        """Return the snapshot's description of a limit."""
-        # Redis stores the delay as a pause, but no operator can resume it.
-        if limit_id.scope in ("retry", "resume"):
-            is_stopped = limit_id in self.stopped_limit_ids
-            until_ms = INDEFINITELY if is_stopped else record.paused_until_ms
-            record = LimitRecord(available_at_ms=until_ms)
-        paused_until_ms = record.paused_until_ms
-        return Limit(
-            id=limit_id,
-            name=format_limit_name(limit_id),
-            concurrency=record.rule.get_concurrency(self.slots[limit_id.queue]),
-            percent=record.rule.percent,
-            is_from_header=record.is_from_header,
-            interval_ms=record.rule.interval_ms,
-            burst=record.rule.burst,
-            available_at_ms=record.available_at_ms,
-            paused_until_ms=paused_until_ms if paused_until_ms > self.now_ms else None,
-            is_overridden=record.is_overridden,
-            backoff_until_ms=record.backoff_until_ms
-            if record.backoff_until_ms > self.now_ms
-            else None,
-            total_cost=record.total_cost,
-            backlog=self.backlog_by_limit[limit_id],
-            running_jobs=self.jobs_by_limit.get(limit_id, []),
+    def _complete(self, limit: Limit) -> Limit:
+        """Return a limit with what follows from the workers and the queues."""
+        if limit.id in self.stopped_limit_ids:
+            limit = replace(limit, available_at_ms=INDEFINITELY)
+        rule = LimitRule(limit.concurrency, percent=limit.percent)
+        return replace(
+            limit,
+            name=format_limit_name(limit.id),
+            concurrency=rule.get_concurrency(self.slots[limit.id.queue]),
+            backlog=self.backlog_by_limit[limit.id],
+            running_jobs=self.jobs_by_limit.get(limit.id, []),
         )

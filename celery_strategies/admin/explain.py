@@ -118,7 +118,8 @@ def explain_job(store: PartitionStore, snapshot: Snapshot, job: Job) -> Explanat
         reason = Reason(FetchStep.POSITION, "the job has only just arrived where it is. Ask again")
         return Explanation(description, [reason])
     explainer = _Explainer(store, snapshot, queue, job, job_list, message.jobs_ahead)
-    reasons = [Reason(step, text) for step in FetchStep for text in _CHECKS[step](explainer)]
+    checks = {step: getattr(explainer, f"check_{step.name.lower()}") for step in FetchStep}
+    reasons = [Reason(step, text) for step, check in checks.items() for text in check()]
     is_next = Reason(FetchStep.SLOTS, "the job is next, and runs in the first free slot")
     return Explanation(description, reasons or [is_next])
 
@@ -244,7 +245,7 @@ class _Explainer:
             if limit.paused_until_ms:
                 yield f"{limit.name} is {format_pause(limit.paused_until_ms)}"
 
-    def check_lock(self) -> Iterator[str]:
+    def check_single_active_consumer(self) -> Iterator[str]:
         """Report the running job or the lock holder of a queue with a single active consumer."""
         queue, holder = self.queue, self.queue.lock_holder
         if queue.options.single_active and queue.running_jobs:
@@ -412,20 +413,6 @@ class _Explainer:
             runtime = format_age(job.started_at_ms, self.snapshot.now_ms)
             descriptions.append(f"{task} on {worker} for {runtime}")
         return _format_names(descriptions, len(jobs))
-
-
-_CHECKS = {
-    FetchStep.WORKERS: _Explainer.check_workers,
-    FetchStep.PAUSE: _Explainer.check_pause,
-    FetchStep.SINGLE_ACTIVE_CONSUMER: _Explainer.check_lock,
-    FetchStep.CONSUMER_PRIORITY: _Explainer.check_consumer_priority,
-    FetchStep.STRATEGY: _Explainer.check_strategy,
-    FetchStep.PRIORITY: _Explainer.check_priority,
-    FetchStep.FAIR_SHARE: _Explainer.check_fair_share,
-    FetchStep.LIMITS: _Explainer.check_limits,
-    FetchStep.POSITION: _Explainer.check_position,
-    FetchStep.SLOTS: _Explainer.check_slots,
-}
 
 
 def _is_preferred(worker: Worker, queue: Queue, other: Queue) -> bool:

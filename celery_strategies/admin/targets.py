@@ -14,6 +14,7 @@ from celery_strategies.broker.models import QueueSpec
 from celery_strategies.broker.models.ids import Target
 from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.lookup import count_backlog
+from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError, suggest_name
 from celery_strategies.publishing.limits import get_limit_names, matches_limit_name
@@ -52,8 +53,8 @@ def check_tenant(stores: list[PartitionStore], target: Target) -> str | None:
     known = {
         job.tenant
         for each in stores
-        for worker in queries.get_workers(each, 0)
-        for job in worker.reservations
+        for worker in get_workers(each, 0)
+        for job in worker.running_jobs
         if target.queue in (None, job.queue)
     }
     if tenant in known or any(count_backlog(*each, [0], tenant, "").total for each in queues):

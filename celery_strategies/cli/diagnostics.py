@@ -78,10 +78,10 @@ def alive(client: Client, node_name: str) -> None:
     if not workers:
         print_line(f"{name} is dead, frozen, or not running with -P strategies")
         raise SystemExit(EXIT_WORKER_DEAD)
-    if all(worker.is_stuck for worker in workers):
+    if all(worker.stuck for worker in workers):
         print_line(f"{name} is stuck: its event loop is blocked. Its log names the task")
         raise SystemExit(EXIT_WORKER_DEAD)
-    if not any(worker.is_ready for worker in workers):
+    if not any(worker.ready for worker in workers):
         raise StrategiesError(f"no slot of {name} has started yet. If this persists, check its log")
     print_line(f"{name} is alive")
 

@@ -10,6 +10,7 @@ from kombu import Connection
 from celery_strategies.broker.connection import REDIS_ERRORS
 from celery_strategies.broker.models import LimitId
 from celery_strategies.broker.operations.limits import get_overrides
+from celery_strategies.broker.operations.queries import get_time_ms
 from celery_strategies.cluster.partitions import DEFAULT_PARTITION, get_partition
 from celery_strategies.cluster.stores import PartitionStore, open_partitions
 
@@ -48,6 +49,6 @@ def _read(store: PartitionStore) -> dict[LimitId, int]:
     """Return the end of each pause that applies in all queues, as a Unix time in milliseconds."""
     return {
         limit: record.paused_until_ms
-        for limit, record in get_overrides(store).items()
+        for limit, record in get_overrides(store, get_time_ms(store)).items()
         if record.paused_until_ms and (limit.paused_task or limit.scope == "overall")
     }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from celery_strategies.admin import Client, JobState
-from celery_strategies.admin.workers import find_live_workers
 from celery_strategies.broker import batching
 from celery_strategies.broker.models import LimitId, QueueOptions
 from celery_strategies.broker.operations.limits import get_limits
@@ -27,11 +26,11 @@ def test_a_list_has_running_jobs_and_then_the_next_ones(redis, app, send, store,
     assert redis.client.llen("jobs") == 3
 
 
-def test_only_workers_with_a_lease_are_live(store, fake_worker):
+def test_only_workers_with_a_lease_are_live(app, store, fake_worker):
     fake_worker("alive")
     fake_worker("dead").expire_lease()
-    assert [worker.name for worker in find_live_workers(store, "alive")] == ["alive"]
-    assert find_live_workers(store, "dead") == []
+    assert [worker.name for worker in Client(app).find_workers("alive")] == ["alive"]
+    assert Client(app).find_workers("dead") == []
 
 
 def test_an_override_cannot_raise_the_reported_concurrency_of_a_group(store, command):
@@ -39,4 +38,4 @@ def test_an_override_cannot_raise_the_reported_concurrency_of_a_group(store, com
     store.set_queue_options("jobs", options)
     command("limit --queue jobs --tenant acme --to 5")
     limit_id = LimitId.for_tenant("jobs", "acme")
-    assert get_limits(store, [limit_id], options)[limit_id].rule.concurrency == 1
+    assert get_limits(store, [limit_id], 0, options)[limit_id].concurrency == 1

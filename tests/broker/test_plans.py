@@ -38,7 +38,8 @@ def publish(fleet):
 def get_rule(fleet) -> LimitRule:
     """Return the tenant's rule as commands report it."""
     options = queries.get_queue_options(fleet.store)["jobs"]
-    return get_limits(fleet.store, [ACME], options)[ACME].rule
+    limit = get_limits(fleet.store, [ACME], 0, options)[ACME]
+    return LimitRule(limit.concurrency, limit.interval_ms, limit.burst, limit.percent)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,8 @@ from dataclasses import replace
 import pytest
 
 from celery_strategies.broker.models import JobStage, QueueSpec, TaskLimit, WorkerInfo
-from celery_strategies.broker.operations.queries import get_time_ms, get_workers
+from celery_strategies.broker.operations.queries import get_time_ms
+from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.settings import LimitRule
 from celery_strategies.strategies import STRATEGIES
 from tests.broker.fleet import FAIR, KEYS, Fleet

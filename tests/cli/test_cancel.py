@@ -82,7 +82,7 @@ def test_a_cancel_is_counted_confirmed_and_audited(command, send, start, store, 
         f"1 running job would {RUNS_ON}",
     ]
     assert "Cancel 2 jobs? This cannot be undone." in command("jobs cancel --task work", 1)
-    assert "does not apply to jobs that have failed" in command("jobs cancel --state failed", 1)
+    assert "cancel applies only to jobs that are" in command("jobs cancel --state failed", 1)
     assert (get_revoked(), list(iter_audit_log(store))) == ([], [])
 
     assert command("jobs cancel --task work -f").splitlines() == [

@@ -222,7 +222,7 @@ def test_a_pause_that_ends_while_it_is_copied_does_not_remain(
     monkeypatch.setattr(PartitionStore, f"pause_{kind}", resume_and_pause)
     copy_pauses(confine(app, "a"))
     assert getattr(PartitionStore, f"pause_{kind}") is pause
-    assert get_overrides(store("a")) == {}
+    assert get_overrides(store("a"), 0) == {}
 
 
 def test_a_failure_to_copy_the_pauses_is_logged(app, map_queues, store, caplog):

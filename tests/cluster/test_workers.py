@@ -302,7 +302,7 @@ def test_the_mixin_consumes_a_partition_and_kombu_s_own_consumer_says_that_it_ca
     Consumer().run()
     assert bodies == ["hello"]
     with closing(open_partitions(Consumer.connection)) as partitions:
-        assert list(get_overrides(partitions.get("a"))) == [LimitId.for_tenant(None, "acme")]
+        assert list(get_overrides(partitions.get("a"), 0)) == [LimitId.for_tenant(None, "acme")]
 
 
 def test_a_worker_brings_the_pauses_of_tenants_and_tasks_to_a_new_partition(

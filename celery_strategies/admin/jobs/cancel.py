@@ -9,29 +9,25 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
-from celery import Celery, signals
+from celery import signals
 from celery.exceptions import TaskRevokedError
 from celery.states import REVOKED
 from celery.utils.functional import chunks
 
 from celery_strategies.admin.connection import import_task_names
 from celery_strategies.admin.jobs.locate import locate_jobs
-from celery_strategies.admin.jobs.operation import ProgressCallback, describe_selector
-from celery_strategies.admin.jobs.search import DERIVED_ID_PREFIX, Search, StoreSearch
+from celery_strategies.admin.jobs.operation import Operation, ProgressCallback
+from celery_strategies.admin.jobs.search import DERIVED_ID_PREFIX, StoreSearch
 from celery_strategies.admin.jobs.workflows import find_later_steps
 from celery_strategies.admin.models import CancelResult, Job, JobSelector
 from celery_strategies.admin.snapshot import JobState
-from celery_strategies.broker.operations import audit, queries
-from celery_strategies.broker.operations.audit import Actor
+from celery_strategies.broker.operations import queries
 from celery_strategies.broker.operations.browse import ReservedMessage
 from celery_strategies.broker.operations.editing import remove_message
+from celery_strategies.broker.operations.workers import Worker
 from celery_strategies.cluster.control import REVOKE_RETENTION
-from celery_strategies.cluster.stores import PartitionStore
-from celery_strategies.errors import StrategiesError
 from celery_strategies.execution.failures import read_request
 
-#: A failed job has ended already.
-CANCELLABLE_STATES = frozenset(JobState) - {JobState.FAILED}
 #: The pools that cannot interrupt a job from outside.
 UNINTERRUPTIBLE_POOLS = ("solo", "threads")
 #: Seconds for which to wait for terminated jobs to end, and between two looks at them.
@@ -43,26 +39,12 @@ MAX_SEARCHES = 4
 
 
 class Cancellation:
-    """Cancel the jobs that a selector matches, and record that in the audit log.
+    """Cancel the jobs of an operation."""
 
-    Raises:
-        StrategiesError: The selector's queue is unknown, or it matches only failed jobs.
-    """
-
-    def __init__(
-        self,
-        app: Celery,
-        store: PartitionStore,
-        actor: Actor,
-        selector: JobSelector,
-        *,
-        terminate: bool,
-    ) -> None:
-        if not (states := selector.get_states() & CANCELLABLE_STATES):
-            raise StrategiesError("cancel does not apply to jobs that have failed")
-        self._app, self._store, self._actor = app, store, actor
-        self._selector, self._terminate = selector, terminate
-        self._search = Search(app, store, selector.replace(states=states))
+    def __init__(self, operation: Operation, *, terminate: bool) -> None:
+        self._operation, self._terminate = operation, terminate
+        self._app, self._store, self._search = operation.app, operation.store, operation.search
+        self._selector = self._search.selector
         self._workers = {each.id: each for part in self._search.parts for each in part.workers}
         self._skipped = Counter[str]()
         self._unreadable: set[str] = set()
@@ -85,9 +67,7 @@ class Cancellation:
             )
         task_ids = [job.id for job in jobs]
         self._store_revokes(task_ids)
-        details = describe_selector(self._selector)
-        details.update(terminate=self._terminate or None, changed=len(task_ids))
-        audit.add_entry(self._store, self._actor, "cancel jobs", details)
+        self._operation.audit(changed=len(task_ids))
         self._remove_waiting(jobs)
         running = self._find_running(task_ids)
         # Not for our own running jobs: on the command, other workers would store REVOKED while they still run.
@@ -208,22 +188,22 @@ class Cancellation:
             time.sleep(POLL_INTERVAL)
         for job in left:
             obstacles[job.id] = f"still running after {TERMINATION_TIMEOUT:g} s"
-            if (worker := self._get_worker(job)) and worker.info.pool == "asyncio":
+            if (worker := self._get_worker(job)) and worker.pool == "asyncio":
                 obstacles[job.id] = "the asyncio pool terminates only async def tasks"
         return obstacles
 
     def _get_obstacle(self, job: Job) -> str | None:
         """Return why a running job cannot be terminated, if that is known beforehand."""
         worker = self._get_worker(job)
-        if worker and worker.info.pool in UNINTERRUPTIBLE_POOLS:
-            return f"the {worker.info.pool} pool cannot terminate a job"
+        if worker and worker.pool in UNINTERRUPTIBLE_POOLS:
+            return f"the {worker.pool} pool cannot terminate a job"
         if not self._app.conf.worker_enable_remote_control:
             return "remote control is disabled"
         if worker and not worker.is_alive:
             return "the worker sends no heartbeats"
         return None
 
-    def _get_worker(self, job: Job) -> queries.WorkerRecord | None:
+    def _get_worker(self, job: Job) -> Worker | None:
         """Return the worker of a running job, unless that is a stock worker."""
         assert isinstance(job.stored, ReservedMessage)
         return self._workers.get(job.stored.tag.worker_id) if job.stored.tag else None

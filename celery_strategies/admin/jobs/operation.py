@@ -62,11 +62,11 @@ class Operation:
         **details: object,
     ) -> None:
         if not (selected_states := selector.get_states() & states):
-            changeable = states - {JobState.RUNNING}
+            changeable = states if name == "cancel" else states - {JobState.RUNNING}
             names = ", ".join(state.value for state in JobState if state in changeable)
             raise StrategiesError(f"{name} applies only to jobs that are {names}")
         self.search = Search(app, store, selector.replace(states=selected_states))
-        self._app, self._store, self._actor = app, store, actor
+        self.app, self.store, self._actor = app, store, actor
         self._action = f"{name} jobs"
         self._details = {**describe_selector(selector), **details}
         self._changed = 0
@@ -88,21 +88,20 @@ class Operation:
         if dry_run:
             self._count_all(applies_to_all)
             return self._get_result()
-        store, actor = self._store, self._actor
-        first_entry = audit.add_entry(
-            store, actor, self._action, {**self._details, "unfinished": True}
-        )
-        details = {**self._details, "replaces": first_entry}
+        first_entry = self.audit(unfinished=True)
         try:
             self._edit_all()
         except BaseException:
             with suppress(*REDIS_ERRORS):
-                store.close()  # The interrupted call may have left a reply unread.
-                details.update(changed=self._changed, interrupted=True)
-                audit.add_entry(store, actor, self._action, details)
+                self.store.close()  # The interrupted call may have left a reply unread.
+                self.audit(replaces=first_entry, changed=self._changed, interrupted=True)
             raise
-        audit.add_entry(store, actor, self._action, {**details, "changed": self._changed})
+        self.audit(replaces=first_entry, changed=self._changed)
         return self._get_result()
+
+    def audit(self, **details: object) -> str | None:
+        """Record the operation in the audit log, and return the entry's id."""
+        return audit.add_entry(self.store, self._actor, self._action, self._details | details)
 
     def _get_result(self) -> OperationResult:
         """Return the counts so far."""

@@ -8,7 +8,6 @@ import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
 from itertools import chain, groupby
 from typing import Any, TypeAlias
 
@@ -37,8 +36,9 @@ from celery_strategies.broker.operations.browse import (
     get_fingerprint,
     parse_envelope,
 )
-from celery_strategies.broker.operations.limits import get_overrides, get_paused_limits
+from celery_strategies.broker.operations.limits import get_overrides
 from celery_strategies.broker.operations.queries import JobList
+from celery_strategies.broker.operations.workers import get_workers
 from celery_strategies.broker.queues import build_queue_options
 from celery_strategies.cluster.stores import PartitionStore
 from celery_strategies.errors import StrategiesError
@@ -96,7 +96,7 @@ class Search:
         else:
             names = find_declared_queues(app, store, thorough=timeout == math.inf)
             for part in self.parts:
-                names.update(part.options, *(worker.info.queues for worker in part.workers))
+                names.update(part.options, *(worker.queues for worker in part.workers))
         for part in self.parts:
             part.queues = sorted(names)
         self._was_rearranging = self._is_rearranging()
@@ -155,8 +155,13 @@ class StoreSearch:
         self.states = selector.get_states()
         self.now_ms = queries.get_time_ms(store)
         self.options = queries.get_queue_options(store)
-        self.workers = queries.get_workers(store, self.now_ms)
-        self.paused = get_paused_limits(get_overrides(store), self.now_ms)
+        self.workers = get_workers(store, self.now_ms)
+        self.paused = {
+            each.id for each in get_overrides(store, self.now_ms).values() if each.paused_until_ms
+        }
+        self._running = {
+            job.delivery_tag: job for each in self.workers for job in each.running_jobs
+        }
         #: The queues to search.
         self.queues: list[str] = []
         self.examined = 0
@@ -167,7 +172,7 @@ class StoreSearch:
 
     def has_consumers(self, queue: str) -> bool:
         """Return whether a live worker with ``-P strategies`` consumes a queue."""
-        return any(worker.is_alive and queue in worker.info.queues for worker in self.workers)
+        return any(worker.is_alive and queue in worker.queues for worker in self.workers)
 
     def iter_queued(self) -> Iterator[Job]:
         """Yield the selected jobs that are queued or scheduled, queue by queue."""
@@ -375,16 +380,13 @@ class StoreSearch:
         """Return the fields of a running job. A stock worker records neither its name nor the time."""
         fields: dict[str, object] = {"state": JobState.RUNNING, "priority": None}
         if tag := message.tag:
-            fields.update(worker=tag.worker_id, started_at_ms=tag.fetched_at_us // 1000)
-            if worker := self._workers_by_id.get(tag.worker_id):
-                priorities = (each.priority for each in worker.reservations if each.tag == tag)
-                fields.update(worker=worker.info.name, priority=next(priorities, None))
+            names = (each.name for each in self.workers if each.id == tag.worker_id)
+            fields.update(
+                worker=next(names, tag.worker_id), started_at_ms=tag.fetched_at_us // 1000
+            )
+            if job := self._running.get(tag):
+                fields.update(priority=job.priority)
         return fields
-
-    @cached_property
-    def _workers_by_id(self) -> dict[str, queries.WorkerRecord]:
-        """The registered workers."""
-        return {worker.id: worker for worker in self.workers}
 
 
 def _describe_checkpoint(summary: MessageSummary, state: JobState) -> dict[str, object]:

@@ -13,15 +13,14 @@ from celery_strategies.admin.snapshot.jobs import (
     JobCounts,
     JobState,
     Latency,
-    RunningJob,
     Task,
-    Worker,
     get_percent,
     get_queued_state,
 )
-from celery_strategies.admin.snapshot.limits import UNUSED_RATE_WINDOW_MS, Limit
 from celery_strategies.admin.snapshot.queues import Queue, StoppedSequence, TenantState
 from celery_strategies.broker.models import INDEFINITELY
+from celery_strategies.broker.operations.limits import UNUSED_RATE_WINDOW_MS, Limit
+from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.broker.usage.ledger import RESOLUTIONS
 from celery_strategies.broker.usage.models import Stats, shorten_name
 

@@ -9,16 +9,16 @@ from celery_strategies.admin.snapshot.jobs import (
     Activity,
     JobCounts,
     Task,
-    Worker,
 )
-from celery_strategies.admin.snapshot.limits import Limit
 from celery_strategies.admin.snapshot.queues import Queue, TenantState
 from celery_strategies.broker.models import (
     STARVATION_SECONDS,
     LimitId,
     Retention,
 )
+from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
+from celery_strategies.broker.operations.workers import Worker
 from celery_strategies.errors import StrategiesError, suggest_name
 
 

@@ -8,7 +8,6 @@ from enum import Enum
 from typing import NamedTuple
 
 from celery_strategies.broker.models import (
-    DeliveryTag,
     LimitId,
 )
 from celery_strategies.broker.operations.queries import JobList
@@ -129,44 +128,6 @@ class JobCounts:
     def backlog(self) -> int:
         """The number of waiting, throttled and paused jobs."""
         return self.waiting + self.throttled + self.paused
-
-
-@dataclass(frozen=True)
-class RunningJob:
-    """A job that a slot has reserved."""
-
-    delivery_tag: DeliveryTag
-    worker: str
-    #: If False, the job stays reserved until a live worker recovers it.
-    worker_is_alive: bool
-    queue: str
-    tenant: str | None
-    #: The limits that count the job as running.
-    limits: tuple[LimitId, ...]
-    started_at_ms: int
-
-
-@dataclass(frozen=True)
-class Worker:
-    """A worker as of its last heartbeat."""
-
-    id: str
-    name: str
-    last_heartbeat_ms: int
-    is_alive: bool
-    #: False until the first slot has started.
-    is_ready: bool
-    pool: str | None
-    strategy: str
-    slots: int
-    consumer_priority: int
-    #: In rank order.
-    queues: tuple[str, ...]
-    running_jobs: list[RunningJob]
-    #: Whether the event loop of the asyncio pool has been blocked for a minute.
-    is_stuck: bool = False
-    #: Whether a job's priority counts before the strategy.
-    priority_across_queues: bool = False
 
 
 def get_percent(progress: float) -> int:

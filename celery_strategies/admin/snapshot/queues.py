@@ -9,12 +9,11 @@ from celery_strategies.admin.snapshot.jobs import (
     Activity,
     JobCounts,
     Latency,
-    RunningJob,
-    Worker,
 )
-from celery_strategies.admin.snapshot.limits import Limit
 from celery_strategies.broker.models import LimitId, QueueOptions
+from celery_strategies.broker.operations.limits import Limit
 from celery_strategies.broker.operations.queries import JobList
+from celery_strategies.broker.operations.workers import RunningJob, Worker
 from celery_strategies.broker.usage.models import Usage, UsageByTenant, UsageCounters
 
 

@@ -8,14 +8,17 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
 
 from celery_strategies.broker.batching import execute_batched
 from celery_strategies.broker.models import LimitId, QueueOptions
 from celery_strategies.broker.models.queues import parse_rule
+from celery_strategies.broker.operations.workers import RunningJob
 from celery_strategies.broker.store import Store
 from celery_strategies.settings import LimitRule
 
+#: How far back the unused part of a rate counts as demand for more slots.
+UNUSED_RATE_WINDOW_MS = 10_000
 #: The fields of a limit's hash that operators see.
 LIMIT_FIELDS = (
     *LimitRule._fields,
@@ -23,37 +26,89 @@ LIMIT_FIELDS = (
 )
 
 
-class LimitRecord(NamedTuple):
-    """The effective rule of a limit, and the state of its rate and pause."""
+@dataclass(frozen=True)
+class Limit:
+    """The limit of a task, queue or tenant. Every queue and tenant has one, which may restrict nothing."""
 
-    rule: LimitRule = LimitRule()
-    #: When the rate allows the next start.
+    id: LimitId
+    #: For display, such as ``crm`` or ``acme in reports``. Like the jobs, it is set only in a snapshot.
+    name: str = ""
+    #: The maximum number of running jobs, or None for unlimited. For a percent limit, its current value.
+    concurrency: int | None = None
+    #: The time between two starts, or 0 if there is no rate.
+    interval_ms: float = 0
+    #: How many jobs the rate lets start at once.
+    burst: int = 1
+    #: When the rate and a back-off allow the next start.
     available_at_ms: float = 0
-    #: May be in the past. 0 if the limit has no pause.
-    paused_until_ms: int = 0
+    paused_until_ms: int | None = None
+    #: Whether an operator has set the concurrency or the rate.
     is_overridden: bool = False
-    #: May be in the past. 0 if no job has raised ``Backoff``.
-    backoff_until_ms: int = 0
-    #: The sum of the costs of the started jobs. None for a limit without costs.
+    #: Until when a job's ``Backoff`` has suspended the limit.
+    backoff_until_ms: int | None = None
+    #: The sum of the costs of the started jobs, if each job has its own cost.
     total_cost: float | None = None
-    #: Whether the concurrency or the percentage is that of the tenant's messages.
+    #: The queued jobs that the limit applies to. Throttled jobs count only for their task limit.
+    backlog: int = 0
+    running_jobs: list[RunningJob] = field(default_factory=list)
+    #: The percentage of the slots from which the concurrency follows, if it is not a fixed number.
+    percent: float | None = None
+    #: Whether the concurrency is that of the tenant's plan.
     is_from_header: bool = False
 
+    @property
+    def is_active(self) -> bool:
+        """Whether the limit has a concurrency, a rate or a pause."""
+        return bool(self.concurrency or self.interval_ms or self.paused_until_ms)
 
-def get_overrides(store: Store) -> dict[LimitId, LimitRecord]:
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the limit is paused or backing off."""
+        return bool(self.paused_until_ms or self.backoff_until_ms)
+
+    @property
+    def room(self) -> float:
+        """How many more jobs the concurrency allows. Negative if it is exceeded."""
+        return math.inf if self.concurrency is None else self.concurrency - len(self.running_jobs)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether as many jobs are running as the concurrency allows."""
+        return self.room <= 0
+
+    def get_capacity(self, now_ms: int) -> float:
+        """Return how many more jobs may start now. The result is infinite if nothing restricts them."""
+        if max(self.available_at_ms, self.paused_until_ms or 0) > now_ms:
+            return 0
+        capacity = max(0, self.room)
+        return min(capacity, self.burst) if self.interval_ms else capacity
+
+    def get_scaling_capacity(self, now_ms: int) -> float:
+        """Return how many additional slots could be kept busy under this limit.
+
+        Unlike :meth:`get_capacity`, this ignores the jobs of dead workers, which a new worker would recover, and
+        includes the starts that the rate has recently allowed but no slot has used. It also ignores a percentage,
+        which allows more jobs with every slot that is added.
+        """
+        unused_ms = min(now_ms - self.available_at_ms, UNUSED_RATE_WINDOW_MS)
+        unused_starts = int(unused_ms / self.interval_ms) if self.interval_ms else 0
+        live_jobs = [job for job in self.running_jobs if job.worker_is_alive]
+        relaxed = replace(self, running_jobs=live_jobs, burst=max(self.burst, unused_starts))
+        if self.percent is not None:
+            relaxed = replace(relaxed, concurrency=None)
+        return relaxed.get_capacity(now_ms)
+
+
+def get_overrides(store: Store, now_ms: int) -> dict[LimitId, Limit]:
     """Return the limits that an operator has overridden or paused. Configured rules are not applied."""
     members = store.scan_items("ZSCAN", store.keys.overrides)
-    return get_limits(store, [LimitId.parse(member.decode()) for member, _ in members])
-
-
-def get_paused_limits(records: Mapping[LimitId, LimitRecord], now_ms: int) -> set[LimitId]:
-    """Return the limits whose pause has not ended."""
-    return {limit_id for limit_id, record in records.items() if record.paused_until_ms > now_ms}
+    limits = get_limits(store, [LimitId.parse(member.decode()) for member, _ in members], now_ms)
+    return {each.id: each for each in limits.values() if each.is_overridden or each.paused_until_ms}
 
 
 def get_limits(
-    store: Store, limit_ids: Sequence[LimitId], options: QueueOptions | None = None
-) -> dict[LimitId, LimitRecord]:
+    store: Store, limit_ids: Sequence[LimitId], now_ms: int, options: QueueOptions | None = None
+) -> dict[LimitId, Limit]:
     """Return the state of limits, as ``get_state`` in ``lua/limits/_limits.lua`` computes it.
 
     Unlike that function, this one does not reset a next start that is too far ahead.
@@ -61,6 +116,7 @@ def get_limits(
     Args:
         store: The broker connection.
         limit_ids: Task limits, or the limits of one queue and its tenants.
+        now_ms: Pauses and back-offs that have ended by then are left out.
         options: That queue's options, which supply the rules that are not overridden.
     """
     hashes = execute_batched(
@@ -75,7 +131,7 @@ def get_limits(
         if entry
     }
     return {
-        limit_id: _parse_limit(limit_id, values, options, plans)
+        limit_id: _parse_limit(limit_id, values, now_ms, options, plans)
         for limit_id, values in zip(limit_ids, hashes, strict=True)
     }
 
@@ -83,9 +139,10 @@ def get_limits(
 def _parse_limit(
     limit_id: LimitId,
     values: Sequence[bytes | None],
+    now_ms: int,
     options: QueueOptions | None,
     plans: Mapping[str, LimitRule],
-) -> LimitRecord:
+) -> Limit:
     """Return the state of a limit from the values of its ``LIMIT_FIELDS``, and the entries of ``_plans.lua``."""
     state = {name: float(value) for name, value in zip(LIMIT_FIELDS, values, strict=True) if value}
     concurrency, interval_ms, burst, percent = map(state.get, LimitRule._fields)
@@ -100,20 +157,25 @@ def _parse_limit(
             concurrency, percent, is_from_header = plan.concurrency, plan.percent, True
     if options and options.ordered and limit_id.scope == "tenant" and limit_id.name:
         concurrency, percent = 1 if concurrency is None else min(concurrency, 1), None
-    rule = LimitRule(
+    # Celery's rate_limit is per worker.
+    interval_ms = (interval_ms or 0) / (state.get("workers") or 1)
+    rate_allows_at = state.get("next_start", 0) - interval_ms * ((burst or 1) - 1)
+    pause, backoff = (int(state.get(name, 0)) for name in ("paused_until", "backoff_until"))
+    if limit_id.scope in (
+        "retry",
+        "resume",
+    ):  # A delay is stored as a pause, but nobody can resume it.
+        return Limit(limit_id, available_at_ms=pause)
+    return Limit(
+        limit_id,
         concurrency=None if concurrency is None else int(concurrency),
-        # Celery's rate_limit is per worker.
-        interval_ms=(interval_ms or 0) / (state.get("workers") or 1),
-        burst=int(burst or 1),
         percent=percent,
-    )
-    rate_allows_at = state.get("next_start", 0) - rule.interval_ms * (rule.burst - 1)
-    return LimitRecord(
-        rule,
-        max(rate_allows_at, state.get("backoff_until") or -math.inf),
-        int(state.get("paused_until", 0)),
-        bool(state.get("override")),
-        int(state.get("backoff_until", 0)),
-        state.get("total_cost"),
-        is_from_header,
+        interval_ms=interval_ms,
+        burst=int(burst or 1),
+        available_at_ms=max(rate_allows_at, backoff or -math.inf),
+        paused_until_ms=pause if pause > now_ms else None,
+        backoff_until_ms=backoff if backoff > now_ms else None,
+        is_overridden=bool(state.get("override")),
+        total_cost=state.get("total_cost"),
+        is_from_header=is_from_header,
     )

@@ -1,46 +1,29 @@
-"""Read-only queries for the state of workers and queues. ``limits.py`` has those for limits.
+"""Read-only queries for the state of queues.
 
 Times are Unix timestamps in milliseconds, by the Redis clock. The queries are not atomic.
 """
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from celery_strategies.broker import constants
 from celery_strategies.broker.batching import execute_batched, scan_keys
-from celery_strategies.broker.connection import Argument
 from celery_strategies.broker.models import (
     ALL_PRIORITIES,
     INDEFINITELY,
     LimitId,
     QueueOptions,
     QueueSpec,
-    ReservationRecord,
     Retention,
     SubqueueId,
     UniqueTrailer,
-    WorkerInfo,
 )
 from celery_strategies.broker.operations.limits import get_limits
 from celery_strategies.broker.store import Store
 from celery_strategies.utils import is_number
-
-
-class WorkerRecord(NamedTuple):
-    """A registered worker."""
-
-    id: str
-    info: WorkerInfo
-    last_heartbeat_ms: int
-    is_alive: bool
-    reservations: list[ReservationRecord]
-    task_names: frozenset[str]
-
 
 #: Which list holds a queued job: Kombu's, or one of the three of a subqueue.
 ListKind: TypeAlias = Literal["kombu", "due", "scanned", "jobs"]
@@ -157,43 +140,6 @@ def find_used_queues(store: Store, queues: Sequence[QueueSpec]) -> set[str]:
     return {queue.name for queue, count in zip(queues, counts, strict=True) if count}
 
 
-def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[WorkerRecord]:
-    """Return all registered workers, or those with a node name, including dead ones that are not yet recovered."""
-    keys, execute = store.keys, store.connection.execute
-    if name is None:
-        leases = _read_pairs(store, "ZRANGE", keys.workers, 0, -1, "WITHSCORES")
-    elif members := execute("SMEMBERS", keys.worker_ids(name)):
-        pairs = zip(members, execute("ZMSCORE", keys.workers, *members), strict=True)
-        leases = [(member, score) for member, score in pairs if score]
-    else:
-        leases = []
-    workers = []
-    for member, score in leases:
-        worker_id, lease_expiry_ms = member.decode(), float(score)
-        fields = dict(_read_pairs(store, "HGETALL", keys.worker(worker_id)))
-        info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
-        lease_ms = float(fields.get(b"lease_ms") or 1000 * info.stale_after)
-        workers.append(
-            WorkerRecord(
-                id=worker_id,
-                info=info,
-                last_heartbeat_ms=int(lease_expiry_ms - lease_ms),
-                is_alive=now_ms < lease_expiry_ms and b"missing" not in fields,
-                reservations=[
-                    ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()
-                ],
-                task_names=_parse_task_names(fields.get(b"tasks", b"[]")),
-            )
-        )
-    return workers
-
-
-@lru_cache(maxsize=16)
-def _parse_task_names(encoded: bytes) -> frozenset[str]:
-    """Return the tasks that a worker knows. Most workers have the same."""
-    return frozenset(json.loads(encoded))
-
-
 def get_retention(store: Store) -> Retention:
     """Return how many failed jobs are kept."""
     values = store.connection.execute("HMGET", store.keys.retention, *Retention._fields)
@@ -259,7 +205,7 @@ def find_revoked(store: Store, task_ids: Sequence[str]) -> set[str]:
 
 def get_queue_options(store: Store) -> dict[str, QueueOptions]:
     """Return the stored options by queue name. A queue without an entry has no subqueues."""
-    stored = _read_pairs(store, "HGETALL", store.keys.queues)
+    stored = store.scan_items("HSCAN", store.keys.queues)
     return {name.decode(): QueueOptions.parse(options) for name, options in stored}
 
 
@@ -401,9 +347,9 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
             finish_times[priority, subqueue] = finish_times.get(
                 (priority, SubqueueId(subqueue.tenant)), math.inf
             )
-    resumed = _find_ended_pauses(
-        store, {subqueue.limit for _, subqueue in throttled if subqueue.limit}
-    )
+    pauses = list({each.limit for _, each in throttled if each.limit and each.limit.paused_task})
+    limits = get_limits(store, pauses, get_time_ms(store)) if pauses else {}
+    resumed = {limit.id for limit in limits.values() if not limit.is_suspended}
     return [
         JobList(
             store.keys.jobs(queue, priority, subqueue),
@@ -417,20 +363,3 @@ def get_subqueue_index(store: Store, queue: str) -> list[JobList]:
         )
         for (priority, subqueue), finish_time in finish_times.items()
     ]
-
-
-def _find_ended_pauses(store: Store, limit_ids: Iterable[LimitId]) -> set[LimitId]:
-    """Return those limits that belong to the pause of a task which is neither paused nor backing off any more."""
-    records = get_limits(store, [each for each in limit_ids if each.paused_task is not None])
-    now_ms = get_time_ms(store) if records else 0
-    return {
-        limit_id
-        for limit_id, record in records.items()
-        if max(record.paused_until_ms, record.backoff_until_ms) <= now_ms
-    }
-
-
-def _read_pairs(store: Store, *command: Argument) -> list[tuple[bytes, bytes]]:
-    """Run a command whose reply alternates between names and values, and return the pairs."""
-    flat = store.connection.execute(*command)
-    return list(zip(flat[::2], flat[1::2], strict=True))

@@ -1,0 +1,101 @@
+"""Read the registered workers, and the jobs that they run."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from celery_strategies.broker.models import (
+    DeliveryTag,
+    LimitId,
+    QueueOptions,
+    ReservationRecord,
+    WorkerInfo,
+)
+from celery_strategies.broker.store import Store
+
+
+@dataclass(frozen=True)
+class RunningJob:
+    """A job that a slot has reserved."""
+
+    worker: str
+    #: If False, the job stays reserved until a live worker recovers it.
+    worker_is_alive: bool
+    started_at_ms: int
+    delivery_tag: DeliveryTag
+    queue: str
+    tenant: str | None
+    #: The limits that count the job as running.
+    limits: tuple[LimitId, ...]
+    priority: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Worker(WorkerInfo):
+    """A worker as of its last heartbeat."""
+
+    id: str
+    last_heartbeat_ms: int
+    is_alive: bool
+    running_jobs: list[RunningJob]
+    task_names: frozenset[str] = field(repr=False)
+
+
+def get_workers(store: Store, now_ms: int, name: str | None = None) -> list[Worker]:
+    """Return all registered workers, or those with a node name, including dead ones that are not yet recovered."""
+    keys, execute = store.keys, store.connection.execute
+    if name is None:
+        leases = list(dict(store.scan_items("ZSCAN", keys.workers)).items())
+    elif members := execute("SMEMBERS", keys.worker_ids(name)):
+        pairs = zip(members, execute("ZMSCORE", keys.workers, *members), strict=True)
+        leases = [(member, score) for member, score in pairs if score]
+    else:
+        leases = []
+    workers = []
+    for member, score in leases:
+        worker_id, lease_expiry_ms = member.decode(), float(score)
+        fields = dict(store.scan_items("HSCAN", keys.worker(worker_id)))
+        info = WorkerInfo.parse(fields[b"info"]) if b"info" in fields else WorkerInfo(worker_id)
+        lease_ms = float(fields.get(b"lease_ms") or 1000 * info.stale_after)
+        is_alive = now_ms < lease_expiry_ms and b"missing" not in fields
+        records = [ReservationRecord.parse(fields[slot]) for slot in fields if slot.isdigit()]
+        jobs = [
+            RunningJob(info.name, is_alive, each.tag.fetched_at_us // 1000, *each)
+            for each in records
+        ]
+        workers.append(
+            Worker(
+                **vars(info),
+                id=worker_id,
+                last_heartbeat_ms=int(lease_expiry_ms - lease_ms),
+                is_alive=is_alive,
+                running_jobs=jobs,
+                task_names=_parse_task_names(fields.get(b"tasks", b"[]")),
+            )
+        )
+    return workers
+
+
+@lru_cache(maxsize=16)
+def _parse_task_names(encoded: bytes) -> frozenset[str]:
+    """Return the tasks that a worker knows. Most workers have the same."""
+    return frozenset(json.loads(encoded))
+
+
+def count_slots(
+    workers: Iterable[Worker], options: Mapping[str, QueueOptions]
+) -> Counter[str | None]:
+    """Return the slots of each queue, and under None of all with tenants, as ``lua/limits/_slots.lua`` counts them."""
+    slots, highest = Counter[str | None](), dict[str, float]()
+    infos = [worker for worker in workers if not worker.stopping]
+    for info in sorted(infos, key=lambda each: -each.consumer_priority):
+        priority = info.consumer_priority
+        served = [each for each in info.queues if highest.setdefault(each, priority) == priority]
+        slots.update(dict.fromkeys(served, info.slots))
+        if any(options[each].tenant_header for each in served if each in options):
+            slots[None] += info.slots
+    return slots
